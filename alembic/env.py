@@ -1,5 +1,5 @@
-"""
-Our own alembic environment, for work in a checkout: ``alembic upgrade head``, ``alembic check``, ``alembic revision``.
+"""Our own alembic environment, for work in a checkout: ``alembic upgrade head``, ``alembic check``, ``alembic
+revision``.
 
 The database is the one that ``DATABASE_URL`` names in the process's environment; nothing is read from a file,
 so that no password is ever in one. Writing SQL (``--sql``) needs no database. The environment sees our table alone:
@@ -19,28 +19,22 @@ from sqlalchemy import NullPool, create_engine
 
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
-from sqlalchemy_brooq.model import metadata
+from sqlalchemy_brooq.models import metadata
 
 
 def ours(name: str | None, kind: str, _parents: object) -> bool:
-    """
-    Tell alembic which of the database's tables to compare.
-    """
+    """Tell alembic which of the database's tables to compare."""
     return kind != "table" or name in metadata.tables
 
 
 def tell(*, step: MigrationInfo, **_rest: Any) -> None:
-    """
-    Say what was done; alembic itself only logs it.
-    """
+    """Say what was done; alembic itself only logs it."""
     done = "upgraded to" if step.is_upgrade else "downgraded from"
     context.config.print_stdout(f"{done} {step.up_revision_id}")
 
 
 def online() -> None:
-    """
-    Run on the database of ``DATABASE_URL``.
-    """
+    """Run on the database of ``DATABASE_URL``."""
     value = os.environ.get("DATABASE_URL")
     if not value:
         raise CommandError("DATABASE_URL is not set: export it, like postgresql://user:password@localhost/database")
@@ -63,9 +57,7 @@ def online() -> None:
 
 
 def offline() -> None:
-    """
-    Write the SQL instead of running it.
-    """
+    """Write the SQL instead of running it."""
     context.configure(dialect_name="postgresql", literal_binds=True, dialect_opts={"paramstyle": "named"})
     with context.begin_transaction():
         context.run_migrations()

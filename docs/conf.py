@@ -1,6 +1,4 @@
-"""
-How sphinx builds these pages: from markdown and docstrings, with nothing fetched from the network.
-"""
+"""How sphinx builds these pages: from markdown and docstrings, with nothing fetched from the network."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import inventories
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.settings import OPTIONS, SETTINGS
+from sqlalchemy_brooq.config import OPTIONS, SETTINGS
 
 project = "sqlalchemy-brooq"
 author = "the sqlalchemy-brooq authors"
@@ -57,16 +55,12 @@ html_title = f"sqlalchemy-brooq {release}"
 
 
 def link_elsewhere(app: Sphinx, config: Config) -> None:
-    """
-    Let intersphinx read inventories that are made here, before it looks at where they are.
-    """
+    """Let intersphinx read inventories that are made here, before it looks at where they are."""
     config.intersphinx_mapping = inventories.write(Path(app.doctreedir) / "inventories")
 
 
 def short_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, contents: Element) -> Element | None:
-    """
-    Find what docstrings call `Job`, or `brooq.cancel`, from whichever module they say it.
-    """
+    """Find what docstrings call `Job`, or `brooq.cancel`, from whichever module they say it."""
     name = node.get("reftarget", "").removeprefix("brooq.")
     found = {qualified for qualified, *_ in env.domains.python_domain.get_objects()}
     full = f"sqlalchemy_brooq.{name}"
@@ -76,9 +70,7 @@ def short_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, contents:
 
 
 def list_settings(_app: Sphinx, what: str, name: str, _object: object, _options: object, lines: list[str]) -> None:
-    """
-    Let the two classes that take settings list them, from the table that the code has.
-    """
+    """Let the two classes that take settings list them, from the table that the code has."""
     rows = {"sqlalchemy_brooq.Config": SETTINGS, "sqlalchemy_brooq.HandlerOptions": OPTIONS}.get(name, {})
     if what == "class":
         for row in rows.values():
@@ -94,9 +86,7 @@ def setup(app: Sphinx) -> None:
 
 
 def keep_napoleon_from_attributes(app: Sphinx) -> None:
-    """
-    Else it would take what stands before a colon for a type.
-    """
+    """Else it would take what stands before a colon for a type."""
     kept: dict[str, list[str]] = {}
 
     def keep(_app: Sphinx, what: str, name: str, _object: object, _options: object, lines: list[str]) -> None:

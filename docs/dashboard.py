@@ -1,5 +1,4 @@
-"""
-Draws the dashboard in ``monitoring/dashboard.json`` with made-up curves, as the picture that the docs show of it.
+"""Draws the dashboard in ``monitoring/dashboard.json`` with made-up curves, as the picture that the docs show of it.
 
 It is a drawing, not a screenshot: which panels there are, where they are and what they are called comes from the
 dashboard; the curves come from a random generator with a fixed seed. ``python docs/dashboard.py`` writes it anew.
@@ -29,9 +28,7 @@ LEGENDS: Final = {
 
 
 def drawn(dashboard: dict[str, Any]) -> str:
-    """
-    Return the picture as SVG.
-    """
+    """Return the picture as SVG."""
     panels = dashboard["panels"]
     height = max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in panels) * ROW
     width = 24 * COLUMN

@@ -1,5 +1,4 @@
-"""
-Makes sphinx inventories of the lists in ``inventories/``, so that links to other projects need no network.
+"""Makes sphinx inventories of the lists in ``inventories/``, so that links to other projects need no network.
 
 The form is sphinx's own, version 2: four lines that are read as they are, then a line for each object, compressed.
 """
@@ -14,9 +13,7 @@ FOLDER: Final = Path(__file__).parent / "inventories"
 
 
 class Inventory(NamedTuple):
-    """
-    What is known of another project's documentation.
-    """
+    """What is known of another project's documentation."""
 
     name: str
     address: str
@@ -24,18 +21,14 @@ class Inventory(NamedTuple):
     """Kind and place of each, by its name."""
 
     def packed(self) -> bytes:
-        """
-        Return it as sphinx reads it.
-        """
+        """Return it as sphinx reads it."""
         head = f"# Sphinx inventory version 2\n# Project: {self.name}\n# Version: \n# Compressed with zlib.\n"
         lines = "".join(f"{name} py:{kind} 1 {place} -\n" for name, (kind, place) in self.objects.items())
         return head.encode() + zlib.compress(lines.encode())
 
 
 def inventory(file: Path) -> Inventory:
-    """
-    Return what *file* says: a heading with name and address, remarks, and three words a line.
-    """
+    """Return what *file* says: a heading with name and address, remarks, and three words a line."""
     lines = file.read_text().splitlines()
     name, address = lines[0].removeprefix("# ").split()
     words = (line.split() for line in lines if line and not line.startswith("#"))
@@ -43,9 +36,7 @@ def inventory(file: Path) -> Inventory:
 
 
 def write(folder: Path) -> dict[str, tuple[str, str]]:
-    """
-    Write them all into *folder*, and return what ``intersphinx_mapping`` says of them.
-    """
+    """Write them all into *folder*, and return what ``intersphinx_mapping`` says of them."""
     folder.mkdir(parents=True, exist_ok=True)
     mapping = {}
     for file in sorted(FOLDER.glob("*.txt")):

@@ -1,5 +1,4 @@
-"""
-Prints the plan behind each index of ``job``, on a table with a history: what ``architecture.md`` shows.
+"""Prints the plan behind each index of ``job``, on a table with a history: what ``architecture.md`` shows.
 
 Run it from a checkout, ``python docs/plans.py``, with the extra ``demo`` installed. The plans are generic ones, the
 worst that the plan cache can choose; each statement is executed, and rolled back.
@@ -16,12 +15,15 @@ import psycopg
 from sqlalchemy import Connection, Executable, create_engine, text
 from sqlalchemy.dialects.postgresql import psycopg as dialects
 
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import enqueue as enqueue_sql
+from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql import retention
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.statements import exchange, producing, retention, upkeep
-from sqlalchemy_brooq.vocabulary import TERMINAL
+from sqlalchemy_brooq.states import TERMINAL
 from sqlalchemy_brooq.worker.store import request_columns
-from sqlalchemy_brooq.worker.turns import Turns
+from sqlalchemy_brooq.worker.turns import RoundRobin
 
 WORKER: Final = "host:1:00000000"
 LEASE: Final = timedelta(minutes=2)
@@ -55,9 +57,7 @@ NOISE: Final = (
 
 
 class Plan(NamedTuple):
-    """
-    An index, what needs it, and how PostgreSQL goes about that.
-    """
+    """An index, what needs it, and how PostgreSQL goes about that."""
 
     index: str
     purpose: str
@@ -65,31 +65,27 @@ class Plan(NamedTuple):
 
 
 def fill(connection: Connection, rows: int) -> None:
-    """
-    Give the table a history, and the planner its statistics.
-    """
+    """Give the table a history, and the planner its statistics."""
     connection.execute(text(HISTORY), {"rows": rows})
     connection.execute(text("ANALYZE job"))
 
 
 def plans(connection: Connection) -> Iterator[Plan]:
-    """
-    Yield one plan for each index.
-    """
+    """Yield one plan for each index."""
     held = connection.execute(text("SELECT id, claimed_at FROM job WHERE state = 'processing' ORDER BY id LIMIT 20"))
     ids, moments = zip(*held, strict=True)
     keys = connection.execute(
         text("SELECT topic, idempotency_key FROM job WHERE idempotency_key IS NOT NULL ORDER BY id LIMIT 2")
     ).all()
     for index, purpose, statement, parameters in (
-        ("job_pkey", "settle a batch of outcomes", exchange.settle(), outcomes(ids, moments)),
-        ("job_ready_topic", "claim", exchange.claim(), claiming(8)),
-        ("job_ready", "find priorities with ready jobs", exchange.live_levels(), levels()),
-        ("job_idempotency", "find jobs by their idempotency keys", producing.find_jobs(), taken(keys)),
+        ("job_pkey", "settle a batch of outcomes", claim_sql.settle(), outcomes(ids, moments)),
+        ("job_ready_topic", "claim", claim_sql.claim(), claiming(8)),
+        ("job_ready", "find priorities with ready jobs", claim_sql.live_levels(), levels()),
+        ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), taken(keys)),
         (
             "job_leased",
             "requeue jobs with an expired lease",
-            upkeep.reap(),
+            leases_sql.reap(),
             {"batch": 1000, "guard_topic": [], "guard_limit": []},
         ),
         (
@@ -113,7 +109,7 @@ def outcomes(ids: tuple[Any, ...], moments: tuple[datetime, ...]) -> dict[str, A
 
 
 def claiming(want: int) -> dict[str, Any]:
-    return {"worker": WORKER, "lease": LEASE, "want": want, **request_columns(Turns(TOPICS).request(want))}
+    return {"worker": WORKER, "lease": LEASE, "want": want, **request_columns(RoundRobin(TOPICS).request(want))}
 
 
 def levels() -> dict[str, Any]:
@@ -128,9 +124,7 @@ def taken(keys: list[Any]) -> dict[str, Any]:
 
 
 def explained(connection: Connection, statement: Executable, parameters: dict[str, Any]) -> str:
-    """
-    Return the generic plan of *statement*, executed and rolled back.
-    """
+    """Return the generic plan of *statement*, executed and rolled back."""
     options = "ANALYZE, COSTS OFF, TIMING OFF, SUMMARY OFF, BUFFERS OFF"
     lines = executed(connection, statement, parameters, options, mode="force_generic_plan")
     return "\n".join(line for line in lines if not line.lstrip().startswith(NOISE))
@@ -139,8 +133,7 @@ def explained(connection: Connection, statement: Executable, parameters: dict[st
 def executed(
     connection: Connection, statement: Executable, parameters: dict[str, Any], options: str, mode: str
 ) -> list[Any]:
-    """
-    Return the lines of ``EXPLAIN`` with *options*, or its document, for *statement* by plan cache *mode*.
+    """Return the lines of ``EXPLAIN`` with *options*, or its document, for *statement* by plan cache *mode*.
 
     The statement is prepared, executed once and rolled back. Tests use this too.
     """
@@ -162,9 +155,7 @@ def executed(
 
 
 def sent(kind: Any, value: Any, dialect: Any) -> Any:
-    """
-    Return *value* as the type hands it to the driver.
-    """
+    """Return *value* as the type hands it to the driver."""
     process = kind.dialect_impl(dialect).bind_processor(dialect)
     return process(value) if process is not None else value
 

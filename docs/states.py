@@ -1,5 +1,4 @@
-"""
-Draws the states of a job and the moves between them, from the one table of moves that the code has.
+"""Draws the states of a job and the moves between them, from the one table of moves that the code has.
 
 Where boxes and arrows are is written here; what leads where is not. A move without an arrow, an arrow without a move,
 and one that ends at the wrong box are errors. ``python docs/states.py`` writes ``images/states.svg`` anew.
@@ -11,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from sqlalchemy_brooq.vocabulary import CLAIMABLE, HELD, MOVES, TERMINAL, Event, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, TRANSITIONS, Event, JobState
 
 FILE: Final = Path(__file__).parent / "images/states.svg"
 
@@ -19,9 +18,7 @@ Point = tuple[int, int]
 
 
 class Box(NamedTuple):
-    """
-    Where a state stands.
-    """
+    """Where a state stands."""
 
     left: int
     top: int
@@ -35,9 +32,7 @@ class Box(NamedTuple):
 
 
 class Arrow(NamedTuple):
-    """
-    The way of a move, from its beginning to its end, and where its label stands.
-    """
+    """The way of a move, from its beginning to its end, and where its label stands."""
 
     way: tuple[Point, ...]
     label: Point | None = None
@@ -88,19 +83,15 @@ TIP: Final = (
 
 
 def moves() -> Iterator[tuple[Event, JobState, JobState]]:
-    """
-    Yield each event with a state that it leaves and the one that it enters, in the order of the code.
-    """
-    for event, (leaves, enters) in MOVES.items():
+    """Yield each event with a state that it leaves and the one that it enters, in the order of the code."""
+    for event, (leaves, enters) in TRANSITIONS.items():
         for state in JobState:
             if state in leaves:
                 yield event, state, enters
 
 
 def drawn() -> str:
-    """
-    Return the picture as SVG.
-    """
+    """Return the picture as SVG."""
     lines = [*map(_box, JobState), *(_arrow(*move) for move in moves())]
     missing = ARROWS.keys() - {(event, state) for event, state, _ in moves()}
     if missing:

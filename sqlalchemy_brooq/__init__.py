@@ -1,5 +1,4 @@
-"""
-A job queue with no broker, as a SQLAlchemy extension on PostgreSQL.
+"""A job queue with no broker, as a SQLAlchemy extension on PostgreSQL.
 
 This namespace has all public names, but for those of ``sqlalchemy_brooq.testing`` and ``sqlalchemy_brooq.web``.
 Importing it connects to no database, reads no environment variable, starts no thread and imports no driver.
@@ -11,7 +10,6 @@ imported before our pytest plugin is loaded.
 from __future__ import annotations
 
 from sqlalchemy_brooq import migrations, tracing
-from sqlalchemy_brooq.aio import acancel, aenqueue, aenqueue_many, areplay
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import Config, HandlerOptions
 from sqlalchemy_brooq.errors import (
@@ -37,13 +35,22 @@ from sqlalchemy_brooq.errors import (
     TransactionMisused,
     delay_of,
 )
-from sqlalchemy_brooq.logs import JobLogFilter
 from sqlalchemy_brooq.migrations.autogenerate import include_object
-from sqlalchemy_brooq.model import Job, metadata
-from sqlalchemy_brooq.producer import cancel, enqueue, enqueue_many, replay
+from sqlalchemy_brooq.models import Job, metadata
+from sqlalchemy_brooq.producer.api import (
+    acancel,
+    aenqueue,
+    aenqueue_many,
+    areplay,
+    cancel,
+    enqueue,
+    enqueue_many,
+    replay,
+)
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.service import service_app
-from sqlalchemy_brooq.vocabulary import Enqueued, JobEvent, JobState, Lease
+from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease
+from sqlalchemy_brooq.telemetry.logs import JobLogFilter
+from sqlalchemy_brooq.worker.health import service_app
 
 __version__ = "0.1.0.dev0"
 

@@ -1,5 +1,4 @@
-"""
-The program ``brooq-worker``, which is also ``python -m sqlalchemy_brooq``.
+"""The program ``brooq-worker``, which is also ``python -m sqlalchemy_brooq``.
 
 At its end, Python waits for threads, such as those of ``asyncio.to_thread``. Handlers may have started some that run
 for long, but a worker has to end in time.
@@ -13,18 +12,16 @@ from collections.abc import Callable
 from typing import Final
 
 from sqlalchemy_brooq.cli import main
-from sqlalchemy_brooq.private import run_exit_functions
-from sqlalchemy_brooq.worker.forks import end_process
-from sqlalchemy_brooq.worker.log import log
+from sqlalchemy_brooq.util.compat import run_exit_functions
+from sqlalchemy_brooq.util.forks import end_process
+from sqlalchemy_brooq.util.log import log
 
 PATIENCE: Final = 3.0
 """Seconds that the threads have to end after the command."""
 
 
 def program() -> None:
-    """
-    Run the command, and end the process a few seconds later at most if threads still run.
-    """
+    """Run the command, and end the process a few seconds later at most if threads still run."""
     try:
         main(prog_name="brooq-worker")
     finally:

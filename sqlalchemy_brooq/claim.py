@@ -1,5 +1,4 @@
-"""
-The `Claim` that a handler gets: the data of its job, and how it learns of an interruption.
+"""The `Claim` that a handler gets: the data of its job, and how it learns of an interruption.
 
 Jobs that are chained and callbacks that are added to a claim are kept here for whoever settles it.
 """
@@ -13,20 +12,18 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import Interruption, LifecycleError
-from sqlalchemy_brooq.locks import shared_lock
-from sqlalchemy_brooq.model import Job
-from sqlalchemy_brooq.vocabulary import Lease
+from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.states import Lease
+from sqlalchemy_brooq.util.forks import fork_safe_lock
 
-_interrupting: Final = shared_lock()
+_interrupting: Final = fork_safe_lock()
 """Prevents that a handler misses an interruption while it begins to wait."""
-_adding: Final = shared_lock()
+_adding: Final = fork_safe_lock()
 """Prevents that a thread adds something to a claim while the claim is closed."""
 
 
 class Claim:
-    """
-    One attempt at a job. Its attributes can't be changed.
-    """
+    """One attempt at a job. Its attributes can't be changed."""
 
     __slots__ = (
         "_callbacks",
@@ -119,29 +116,23 @@ class Claim:
 
     @property
     def lease(self) -> Lease:
-        """
-        Which worker holds the job, and until when, by the database's clock. The lease is renewed while the handler
-        runs.
+        """Which worker holds the job, and until when, by the database's clock. The lease is renewed while the
+        handler runs.
         """
         return Lease(self._worker, self._until)
 
     @property
     def interrupted(self) -> bool:
-        """
-        Whether the handler should end, because the engine has interrupted it.
-        """
+        """Whether the handler should end, because the engine has interrupted it."""
         return self._cause is not None
 
     @property
     def cause(self) -> Interruption | None:
-        """
-        Why the engine has interrupted the handler; ``None`` if it has not.
-        """
+        """Why the engine has interrupted the handler; ``None`` if it has not."""
         return self._cause
 
     def check(self) -> None:
-        """
-        Raise the cause if the handler was interrupted. Call it between the steps of a long job.
+        """Raise the cause if the handler was interrupted. Call it between the steps of a long job.
 
         Raises:
             Interruption: One of its subclasses; the handler should end.
@@ -150,8 +141,7 @@ class Claim:
             raise self._cause
 
     def wait(self, seconds: float) -> None:
-        """
-        Sleep for *seconds*. If the handler is interrupted, stop sleeping and raise the cause.
+        """Sleep for *seconds*. If the handler is interrupted, stop sleeping and raise the cause.
 
         Only for plain handlers: in an ``async def`` handler it would block the event loop, so use ``asyncio.sleep``
         there.
@@ -168,8 +158,7 @@ class Claim:
         self.check()
 
     def chain(self, *jobs: Job) -> None:
-        """
-        Enqueue *jobs* if this job succeeds, in the transaction that sets its state to ``done``.
+        """Enqueue *jobs* if this job succeeds, in the transaction that sets its state to ``done``.
 
         If one of them can't be enqueued, the transaction is rolled back, and this attempt has failed.
 
@@ -185,8 +174,7 @@ class Claim:
             object.__setattr__(self, "_chained", (*(self._chained or ()), *jobs))
 
     def on_success(self, callback: Callable[[Any], Any]) -> None:
-        """
-        Call *callback* with a session if this job succeeds, in the transaction that sets its state to ``done``.
+        """Call *callback* with a session if this job succeeds, in the transaction that sets its state to ``done``.
 
         If the callback raises, the transaction is rolled back, and this attempt has failed. In an ``async def`` handler
         of a queue with an ``AsyncEngine`` the callback must be ``async`` and gets an ``AsyncSession``. In all other
@@ -208,9 +196,7 @@ class Claim:
 
 
 def interrupt(claim: Claim, cause: Interruption) -> None:
-    """
-    Set the cause of an interruption, and wake the handler if it waits. A later cause replaces an earlier one.
-    """
+    """Set the cause of an interruption, and wake the handler if it waits. A later cause replaces an earlier one."""
     with _interrupting:
         object.__setattr__(claim, "_cause", cause)
         waker = claim._waker  # noqa: SLF001 - this module owns it
@@ -219,31 +205,24 @@ def interrupt(claim: Claim, cause: Interruption) -> None:
 
 
 def renewed(claim: Claim, until: datetime) -> None:
-    """
-    Set the new end of the lease of *claim*.
-    """
+    """Set the new end of the lease of *claim*."""
     object.__setattr__(claim, "_until", until)
 
 
 def annotate(claim: Claim, meta: str) -> None:
-    """
-    Set the ``meta`` of the claim's row, as JSON text.
-    """
+    """Set the ``meta`` of the claim's row, as JSON text."""
     object.__setattr__(claim, "_meta", meta)
 
 
 def meta_of(claim: Claim) -> str | None:
-    """
-    Return the ``meta`` of the claim's row as JSON text; ``None`` if it has none. The text may be any JSON.
-    """
+    """Return the ``meta`` of the claim's row as JSON text; ``None`` if it has none. The text may be any JSON."""
     found: str | None = getattr(claim, "_meta", None)
     return found
 
 
 def has_effects(claim: Claim) -> bool:
-    """
-    Return whether *claim* has jobs or callbacks, which the settling transaction has to run. If not, close the claim:
-    from then on nothing can be added.
+    """Return whether *claim* has jobs or callbacks, which the settling transaction has to run. If not, close the
+    claim: from then on nothing can be added.
     """
     with _adding:
         has_some = bool(claim._chained or claim._callbacks)  # noqa: SLF001 - this module owns them
@@ -253,9 +232,7 @@ def has_effects(claim: Claim) -> bool:
 
 
 def callback(claim: Claim, number: int) -> Callable[[Any], Any] | None:
-    """
-    Return the function that was added to *claim* as *number*, from 0. If there is none, close the claim.
-    """
+    """Return the function that was added to *claim* as *number*, from 0. If there is none, close the claim."""
     with _adding:
         added = claim._callbacks or ()  # noqa: SLF001 - this module owns it
         if number < len(added):
@@ -265,7 +242,5 @@ def callback(claim: Claim, number: int) -> Callable[[Any], Any] | None:
 
 
 def chained(claim: Claim) -> tuple[Job, ...]:
-    """
-    Return the jobs to enqueue if the job succeeds. These are all of them once *claim* is closed.
-    """
+    """Return the jobs to enqueue if the job succeeds. These are all of them once *claim* is closed."""
     return claim._chained or ()  # noqa: SLF001 - this module owns it

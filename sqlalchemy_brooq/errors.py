@@ -1,5 +1,4 @@
-"""
-What this library raises, and what a handler may raise at it.
+"""What this library raises, and what a handler may raise at it.
 
 ::
 
@@ -36,20 +35,17 @@ from datetime import timedelta
 from typing import TypeVar
 from uuid import UUID
 
-from sqlalchemy_brooq.durations import parse_duration, shown
+from sqlalchemy_brooq.util.durations import parse_duration, short_repr
 
 E = TypeVar("E", bound=BaseException)
 
 
 class BrooqError(Exception):
-    """
-    The base class of all errors that this library raises in its callers.
-    """
+    """The base class of all errors that this library raises in its callers."""
 
 
 class ConfigError(BrooqError, ValueError):
-    """
-    Settings are not valid. `problems` has all problems, not only the first one.
+    """Settings are not valid. `problems` has all problems, not only the first one.
 
     Args:
         problems: A text for each problem.
@@ -64,20 +60,17 @@ class ConfigError(BrooqError, ValueError):
 
 
 class InvalidJob(BrooqError, ValueError):  # noqa: N818 - names the caller's situation
-    """
-    A job can't be enqueued or replayed, because of its topic, key, priority, time or state, or an id is not a UUID.
+    """A job can't be enqueued or replayed, because of its topic, key, priority, time or state, or an id is not a
+    UUID.
     """
 
 
 class PayloadError(InvalidJob):
-    """
-    PostgreSQL's ``jsonb`` can't store a payload; no SQL was sent.
-    """
+    """PostgreSQL's ``jsonb`` can't store a payload; no SQL was sent."""
 
 
 class InvalidPayload(BrooqError, ValueError):  # noqa: N818 - names the handler's situation
-    """
-    The payload does not match the type that the handler's parameter is annotated with.
+    """The payload does not match the type that the handler's parameter is annotated with.
 
     A handler may also raise it after checks of its own. The option ``on_invalid`` decides what happens to the job.
 
@@ -95,20 +88,15 @@ class InvalidPayload(BrooqError, ValueError):  # noqa: N818 - names the handler'
 
 
 class RegistrationError(BrooqError, ValueError):
-    """
-    A handler or callback can't be registered.
-    """
+    """A handler or callback can't be registered."""
 
 
 class ProtectedColumn(BrooqError, AttributeError):  # noqa: N818 - names the caller's situation
-    """
-    An attribute of a stored job was assigned that only the engine may change.
-    """
+    """An attribute of a stored job was assigned that only the engine may change."""
 
 
 class JobNotFound(BrooqError, LookupError):  # noqa: N818 - the contract's name
-    """
-    There is no job with this id.
+    """There is no job with this id.
 
     Args:
         job_id: The id.
@@ -123,26 +111,19 @@ class JobNotFound(BrooqError, LookupError):  # noqa: N818 - the contract's name
 
 
 class SchemaMismatch(BrooqError, RuntimeError):  # noqa: N818 - names the caller's situation
-    """
-    The table ``job`` is missing, or not of the revision that this version needs.
-    """
+    """The table ``job`` is missing, or not of the revision that this version needs."""
 
 
 class LifecycleError(BrooqError, RuntimeError):
-    """
-    A method such as ``start``, ``stop`` or ``close`` was called at the wrong time or in the wrong place.
-    """
+    """A method such as ``start``, ``stop`` or ``close`` was called at the wrong time or in the wrong place."""
 
 
 class TransactionMisused(BrooqError, RuntimeError):  # noqa: N818 - names the caller's situation
-    """
-    A handler or callback has ended the transaction that it was given, or has changed its job's own row in it.
-    """
+    """A handler or callback has ended the transaction that it was given, or has changed its job's own row in it."""
 
 
 class Signal(Exception):  # noqa: N818 - said, not suffered
-    """
-    The base class of the exceptions by which a handler decides what happens to its job.
+    """The base class of the exceptions by which a handler decides what happens to its job.
 
     They are ordinary exceptions. They are also found as the cause of another exception, as in ``raise MailServerDown
     from brooq.RetryLater("5m")``, and in exception groups.
@@ -150,8 +131,7 @@ class Signal(Exception):  # noqa: N818 - said, not suffered
 
 
 class RetryLater(Signal):
-    """
-    Let the attempt fail, and try again after *delay*.
+    """Let the attempt fail, and try again after *delay*.
 
     The delay is limited to the handler's ``backoff_max``. If this was the last attempt, the job is dead.
 
@@ -167,59 +147,46 @@ class RetryLater(Signal):
     def __init__(self, delay: timedelta | str, message: str | None = None) -> None:
         if not isinstance(delay, timedelta | str):
             raise TypeError(
-                f"RetryLater takes a timedelta, or text such as '30s', not {type(delay).__name__} {shown(delay)}"
+                f"RetryLater takes a timedelta, or text such as '30s', not {type(delay).__name__} {short_repr(delay)}"
             )
         self.delay = parse_duration(delay)
         super().__init__(message or f"retry in {self.delay}")
 
 
 class PreserveAttempt(Signal):
-    """
-    Let the attempt fail and try again later, but don't count the attempt: the job can't be dead because of it.
-    """
+    """Let the attempt fail and try again later, but don't count the attempt: the job can't be dead because of it."""
 
 
 class CancelJob(Signal):
-    """
-    Cancel the job, even if it has attempts left.
-    """
+    """Cancel the job, even if it has attempts left."""
 
 
 class Interruption(BaseException):
-    """
-    The base class of the reasons for which the engine interrupts a handler.
+    """The base class of the reasons for which the engine interrupts a handler.
 
     It derives from ``BaseException``, so that ``except Exception`` in a handler doesn't catch it.
     """
 
 
 class AttemptTimeout(Interruption):
-    """
-    The attempt has taken longer than its ``attempt_timeout``.
-    """
+    """The attempt has taken longer than its ``attempt_timeout``."""
 
 
 class MaxExecutionExceeded(Interruption):
-    """
-    The attempt has ignored its first timeout, and has taken longer than its ``max_execution_timeout``.
-    """
+    """The attempt has ignored its first timeout, and has taken longer than its ``max_execution_timeout``."""
 
 
 class LeaseLost(Interruption):
-    """
-    The worker no longer holds the job: it was canceled or requeued, or its lease could not be renewed.
-    """
+    """The worker no longer holds the job: it was canceled or requeued, or its lease could not be renewed."""
 
 
 class Shutdown(Interruption):
-    """
-    The worker is stopping, and its grace period is over.
-    """
+    """The worker is stopping, and its grace period is over."""
 
 
 def delay_of(error: BaseException) -> timedelta | None:
-    """
-    Return the delay, a ``timedelta``, of a `RetryLater` that is *error*, one of its causes, or a member of its group.
+    """Return the delay, a ``timedelta``, of a `RetryLater` that is *error*, one of its causes, or a member of its
+    group.
 
     Returns ``None`` if there is none.
     """
@@ -228,8 +195,8 @@ def delay_of(error: BaseException) -> timedelta | None:
 
 
 def find_in(error: BaseException, kind: type[E]) -> E | None:
-    """
-    Return the first exception of type *kind* among *error*, its causes (``raise … from``) and the members of groups.
+    """Return the first exception of type *kind* among *error*, its causes (``raise … from``) and the members of
+    groups.
     """
     seen: set[int] = set()
     queue = [error]

@@ -1,5 +1,4 @@
-"""
-Checks that PostgreSQL's ``jsonb`` can store a payload, before any SQL is sent, and copies payloads.
+"""Checks that PostgreSQL's ``jsonb`` can store a payload, before any SQL is sent, and copies payloads.
 
 The content of a payload is otherwise not interpreted.
 """
@@ -33,8 +32,7 @@ Serializer = Callable[[Any], str]
 
 
 def copied(payload: Any) -> Any:
-    """
-    Return a copy of *payload*, as ``jsonb`` would return it.
+    """Return a copy of *payload*, as ``jsonb`` would return it.
 
     Objects of dataclasses, and of classes of pydantic and msgspec, are converted to JSON values. Other objects, such as
     a ``datetime``, are copied as they are, since the engine's serializer may support them: `encoded` checks that when
@@ -54,8 +52,7 @@ def copied(payload: Any) -> Any:
 
 
 def encoded(payload: Any, serializer: Serializer | None = None, what: str = _PAYLOAD) -> str:
-    """
-    Return *payload* as JSON text that ``jsonb`` accepts.
+    """Return *payload* as JSON text that ``jsonb`` accepts.
 
     Args:
         payload: Any JSON value.
@@ -77,9 +74,7 @@ def encoded(payload: Any, serializer: Serializer | None = None, what: str = _PAY
 
 
 def _place_of_foreign(payload: Any, serializer: Serializer) -> str:
-    """
-    Return the keys, with dots between them, that lead to the first object which *serializer* can't encode.
-    """
+    """Return the keys, with dots between them, that lead to the first object which *serializer* can't encode."""
     path: list[str] = []
     while found := next(filter(lambda pair: _is_foreign(pair[1], serializer), _parts(payload)), None):
         key, payload = found
@@ -134,9 +129,7 @@ def _deep_copy(payload: Any) -> Any:
 
 
 class _ForeignType(PayloadError):  # noqa: N818 - names what was found
-    """
-    The payload has an object that the standard library can't encode. The engine's serializer may be able to.
-    """
+    """The payload has an object that the standard library can't encode. The engine's serializer may be able to."""
 
 
 #: Made once: ``json.dumps`` with these options would make one for each job.
@@ -144,9 +137,7 @@ _dumps: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators
 
 
 def _check_json(text: Any, what: str) -> None:
-    """
-    Raise `PayloadError` if *text*, which the consumer's serializer has returned, is not JSON.
-    """
+    """Raise `PayloadError` if *text*, which the consumer's serializer has returned, is not JSON."""
     if not isinstance(text, str):
         raise PayloadError(f"the engine's json_serializer returned {type(text).__name__}, where SQLAlchemy takes text")
     try:
@@ -169,9 +160,7 @@ def _finite(number: str) -> float:
 
 
 def _accepted(text: str, what: str) -> str:
-    """
-    Return *text*; raise `PayloadError` if ``jsonb`` can't store something in it.
-    """
+    """Return *text*; raise `PayloadError` if ``jsonb`` can't store something in it."""
     if text.count("[") + text.count("{") > MAX_DEPTH and _depth(text) > MAX_DEPTH:
         raise _too_deep(what)
     if "\\u" in text:
@@ -190,9 +179,7 @@ def _accepted(text: str, what: str) -> str:
 
 
 def _depth(text: str) -> int:
-    """
-    Return the number of levels to which arrays and objects are nested in the JSON *text*.
-    """
+    """Return the number of levels to which arrays and objects are nested in the JSON *text*."""
     deepest = depth = 0
     quoted = escaped = False
     for character in text:
@@ -214,8 +201,7 @@ def _too_deep(what: str = _PAYLOAD) -> PayloadError:
 
 
 def _refuse_what_no_serializer_mends(payload: Any) -> None:
-    """
-    Raise `PayloadError` for strings and numbers that ``jsonb`` can't store, in a payload that we can't encode
+    """Raise `PayloadError` for strings and numbers that ``jsonb`` can't store, in a payload that we can't encode
     ourselves.
     """
     for leaf in _leaves(payload):

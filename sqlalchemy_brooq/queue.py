@@ -1,9 +1,6 @@
-"""
-The `Queue`: registers handlers, enqueues jobs in transactions of its own, and runs the worker of this process.
+"""What a `Queue` is made of, for the testing kit, the doctor and the dashboard.
 
-It decides which of its methods may be called before, during and after the run of the worker. Other modules do the work:
-`registry` keeps the handlers, `database` the engines, and `worker` runs the jobs. Creating a queue connects to no
-database and starts no thread.
+No other module reads a queue's private attributes.
 """
 
 from __future__ import annotations
@@ -11,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
-from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack, cast, overload
 from uuid import UUID
 
 from prometheus_client import CollectorRegistry
@@ -22,32 +19,38 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import aio, producer
 from sqlalchemy_brooq.config import CallKeywords, Config, ConfigKeywords, HandlerKeywords, HandlerOptions
-from sqlalchemy_brooq.database import Database, at_named_level
-from sqlalchemy_brooq.decorating import Handlers, TransactionalHandlers
+from sqlalchemy_brooq.db.connection import await_server
+from sqlalchemy_brooq.db.engines import Database, at_named_level
+from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.foreground import work
-from sqlalchemy_brooq.metrics import Metrics
-from sqlalchemy_brooq.model import Job, checked_topic
-from sqlalchemy_brooq.registry import Registry
-from sqlalchemy_brooq.schema import check_schema
-from sqlalchemy_brooq.vocabulary import Enqueued, JobEvent
-from sqlalchemy_brooq.worker.aioloop import in_thread, running_loop
-from sqlalchemy_brooq.worker.connection import await_server
-from sqlalchemy_brooq.worker.engine import Health, StopReport, Worker
+from sqlalchemy_brooq.handlers import Handlers, Registry, TransactionalHandlers
+from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.states import Enqueued, JobEvent
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.util.forks import register_after_fork
+from sqlalchemy_brooq.worker.attempt import Handler
+from sqlalchemy_brooq.worker.eventloop import in_thread, running_loop
+from sqlalchemy_brooq.worker.events import Callbacks
 from sqlalchemy_brooq.worker.executor import in_handler_of
-from sqlalchemy_brooq.worker.forks import in_each_child
-from sqlalchemy_brooq.worker.running import Around
-from sqlalchemy_brooq.worker.setup import Setup
-from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.worker.runner import Around
+from sqlalchemy_brooq.worker.signals import StopSignals, work
+from sqlalchemy_brooq.worker.worker import Health, Setup, StopReport, Worker
+
+# The `Queue`: registers handlers, enqueues jobs in transactions of its own, and runs the worker of this process.
+#
+# It decides which of its methods may be called before, during and after the run of the worker. Other modules do the
+# work:
+# `registry` keeps the handlers, `database` the engines, and `worker` runs the jobs. Creating a queue connects to no
+# database and starts no thread.
+
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Queue:
-    """
-    A queue in the database of *engine*: its handlers, and the worker that runs them in this process.
+    """A queue in the database of *engine*: its handlers, and the worker that runs them in this process.
 
     Args:
         engine: The consumer's ``Engine`` or ``AsyncEngine`` on PostgreSQL.
@@ -80,13 +83,13 @@ class Queue:
         self._around = around
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
-        self.metrics.count_enqueued(producer.subscribe)
+        self.metrics.count_enqueued(api.subscribe)
         self._lifecycle = threading.Lock()
         self._worker: Worker | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
         self._closed = False
-        in_each_child(self._forked)
+        register_after_fork(self._forked)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "running" if self._worker else "idle"
@@ -96,9 +99,7 @@ class Queue:
 
     @property
     def topics(self) -> frozenset[str]:
-        """
-        The topics that have a handler in this queue.
-        """
+        """The topics that have a handler in this queue."""
         return frozenset(self._registry.handlers)
 
     @overload
@@ -112,8 +113,7 @@ class Queue:
     @overload
     def handler(self, topic: str, **options: Unpack[HandlerKeywords]) -> Callable[[Function], Function]: ...
     def handler(self, topic: str, **options: Any) -> Callable[[Any], Any]:
-        """
-        Decorate a function, ``def`` or ``async def``, as the handler of *topic*; see `register`.
+        """Decorate a function, ``def`` or ``async def``, as the handler of *topic*; see `register`.
 
         Args:
             topic: The topic to handle.
@@ -135,8 +135,7 @@ class Queue:
         return register
 
     def register(self, topic: str, function: Callable[..., Any], options: HandlerOptions | None = None) -> None:
-        """
-        Make *function* the handler of *topic*.
+        """Make *function* the handler of *topic*.
 
         The function is called with the `Claim`. With the option ``transactional`` it also gets a session. If a
         parameter after the claim is annotated with a dataclass, a TypedDict, a msgspec Struct or a pydantic model, it
@@ -153,15 +152,14 @@ class Queue:
             RegistrationError: The topic has a handler already, the queue was started, or the function can't be called
                 like that.
         """
-        checked_topic(topic)
+        validate_topic(topic)
         with self._lifecycle:
             if self._was_started():
                 raise RegistrationError(f"handler for {topic!r} refused: register handlers before start()")
             self._registry.add(topic, function, options or HandlerOptions(), self.config)
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
-        """
-        Call *callback* with a `JobEvent` after each *event* of a job of this queue's worker.
+        """Call *callback* with a `JobEvent` after each *event* of a job of this queue's worker.
 
         Callbacks run one after the other on a separate thread, so they don't delay jobs. Exceptions are logged. If
         callbacks are too slow, events are dropped: use them for alerts and statistics, not for work that must be done.
@@ -180,8 +178,7 @@ class Queue:
             self._registry.call_on(event, callback)
 
     def reconfigure(self, **settings: Unpack[ConfigKeywords]) -> None:
-        """
-        Change settings before the queue is started. Options that a handler has set for itself stay as they are.
+        """Change settings before the queue is started. Options that a handler has set for itself stay as they are.
 
         ``brooq-worker run`` uses it for its options and for the environment.
 
@@ -202,8 +199,8 @@ class Queue:
     # -- enqueuing in transactions of their own
 
     def begin(self) -> AbstractContextManager[Session]:
-        """
-        Return a context manager that lends a session in a transaction, to enqueue jobs together with other writes.
+        """Return a context manager that lends a session in a transaction, to enqueue jobs together with other
+        writes.
 
         The transaction commits at the end of the block, and rolls back if the block raises. The session comes from the
         queue's ``session_factory``, if it has one.
@@ -214,14 +211,11 @@ class Queue:
         return self._database.begin()
 
     def abegin(self) -> AbstractAsyncContextManager[AsyncSession]:
-        """
-        `begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others.
-        """
+        """`begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others."""
         return self._database.abegin()
 
     def enqueue(self, job: Job) -> Enqueued:
-        """
-        Enqueue *job* in a transaction of its own.
+        """Enqueue *job* in a transaction of its own.
 
         The object does not become part of a session. Its ``id`` is that of the row afterwards.
 
@@ -230,11 +224,10 @@ class Queue:
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
         with self._database.plain("enqueue", "aenqueue").connect() as connection:
-            return producer.enqueue_alone(connection, job)
+            return api.enqueue_alone(connection, job)
 
     def cancel(self, job_id: UUID | str) -> bool:
-        """
-        Cancel the job *job_id* in a transaction of its own.
+        """Cancel the job *job_id* in a transaction of its own.
 
         Returns:
             Whether this call canceled it; False if it was done, dead or canceled already.
@@ -246,28 +239,23 @@ class Queue:
         """
         with Session(self._database.plain("cancel", "acancel")) as session, session.begin():
             at_named_level(session)
-            return producer.cancel(session, job_id)
+            return api.cancel(session, job_id)
 
     async def aenqueue(self, job: Job) -> Enqueued:
-        """
-        `enqueue` for a queue with an ``AsyncEngine``.
-        """
+        """`enqueue` for a queue with an ``AsyncEngine``."""
         async with self._database.asyncs("aenqueue", "enqueue").connect() as connection:
-            return await connection.run_sync(producer.enqueue_alone, job)
+            return await connection.run_sync(api.enqueue_alone, job)
 
     async def acancel(self, job_id: UUID | str) -> bool:
-        """
-        `cancel` for a queue with an ``AsyncEngine``.
-        """
+        """`cancel` for a queue with an ``AsyncEngine``."""
         async with AsyncSession(self._database.asyncs("acancel", "cancel")) as session, session.begin():
             await session.run_sync(at_named_level)
-            return await aio.acancel(session, job_id)
+            return await api.acancel(session, job_id)
 
     # -- the worker of this process
 
     def start(self) -> None:
-        """
-        Start the worker, and return once it has connected and checked the schema.
+        """Start the worker, and return once it has connected and checked the schema.
 
         If it is called in a running event loop, ``async def`` handlers run in that loop.
 
@@ -278,9 +266,7 @@ class Queue:
         self._start(running_loop())
 
     async def astart(self) -> None:
-        """
-        `start`, without blocking the running loop. If it is canceled, it first stops what has started.
-        """
+        """`start`, without blocking the running loop. If it is canceled, it first stops what has started."""
         loop = asyncio.get_running_loop()
         starting = asyncio.ensure_future(in_thread(lambda: self._start(loop)))
         try:
@@ -292,8 +278,8 @@ class Queue:
             raise
 
     def stop(self) -> StopReport | None:
-        """
-        Stop claiming, wait for running handlers for up to ``shutdown_grace``, interrupt the others, and end the worker.
+        """Stop claiming, wait for running handlers for up to ``shutdown_grace``, interrupt the others, and end the
+        worker.
 
         The job of a handler that ignores its interruption runs again once its lease has expired.
 
@@ -309,14 +295,11 @@ class Queue:
             return self._stop()
 
     async def astop(self) -> StopReport | None:
-        """
-        `stop`, without blocking the running loop.
-        """
+        """`stop`, without blocking the running loop."""
         return await in_thread(self.stop)
 
     def close(self) -> None:
-        """
-        Stop the worker, and close the queue's own connections. The queue can't be started again.
+        """Stop the worker, and close the queue's own connections. The queue can't be started again.
 
         The engine that you gave to the queue stays open.
         """
@@ -329,9 +312,7 @@ class Queue:
                 self._database.close()
 
     async def aclose(self) -> None:
-        """
-        `close`, without blocking the running loop.
-        """
+        """`close`, without blocking the running loop."""
         await in_thread(self.close)
 
     def __enter__(self) -> Self:
@@ -349,8 +330,7 @@ class Queue:
         await self.aclose()
 
     def run(self, *, ready: Callable[[], None] | None = None, signals: StopSignals | None = None) -> StopReport:
-        """
-        Start the worker, wait for SIGINT or SIGTERM, and stop it. Must be called in the main thread.
+        """Start the worker, wait for SIGINT or SIGTERM, and stop it. Must be called in the main thread.
 
         A second signal ends the grace period at once. The previous signal handlers are restored afterwards. If the
         server can't be reached yet, it waits; an error such as a wrong password is raised. It also ends if hung
@@ -370,12 +350,10 @@ class Queue:
         # Before we take over the signals: while it waits for the server, they still end the process.
         await_server(self._plain_source(), check_schema)
         with signals or StopSignals() as heard:
-            return work(self, heard, hurry=self._hurry, ready=ready)
+            return work(self, heard, force_stop=self._hurry, ready=ready)
 
     def health(self) -> Health | None:
-        """
-        Return the health of the worker; ``None`` if no worker is running.
-        """
+        """Return the health of the worker; ``None`` if no worker is running."""
         worker = self._worker
         return worker.health() if worker is not None else None
 
@@ -383,19 +361,17 @@ class Queue:
         return self._worker is not None or self._closed
 
     def _forked(self) -> None:
-        """
-        Reset the queue in a forked child process: the worker and its connections belong to the parent.
-        """
+        """Reset the queue in a forked child process: the worker and its connections belong to the parent."""
         self._lifecycle = threading.Lock()
         worker, self._worker, self._loop = self._worker, None, None
         if worker is not None:
-            worker.leave_to_parent()
-        self._database.leave_to_parent()
+            worker.detach_after_fork()
+        self._database.detach_after_fork()
 
     def _hurry(self) -> None:
         worker = self._worker
         if worker is not None:
-            worker.hurry()
+            worker.force_stop()
 
     def _start(self, loop: asyncio.AbstractEventLoop | None) -> None:
         with self._lifecycle:
@@ -412,7 +388,7 @@ class Queue:
             self._worker, self._loop = worker, loop
             self.metrics.workers(self.config.workers)
             self.metrics.serve(self.topics)
-            self._unsubscribe = producer.subscribe(self._enqueued)
+            self._unsubscribe = api.subscribe(self._enqueued)
 
     def _refuse_to_wait_for_itself(self) -> None:
         if self._loop is not None and running_loop() is self._loop:
@@ -433,9 +409,9 @@ class Queue:
             self._worker = self._loop = None
             self.metrics.workers(-self.config.workers)
 
-    def _enqueued(self, note: producer.EnqueuedNote) -> None:
-        """
-        Wake the worker for what a transaction of this process has committed: new jobs, or cancels of its own jobs.
+    def _enqueued(self, note: api.EnqueuedNote) -> None:
+        """Wake the worker for what a transaction of this process has committed: new jobs, or cancels of its own
+        jobs.
         """
         worker = self._worker
         if worker is None:
@@ -446,7 +422,43 @@ class Queue:
             worker.look_at_leases()
 
     def _plain_source(self) -> Engine:
-        """
-        Return the psycopg engine that the worker connects with.
-        """
+        """Return the psycopg engine that the worker connects with."""
         return self._database.worker_engine(plain=self.config.wakeup == "poll")
+
+
+class Parts(NamedTuple):
+    """What a queue is made of."""
+
+    engine: Engine | AsyncEngine
+    """The engine that the consumer gave."""
+    handlers: Mapping[str, Handler]
+    """The handlers by topic."""
+    sessions: Callable[[], Session]
+    """Makes the sessions of plain handlers."""
+    async_sessions: Callable[[], AsyncSession] | None
+    """Makes the sessions of ``async def`` handlers; ``None`` if the engine is a plain one."""
+    around: Around | None
+    callbacks: Callbacks
+    plain_source: Callable[[], Engine]
+    """Returns the psycopg engine that a worker of the queue connects with."""
+
+
+def parts_of(queue: Queue) -> Parts:
+    """Return what *queue* is made of.
+
+    Raises:
+        TypeError: It is something else, such as an engine.
+    """
+    if not isinstance(queue, Queue):
+        raise TypeError(f"a Queue is needed here, not {type(queue).__name__}")
+    database, registry = queue._database, queue._registry  # noqa: SLF001 - see above
+    engine = database.engine
+    return Parts(
+        engine,
+        registry.handlers,
+        database.sessions(engine.sync_engine if isinstance(engine, AsyncEngine) else engine),
+        database.async_sessions(),
+        queue._around,  # noqa: SLF001
+        registry.callbacks,
+        queue._plain_source,  # noqa: SLF001
+    )

@@ -1,5 +1,4 @@
-"""
-Turns OpenTelemetry tracing on and off for the whole process. It is off by default.
+"""Turns OpenTelemetry tracing on and off for the whole process. It is off by default.
 
 OpenTelemetry is imported only when it is turned on; `spans` then creates the spans.
 """
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:  # the extra "otel" may not be installed
     from opentelemetry.trace import TracerProvider
 
-    from sqlalchemy_brooq.spans import Tracing
+    from sqlalchemy_brooq.telemetry.spans import Tracing
 
 __all__ = ["disable", "enable"]
 
@@ -20,8 +19,7 @@ active: Tracing | None = None
 
 
 def enable(tracer_provider: TracerProvider | None = None) -> None:
-    """
-    Turn tracing on: enqueued jobs store the current span, and each run of a handler gets a span.
+    """Turn tracing on: enqueued jobs store the current span, and each run of a handler gets a span.
 
     A second call replaces the provider.
 
@@ -33,7 +31,7 @@ def enable(tracer_provider: TracerProvider | None = None) -> None:
     """
     global active  # noqa: PLW0603 - a process has one switch: `session.add` knows no queue
     try:
-        from sqlalchemy_brooq.spans import Tracing
+        from sqlalchemy_brooq.telemetry.spans import Tracing
     except ModuleNotFoundError as error:
         if not (error.name or "").startswith("opentelemetry"):
             raise
@@ -44,8 +42,6 @@ def enable(tracer_provider: TracerProvider | None = None) -> None:
 
 
 def disable() -> None:
-    """
-    Turn tracing off. The spans of running handlers are still ended.
-    """
+    """Turn tracing off. The spans of running handlers are still ended."""
     global active  # noqa: PLW0603 - see enable()
     active = None

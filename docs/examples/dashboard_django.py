@@ -1,5 +1,4 @@
-"""
-The ``wsgi.py`` of a Django project, with the dashboard under /queue for users with ``is_staff``.
+"""The ``wsgi.py`` of a Django project, with the dashboard under /queue for users with ``is_staff``.
 
     export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
     export SECRET_KEY=$(openssl rand -hex 32)

@@ -1,10 +1,9 @@
-"""
-A FastAPI application with the dashboard under /queue, for those of its users who are staff.
+"""A FastAPI application with the dashboard under /queue, for those of its users who are staff.
 
-    export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
-    export SECRET_KEY=$(openssl rand -hex 32)
-    brooq-worker migrate
-    uvicorn dashboard_fastapi:app
+export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
+export SECRET_KEY=$(openssl rand -hex 32)
+brooq-worker migrate
+uvicorn dashboard_fastapi:app
 """
 
 from __future__ import annotations

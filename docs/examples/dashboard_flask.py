@@ -1,10 +1,9 @@
-"""
-A Flask application with the dashboard under /queue, for those of its users who are staff.
+"""A Flask application with the dashboard under /queue, for those of its users who are staff.
 
-    export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
-    export SECRET_KEY=$(openssl rand -hex 32)
-    brooq-worker migrate
-    flask --app dashboard_flask run
+export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
+export SECRET_KEY=$(openssl rand -hex 32)
+brooq-worker migrate
+flask --app dashboard_flask run
 """
 
 from __future__ import annotations

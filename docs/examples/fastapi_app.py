@@ -1,5 +1,5 @@
-"""
-A FastAPI application that enqueues in the transaction of the request, and works its jobs off in the same event loop.
+"""A FastAPI application that enqueues in the transaction of the request, and works its jobs off in the same event
+loop.
 
     export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
     brooq-worker migrate

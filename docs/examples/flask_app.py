@@ -1,11 +1,10 @@
-"""
-A Flask application that enqueues through ``db.session``, in the transaction of the request.
+"""A Flask application that enqueues through ``db.session``, in the transaction of the request.
 
-    export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
-    brooq-worker migrate
-    flask --app flask_app create-tables
-    flask --app flask_app run
-    brooq-worker run flask_app:queue    # beside it: the worker, in a process of its own
+export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
+brooq-worker migrate
+flask --app flask_app create-tables
+flask --app flask_app run
+brooq-worker run flask_app:queue    # beside it: the worker, in a process of its own
 """
 
 from __future__ import annotations

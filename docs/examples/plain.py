@@ -1,10 +1,9 @@
-"""
-Takes an order, and enqueues its confirmation in the same transaction: there is never one without the other.
+"""Takes an order, and enqueues its confirmation in the same transaction: there is never one without the other.
 
-    export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
-    brooq-worker migrate
-    python plain.py                 # takes an order, and runs jobs until it is confirmed
-    brooq-worker run plain:queue    # or a worker in a process of its own
+export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
+brooq-worker migrate
+python plain.py                 # takes an order, and runs jobs until it is confirmed
+brooq-worker run plain:queue    # or a worker in a process of its own
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""
-The command ``brooq-worker``. Each subcommand has a module of its own.
+"""The command ``brooq-worker``. Each subcommand has a module of its own.
 
 Errors that a user can cause are printed as one line each, without a traceback. The exit code is 0 if the command
 succeeded, 1 if it failed, and 2 if its arguments or settings were wrong.
@@ -20,11 +19,11 @@ from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.cli.check import check_command
 from sqlalchemy_brooq.cli.config import config_command
 from sqlalchemy_brooq.cli.demo import demo_command
-from sqlalchemy_brooq.cli.endings import Failed
+from sqlalchemy_brooq.cli.errors import Failed
 from sqlalchemy_brooq.cli.jobs import jobs_command, show_command
 from sqlalchemy_brooq.cli.migrate import migrate_command
 from sqlalchemy_brooq.cli.operate import cancel_command, replay_command
-from sqlalchemy_brooq.cli.printing import speak_any_text
+from sqlalchemy_brooq.cli.output import speak_any_text
 from sqlalchemy_brooq.cli.run import run_command
 from sqlalchemy_brooq.cli.stats import stats_command
 from sqlalchemy_brooq.cli.web import web_command
@@ -36,21 +35,15 @@ UNWRITABLE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EI
 
 
 class Commands(click.Group):
-    """
-    The group of subcommands. If the output can't be written, the command fails with a message.
-    """
+    """The group of subcommands. If the output can't be written, the command fails with a message."""
 
     def make_context(self, *arguments: Any, **extra: Any) -> click.Context:
-        """
-        Read the arguments, and print the help or the version if they ask for it.
-        """
+        """Read the arguments, and print the help or the version if they ask for it."""
         with _writing():
             return super().make_context(*arguments, **extra)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """
-        Run the subcommand.
-        """
+        """Run the subcommand."""
         with _writing():
             return super().invoke(ctx)
 
@@ -69,8 +62,7 @@ def _writing() -> Iterator[None]:
 @click.group(cls=Commands, name="brooq-worker", context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="brooq-worker", message="%(prog)s %(version)s")
 def main() -> None:
-    """
-    Run and manage the background jobs in your PostgreSQL database.
+    """Run and manage the background jobs in your PostgreSQL database.
 
     A setting is read from the options, then from the environment, then from a .env file in the current folder or above
     it (if python-dotenv is installed).

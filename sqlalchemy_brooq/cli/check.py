@@ -1,6 +1,4 @@
-"""
-``brooq-worker check``: prints what the examination of `doctor` finds, and what to do about it.
-"""
+"""``brooq-worker check``: prints what the examination of `doctor` finds, and what to do about it."""
 
 from __future__ import annotations
 
@@ -15,15 +13,14 @@ from typing import Any, Final, cast
 import click
 from sqlalchemy import Engine
 
+from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
 from sqlalchemy_brooq.cli.database import database_engine, database_options, duration
-from sqlalchemy_brooq.cli.endings import FAILED, explained, masked
-from sqlalchemy_brooq.cli.printing import GAP, print_json_array, room_on_stdout, safe
+from sqlalchemy_brooq.cli.errors import FAILED, explained, masked
+from sqlalchemy_brooq.cli.output import GAP, print_json_array, room_on_stdout, safe
 from sqlalchemy_brooq.cli.settings import load_dotenv, settings_over
 from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.doctor import Finding, Level, examine
-from sqlalchemy_brooq.parts import parts_of
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, parts_of
 
 LEVEL_WIDTH: Final = max(map(len, Level))
 NARROWEST: Final = 40
@@ -62,8 +59,7 @@ def check_command(
     database_url: str | None,
     schema: str | None,
 ) -> None:
-    """
-    Look for problems in the database and the table, and suggest solutions. The command changes nothing.
+    """Look for problems in the database and the table, and suggest solutions. The command changes nothing.
 
     Name every MODULE:QUEUE that your workers run, to find topics without a handler. The command then uses the database
     of the first queue, unless you name another one with --database-url.
@@ -85,9 +81,7 @@ def check_command(
 
 @contextlib.contextmanager
 def _engine(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
-    """
-    Yield an engine for the database of the options, or else for that of the first queue.
-    """
+    """Yield an engine for the database of the options, or else for that of the first queue."""
     if url is not None or not queues:
         with database_engine(url, schema) as engine:
             yield engine
@@ -98,12 +92,10 @@ def _engine(queues: Sequence[Queue], url: str | None, schema: str | None) -> Ite
 
 
 def _examined(queues: Sequence[Queue], engine: Engine, old: timedelta, long: timedelta) -> Iterator[Finding]:
-    """
-    Examine the database with the settings that workers started here would use.
-    """
+    """Examine the database with the settings that workers started here would use."""
     given = [queue.config for queue in queues] or [Config()]
     configs = [replace(config, **cast(dict[str, Any], settings_over(config, {}, {}))) for config in given]
-    return examine(
+    return run_checks(
         engine,
         topics=frozenset().union(*(queue.topics for queue in queues)) if queues else None,
         # One worker that looks for expired leases often is enough; one that listens needs notifications.
@@ -115,9 +107,7 @@ def _examined(queues: Sequence[Queue], engine: Engine, old: timedelta, long: tim
 
 
 def _print(findings: Iterable[Finding]) -> None:
-    """
-    Print each finding as soon as it is known: its level, check and text, then a line for each step of the advice.
-    """
+    """Print each finding as soon as it is known: its level, check and text, then a line for each step of the advice."""
     terminal = room_on_stdout()
     room = None if terminal is None else max(terminal, NARROWEST)
     margin = " " * (LEVEL_WIDTH + len(GAP))
@@ -128,9 +118,7 @@ def _print(findings: Iterable[Finding]) -> None:
 
 
 def _wrapped(margin: str, text: str, room: int | None) -> str:
-    """
-    Return *text* after *margin*, wrapped to lines of *room* columns.
-    """
+    """Return *text* after *margin*, wrapped to lines of *room* columns."""
     clean = safe(masked(text))
     if room is None:
         return margin + clean
@@ -148,9 +136,7 @@ def _facts(finding: Finding) -> dict[str, object]:
 
 
 def _watched(findings: Iterable[Finding], levels: set[Level]) -> Iterator[Finding]:
-    """
-    Yield *findings*, and add their levels to *levels*.
-    """
+    """Yield *findings*, and add their levels to *levels*."""
     for finding in findings:
         levels.add(finding.level)
         yield finding

@@ -1,5 +1,4 @@
-"""
-``brooq-worker config``: shows the settings that are in force, and where each one comes from.
+"""``brooq-worker config``: shows the settings that are in force, and where each one comes from.
 
 Tokens and the password of the database URL are masked.
 """
@@ -14,23 +13,19 @@ from typing import Final, NamedTuple
 
 import click
 
-from sqlalchemy_brooq import environment
-from sqlalchemy_brooq.cli.endings import Refused, explained, masked
+from sqlalchemy_brooq import config as environment
+from sqlalchemy_brooq.cli.errors import Refused, explained, masked
 from sqlalchemy_brooq.cli.run import FLAGS, setting_options
 from sqlalchemy_brooq.cli.settings import URL_VARIABLE, database_url, load_dotenv, settings_over
 from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
-from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.environment import Origin
+from sqlalchemy_brooq.config import SETTINGS, Config, Origin, Setting
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.settings import SETTINGS, Setting
 
 NONE: Final = "none"
 
 
 class Row(NamedTuple):
-    """
-    A setting as it is shown.
-    """
+    """A setting as it is shown."""
 
     variable: str
     value: object
@@ -46,8 +41,7 @@ class Row(NamedTuple):
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @setting_options
 def config_command(target: str | None, app_dir: Path, as_json: bool, **options: str | None) -> None:
-    """
-    Show the settings that "run" would use with the same options, environment and folder.
+    """Show the settings that "run" would use with the same options, environment and folder.
 
     Add MODULE:QUEUE to include the settings in your program. Secrets are hidden, and the database is not needed. If
     settings are invalid, the command names all of them, and the exit code is 2.
@@ -68,9 +62,7 @@ def config_command(target: str | None, app_dir: Path, as_json: bool, **options: 
 
 
 def _config(queue: Queue | None, options: Mapping[str, str]) -> tuple[Config | None, list[str]]:
-    """
-    Return the settings in force, or ``None`` and the problems.
-    """
+    """Return the settings in force, or ``None`` and the problems."""
     try:
         with explained():
             over = settings_over(Config() if queue is None else queue.config, options, FLAGS)
@@ -99,9 +91,7 @@ def _settings(
 
 
 def _default(row: Setting, config: Config) -> object:
-    """
-    Return the default of *row*, which may depend on the other settings of *config*.
-    """
+    """Return the default of *row*, which may depend on the other settings of *config*."""
     if row.derived is None:
         return row.plain(row.accept(row.default))
     return row.plain(row.derived.of({name: getattr(config, name) for name in SETTINGS}))
@@ -114,9 +104,7 @@ def _origin(origin: Origin, from_dotenv: Mapping[str, Path]) -> tuple[str, str]:
 
 
 def _database(from_dotenv: Mapping[str, Path]) -> Row:
-    """
-    Return the row of the database URL, which commands without a queue use.
-    """
+    """Return the row of the database URL, which commands without a queue use."""
     set_here = bool(os.environ.get(URL_VARIABLE, "").strip())
     file = environment.secret_file(os.environ, URL_VARIABLE)
     if not set_here and file is None:

@@ -1,6 +1,4 @@
-"""
-The database options of the commands that read and change jobs, and the connections for them.
-"""
+"""The database options of the commands that read and change jobs, and the connections for them."""
 
 from __future__ import annotations
 
@@ -15,12 +13,12 @@ from uuid import UUID
 import click
 from sqlalchemy import Engine, create_engine, event
 
-from sqlalchemy_brooq.browse import Transactions
-from sqlalchemy_brooq.cli.endings import explained
+from sqlalchemy_brooq.admin.jobs import Transactions
+from sqlalchemy_brooq.cli.errors import explained
 from sqlalchemy_brooq.cli.settings import database_url, load_dotenv
-from sqlalchemy_brooq.durations import parse_duration, shown
-from sqlalchemy_brooq.schema import check_schema
-from sqlalchemy_brooq.worker.connection import CONNECT, make_readable, short_transaction
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, make_readable, short_transaction
+from sqlalchemy_brooq.db.schema import check_schema
+from sqlalchemy_brooq.util.durations import parse_duration, short_repr
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -29,9 +27,7 @@ APPLICATION: Final = "brooq-worker"
 
 
 def database_options(function: Function) -> Function:
-    """
-    Decorate a command with ``--database-url`` and ``--schema``.
-    """
+    """Decorate a command with ``--database-url`` and ``--schema``."""
     for option in (_SCHEMA, _URL):
         function = option(function)
     return function
@@ -52,8 +48,7 @@ _SCHEMA: Final = click.option(
 
 @contextlib.contextmanager
 def jobs_database(url: str | None, schema: str | None) -> Iterator[Transactions]:
-    """
-    Check that the table exists, and yield a function that begins short transactions.
+    """Check that the table exists, and yield a function that begins short transactions.
 
     Errors of the library and the database within the ``with`` block end the command with a message.
 
@@ -70,8 +65,7 @@ def jobs_database(url: str | None, schema: str | None) -> Iterator[Transactions]
 
 @contextlib.contextmanager
 def database_engine(url: str | None, schema: str | None, *, connections: int = 2) -> Iterator[Engine]:
-    """
-    Yield an engine for the database that the options or the environment name.
+    """Yield an engine for the database that the options or the environment name.
 
     Args:
         url: The value of ``--database-url``.
@@ -80,7 +74,7 @@ def database_engine(url: str | None, schema: str | None, *, connections: int = 2
     """
     load_dotenv(Path())
     address = database_url(url)
-    defaults = {"connect_timeout": str(CONNECT), "application_name": APPLICATION}
+    defaults = {"connect_timeout": str(CONNECT_TIMEOUT), "application_name": APPLICATION}
     given = {name: value for name, value in defaults.items() if name not in address.query}
     # Nothing of the session's state is used, so that a pooler in transaction mode may stand in between.
     arguments = {**given, "prepare_threshold": None}
@@ -93,9 +87,7 @@ def database_engine(url: str | None, schema: str | None, *, connections: int = 2
 
 
 def duration(text: str) -> timedelta:
-    """
-    Convert the value of an option to a duration.
-    """
+    """Convert the value of an option to a duration."""
     try:
         return parse_duration(text)
     except ValueError as error:
@@ -103,21 +95,17 @@ def duration(text: str) -> timedelta:
 
 
 def parsed_id(text: str) -> UUID:
-    """
-    Convert an argument to the ID of a job. It may have spaces around it, as in the output of psql.
-    """
+    """Convert an argument to the ID of a job. It may have spaces around it, as in the output of psql."""
     try:
         return UUID(text.strip())
     except ValueError:
-        raise click.BadParameter(f"{shown(text)} is not the ID of a job, which is a UUID") from None
+        raise click.BadParameter(f"{short_repr(text)} is not the ID of a job, which is a UUID") from None
 
 
 def plain_text(text: str) -> str:
-    """
-    Return the value of an option, and refuse it if it is not valid UTF-8, which the database couldn't store.
-    """
+    """Return the value of an option, and refuse it if it is not valid UTF-8, which the database couldn't store."""
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise click.BadParameter(f"{shown(text)} is not UTF-8 text") from None
+        raise click.BadParameter(f"{short_repr(text)} is not UTF-8 text") from None
     return text

@@ -1,12 +1,10 @@
-"""
-``brooq-worker demo``: runs `sqlalchemy_brooq.demo`, if its requirements are installed.
-"""
+"""``brooq-worker demo``: runs `sqlalchemy_brooq.demo`, if its requirements are installed."""
 
 from __future__ import annotations
 
 import click
 
-from sqlalchemy_brooq.cli.endings import Failed, explained, first_line
+from sqlalchemy_brooq.cli.errors import Failed, explained, first_line
 from sqlalchemy_brooq.cli.settings import database_url
 
 
@@ -19,8 +17,7 @@ from sqlalchemy_brooq.cli.settings import database_url
 @click.option("--seed", type=int, metavar="N", help="Choose other orders; the same number repeats the same orders.")
 @click.pass_context
 def demo_command(context: click.Context, database_url: str | None, seed: int | None) -> None:
-    """
-    Start a PostgreSQL and a small shop that enqueues jobs in its transactions, and show what happens.
+    """Start a PostgreSQL and a small shop that enqueues jobs in its transactions, and show what happens.
 
     Two worker processes run the jobs, and one of them is killed. The demo takes less than a minute and leaves nothing
     behind.

@@ -1,6 +1,4 @@
-"""
-The options that select jobs, which the commands to list, cancel and replay jobs share.
-"""
+"""The options that select jobs, which the commands to list, cancel and replay jobs share."""
 
 from __future__ import annotations
 
@@ -10,12 +8,12 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, payload_conditions
 from sqlalchemy_brooq.cli.database import duration, plain_text
-from sqlalchemy_brooq.cli.endings import Refused
-from sqlalchemy_brooq.durations import shown
-from sqlalchemy_brooq.search import InvalidQuery, payload_conditions
-from sqlalchemy_brooq.statements.searching import Filter
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState
+from sqlalchemy_brooq.cli.errors import Refused
+from sqlalchemy_brooq.db.sql.jobs import Filter
+from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.util.durations import short_repr
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -30,12 +28,10 @@ TOPIC: Final = click.option(
 
 
 def _condition(text: str) -> tuple[str, str]:
-    """
-    Convert the value of ``--payload`` to a path and the value that must be there.
-    """
+    """Convert the value of ``--payload`` to a path and the value that must be there."""
     path, equals, value = plain_text(text).partition("=")
     if not equals:
-        raise click.BadParameter(f"{shown(text)} has no =: write it like customer.id=42")
+        raise click.BadParameter(f"{short_repr(text)} has no =: write it like customer.id=42")
     return path, value
 
 
@@ -67,9 +63,7 @@ _OPTIONS: Final = (
 
 
 def filter_options(function: Function) -> Function:
-    """
-    Decorate a command with the options that are the arguments of `made_filter`.
-    """
+    """Decorate a command with the options that are the arguments of `made_filter`."""
     for option in reversed(_OPTIONS):
         function = option(function)
     return function
@@ -84,8 +78,7 @@ def made_filter(
     ended_within: timedelta | None,
     payload: tuple[tuple[str, str], ...],
 ) -> Filter:
-    """
-    Return the filter for the values of the options.
+    """Return the filter for the values of the options.
 
     Raises:
         Refused: The options contradict each other, so that no job could match, or a path is not valid.

@@ -1,6 +1,4 @@
-"""
-``brooq-worker jobs`` and ``brooq-worker show``: list jobs, and show everything about one.
-"""
+"""``brooq-worker jobs`` and ``brooq-worker show``: list jobs, and show everything about one."""
 
 from __future__ import annotations
 
@@ -12,11 +10,12 @@ from uuid import UUID
 
 import click
 
-from sqlalchemy_brooq import browse
-from sqlalchemy_brooq.browse import JobView
+from sqlalchemy_brooq.admin import jobs as browse
+from sqlalchemy_brooq.admin.jobs import JobView
+from sqlalchemy_brooq.admin.redact import RawJson, to_json
 from sqlalchemy_brooq.cli.database import database_options, duration, jobs_database, parsed_id
 from sqlalchemy_brooq.cli.filters import filter_options, made_filter
-from sqlalchemy_brooq.cli.printing import (
+from sqlalchemy_brooq.cli.output import (
     Table,
     brief,
     cut,
@@ -27,9 +26,8 @@ from sqlalchemy_brooq.cli.printing import (
     room_on_stdout,
     safe,
 )
-from sqlalchemy_brooq.documents import RawJson, to_json
-from sqlalchemy_brooq.statements.browsing import PRIVATE
-from sqlalchemy_brooq.vocabulary import CLAIMABLE, HELD
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE
+from sqlalchemy_brooq.states import CLAIMABLE, HELD
 
 HEADER: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")
 _TOPIC: Final = HEADER.index("TOPIC")
@@ -79,8 +77,7 @@ def jobs_command(
     schema: str | None,
     **options: Any,
 ) -> None:
-    """
-    List jobs, the newest first.
+    """List jobs, the newest first.
 
     ATT is the number of attempts. WHEN is how long the job has been ready, running or finished; with a +, it is the
     time until the job is ready.
@@ -99,9 +96,7 @@ def jobs_command(
 
 
 def _print_table(jobs: Iterator[JobView], limit: int) -> None:
-    """
-    Print the first *limit* jobs as they arrive. If there are more, print how to continue.
-    """
+    """Print the first *limit* jobs as they arrive. If there are more, print how to continue."""
     first = list(islice(jobs, _FIRST))
     if not first:
         click.echo("no job matches", err=True)
@@ -130,9 +125,7 @@ def _when(job: JobView) -> str:
 
 
 def _passed(job: JobView) -> timedelta:
-    """
-    Return how long the job has been in its present situation. It is negative if the job is scheduled for later.
-    """
+    """Return how long the job has been in its present situation. It is negative if the job is scheduled for later."""
     passed = job.asked_at - job.since
     # A job that was claimed or ended while the database was asked has a later time.
     return passed if job.state in CLAIMABLE else max(passed, timedelta(0))
@@ -144,9 +137,8 @@ def _passed(job: JobView) -> timedelta:
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
 @database_options
 def show_command(job_id: UUID, no_payload: bool, as_json: bool, database_url: str | None, schema: str | None) -> None:
-    """
-    Show everything about one job: its state, attempts and times, its worker, its error, payload and result, and its
-    relation to other jobs.
+    """Show everything about one job: its state, attempts and times, its worker, its error, payload and result, and
+    its relation to other jobs.
 
     The exit code is 1 if there is no job with this ID.
     """

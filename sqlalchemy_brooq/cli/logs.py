@@ -1,5 +1,4 @@
-"""
-The log of ``brooq-worker run`` on stderr, as text or as JSON with one object per line.
+"""The log of ``brooq-worker run`` on stderr, as text or as JSON with one object per line.
 
 In both formats, tracebacks don't contain the parameters that an error of the database quotes.
 """
@@ -15,8 +14,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any, Final
 
-from sqlalchemy_brooq.logs import JobLogFilter
-from sqlalchemy_brooq.worker.tracebacks import safe_traceback
+from sqlalchemy_brooq.telemetry.logs import JobLogFilter, format_traceback
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("text", "json")
@@ -29,18 +27,15 @@ ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tupl
 
 
 class TextFormatter(logging.Formatter):
-    """
-    Formats records as text. A record about a job starts with its topic, ID and attempt, unless the message contains the
-    ID.
+    """Formats records as text. A record about a job starts with its topic, ID and attempt, unless the message
+    contains the ID.
     """
 
     def __init__(self) -> None:
         super().__init__(TEXT)
 
     def format(self, record: logging.LogRecord) -> str:
-        """
-        Return the formatted record.
-        """
+        """Return the formatted record."""
         # Another formatter may have left its own traceback here, with all that a database error quotes.
         others, record.exc_text = record.exc_text, None
         try:
@@ -49,9 +44,7 @@ class TextFormatter(logging.Formatter):
             record.exc_text = others
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
-        """
-        Return the line without the traceback.
-        """
+        """Return the line without the traceback."""
         job_id = getattr(record, "job_id", None)
         if job_id is not None and str(job_id) not in record.message:
             topic, attempt = (getattr(record, name, "?") for name in ("topic", "attempt"))
@@ -59,21 +52,17 @@ class TextFormatter(logging.Formatter):
         return super().formatMessage(record)
 
     def formatException(self, ei: ExcInfo) -> str:  # noqa: N802 - logging's name
-        """
-        Return the traceback, without the values that an error of the database quotes.
-        """
-        return "" if ei[1] is None else safe_traceback(ei[1])
+        """Return the traceback, without the values that an error of the database quotes."""
+        return "" if ei[1] is None else format_traceback(ei[1])
 
 
 class JsonFormatter(TextFormatter):
-    """
-    Formats each record as a JSON object with its time, level, logger and message, and all fields passed as ``extra``.
+    """Formats each record as a JSON object with its time, level, logger and message, and all fields passed as
+    ``extra``.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """
-        Return the formatted record.
-        """
+        """Return the formatted record."""
         line: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(),
             "level": record.levelname,
@@ -88,8 +77,7 @@ class JsonFormatter(TextFormatter):
 
 
 def log_to_stderr(level: str | None, form: str | None) -> None:
-    """
-    Log to stderr, unless the program has configured logging itself. The given options apply in both cases.
+    """Log to stderr, unless the program has configured logging itself. The given options apply in both cases.
 
     All logging handlers get the filter that adds the job to each record.
 
@@ -109,9 +97,7 @@ def log_to_stderr(level: str | None, form: str | None) -> None:
 
 
 def _write_as(formatter: logging.Formatter) -> None:
-    """
-    Set the formatter of the handlers that write to stdout or stderr. Other handlers keep theirs.
-    """
+    """Set the formatter of the handlers that write to stdout or stderr. Other handlers keep theirs."""
     root = logging.getLogger()
     streams = [handler for handler in root.handlers if getattr(handler, "stream", None) in (sys.stderr, sys.stdout)]
     if not streams:
@@ -133,9 +119,7 @@ def _extras(record: logging.LogRecord) -> Iterator[tuple[str, object]]:
 
 
 def _plain(value: object) -> object:
-    """
-    Return *value* if JSON can represent it, otherwise a text: no record may get lost because of its fields.
-    """
+    """Return *value* if JSON can represent it, otherwise a text: no record may get lost because of its fields."""
     if value is None or isinstance(value, bool | int | str) or (isinstance(value, float) and math.isfinite(value)):
         return value
     try:

@@ -1,5 +1,5 @@
-"""
-``brooq-worker migrate``: creates and changes the table ``job`` for applications that don't use alembic themselves.
+"""``brooq-worker migrate``: creates and changes the table ``job`` for applications that don't use alembic
+themselves.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from datetime import timedelta
 import click
 
 from sqlalchemy_brooq.cli.database import database_engine, database_options
-from sqlalchemy_brooq.cli.endings import Failed, Refused, explained, first_line
-from sqlalchemy_brooq.cli.progress import index_progress
-from sqlalchemy_brooq.durations import parse_duration
+from sqlalchemy_brooq.cli.errors import Failed, Refused, explained, first_line
+from sqlalchemy_brooq.cli.output import index_progress
+from sqlalchemy_brooq.util.durations import parse_duration
 
 
 @click.command("migrate", short_help="Create or upgrade the table job.")
@@ -41,8 +41,7 @@ from sqlalchemy_brooq.durations import parse_duration
 def migrate_command(
     revision: str, sql: bool, stamp: bool, lock_timeout: str, database_url: str | None, schema: str | None
 ) -> None:
-    """
-    Create the table "job", or upgrade it to the revision that this version needs.
+    """Create the table "job", or upgrade it to the revision that this version needs.
 
     Use this command if your project does not use alembic. It records the revision in a table of its own,
     brooq_alembic_version. You can run it at any time, also several times at once: one run works, and the others wait.

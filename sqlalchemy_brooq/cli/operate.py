@@ -1,6 +1,4 @@
-"""
-``brooq-worker cancel`` and ``brooq-worker replay``: for jobs given by their IDs, or for all that match a filter.
-"""
+"""``brooq-worker cancel`` and ``brooq-worker replay``: for jobs given by their IDs, or for all that match a filter."""
 
 from __future__ import annotations
 
@@ -15,17 +13,16 @@ from uuid import UUID
 
 import click
 
-from sqlalchemy_brooq.browse import Transactions
+from sqlalchemy_brooq.admin.bulk import CANCELABLE, Chosen, Counts, Ids, cancel_jobs, choose, replay_jobs
+from sqlalchemy_brooq.admin.jobs import Transactions
 from sqlalchemy_brooq.cli.database import database_options, jobs_database, parsed_id
-from sqlalchemy_brooq.cli.endings import Failed, Refused
+from sqlalchemy_brooq.cli.errors import Failed, Refused
 from sqlalchemy_brooq.cli.filters import filter_options, made_filter
-from sqlalchemy_brooq.cli.printing import is_terminal
-from sqlalchemy_brooq.cli.progress import progress
-from sqlalchemy_brooq.durations import counted
+from sqlalchemy_brooq.cli.output import is_terminal, progress
+from sqlalchemy_brooq.db.sql.jobs import Filter
 from sqlalchemy_brooq.errors import JobNotFound
-from sqlalchemy_brooq.operations import CANCELABLE, Chosen, Counts, Ids, cancel_jobs, choose, replay_jobs
-from sqlalchemy_brooq.statements.searching import Filter
-from sqlalchemy_brooq.vocabulary import TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.util.durations import pluralize
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -36,9 +33,7 @@ PIPED: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Wording:
-    """
-    The words with which a command describes its work.
-    """
+    """The words with which a command describes its work."""
 
     verb: str
     doing: str
@@ -68,8 +63,7 @@ def _bulk_options(function: Function) -> Function:
 def cancel_command(
     ids: tuple[UUID, ...], yes: bool, database_url: str | None, schema: str | None, **options: Any
 ) -> None:
-    """
-    Cancel the jobs with these IDs, or all waiting and running jobs that match the options.
+    """Cancel the jobs with these IDs, or all waiting and running jobs that match the options.
 
     Running handlers are interrupted, and their results are ignored. With options, the command shows the number of jobs
     and asks for confirmation. It then cancels only these jobs, and only those whose state still matches. Many jobs are
@@ -93,9 +87,8 @@ def cancel_command(
 def replay_command(
     ids: tuple[UUID, ...], yes: bool, database_url: str | None, schema: str | None, **options: Any
 ) -> None:
-    """
-    Run finished jobs again: those with these IDs, or all that match the options, such as "--topic email.send --state
-    dead".
+    """Run finished jobs again: those with these IDs, or all that match the options, such as "--topic email.send
+    --state dead".
 
     For each one, the command enqueues a new job with the same topic, payload and priority. The old job does not change.
     Each job is replayed only once; if you repeat the command, it shows the first replay. With options, it shows the
@@ -120,9 +113,7 @@ def replay_command(
 
 
 def _wanted(words: Wording, ids: Collection[UUID], wanted: Filter) -> Filter:
-    """
-    Return *wanted* after checking that there are either IDs or a filter, but not both.
-    """
+    """Return *wanted* after checking that there are either IDs or a filter, but not both."""
     if ids and wanted != ANY:
         raise click.UsageError("give the ids of jobs, or options that say which, but not both")
     if not ids and wanted == ANY:
@@ -131,8 +122,8 @@ def _wanted(words: Wording, ids: Collection[UUID], wanted: Filter) -> Filter:
 
 
 def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wanted: Filter, yes: bool) -> Chosen:
-    """
-    Return the jobs, in ascending order of their IDs. If a filter selected them, the user has to confirm their number.
+    """Return the jobs, in ascending order of their IDs. If a filter selected them, the user has to confirm their
+    number.
     """
     if ids:
         return Chosen(Ids(sorted(set(ids))))
@@ -143,7 +134,7 @@ def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wan
 
 
 def _ask(words: Wording, chosen: Chosen) -> None:
-    number = counted(len(chosen.ids), "job")
+    number = pluralize(len(chosen.ids), "job")
     by_state = ", ".join(f"{chosen.counts[state]:,} {state}" for state in JobState if state in chosen.counts)
     if chosen.replayed:
         by_state += f"; {chosen.replayed:,} more {words.already}"
@@ -163,9 +154,7 @@ def _ask(words: Wording, chosen: Chosen) -> None:
 
 
 def _piped_answer() -> str:
-    """
-    Return the line that was piped in, or an empty text. A pipe that stays open and silent is not waited for.
-    """
+    """Return the line that was piped in, or an empty text. A pipe that stays open and silent is not waited for."""
     if sys.stdin is None:
         return ""
     with contextlib.suppress(io.UnsupportedOperation):  # what is no file never blocks
@@ -176,8 +165,7 @@ def _piped_answer() -> str:
 
 @contextlib.contextmanager
 def _reporting(words: Wording, ids: Collection[UUID], chosen: Chosen) -> Iterator[tuple[Counts, Callable[[], object]]]:
-    """
-    Yield the counts to update and a function to call after each transaction; print a summary at the end.
+    """Yield the counts to update and a function to call after each transaction; print a summary at the end.
 
     The summary is printed after an interruption as well. If anything failed, `Failed` is raised.
     """
@@ -194,7 +182,9 @@ def _reporting(words: Wording, ids: Collection[UUID], chosen: Chosen) -> Iterato
     if ids and counts.unfit and words is REPLAY:
         problems.append("only a job that is done, dead or canceled can be replayed")
     if counts.held:
-        problems.append(f"{counted(counts.held, 'job')} held by transactions of others: try again when these are over")
+        problems.append(
+            f"{pluralize(counts.held, 'job')} held by transactions of others: try again when these are over"
+        )
     if problems:
         raise Failed(*problems)
 
@@ -208,7 +198,7 @@ def _summary(words: Wording, counts: Counts) -> str:
     }
     return "; ".join(
         [
-            f"{words.done} {counted(counts.changed, 'job')}",
+            f"{words.done} {pluralize(counts.changed, 'job')}",
             *(f"{count:,} {what}" for what, count in rest.items() if count),
         ]
     )

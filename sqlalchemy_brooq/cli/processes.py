@@ -1,5 +1,4 @@
-"""
-``--processes``: replaces the command by a supervisor, and connects each worker process to it.
+"""``--processes``: replaces the command by a supervisor, and connects each worker process to it.
 
 The supervisor itself is the package `supervisor`.
 """
@@ -20,14 +19,14 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn, Self
 
-from sqlalchemy_brooq import supervisor
-from sqlalchemy_brooq.cli.endings import Refused
+from sqlalchemy_brooq.cli import supervisor
+from sqlalchemy_brooq.cli.errors import Refused
 from sqlalchemy_brooq.cli.logs import TEXT
+from sqlalchemy_brooq.cli.supervisor.channel import COUNTED, HEALTH, SAMPLED, VARIABLE, Channel, ParentLink
+from sqlalchemy_brooq.cli.supervisor.metrics import plain
+from sqlalchemy_brooq.cli.supervisor.pool import PATIENCE
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.service import health_report
-from sqlalchemy_brooq.supervisor.channel import COUNTED, HEALTH, SAMPLED, VARIABLE, Channel, ParentLink
-from sqlalchemy_brooq.supervisor.process import PATIENCE
-from sqlalchemy_brooq.supervisor.totals import plain
+from sqlalchemy_brooq.worker.health import health_report
 from sqlalchemy_brooq.worker.signals import StopSignals
 
 log = logging.getLogger("sqlalchemy_brooq.worker")
@@ -45,8 +44,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def supervise(processes: int, level: str | None, form: str | None) -> NoReturn:
-    """
-    Replace this process by a supervisor, which starts this command *processes* times as workers.
+    """Replace this process by a supervisor, which starts this command *processes* times as workers.
 
     The process keeps its ID. It is replaced by a small program, without anything that was imported so far, so that
     forking is cheap and safe.
@@ -61,9 +59,8 @@ def supervise(processes: int, level: str | None, form: str | None) -> NoReturn:
 
 
 class Supervision:
-    """
-    A worker's connection to its supervisor: it reports the worker's state, answers questions, and ends the worker if
-    the supervisor has ended.
+    """A worker's connection to its supervisor: it reports the worker's state, answers questions, and ends the worker
+    if the supervisor has ended.
 
     Args:
         link: What the supervisor passed in the environment.
@@ -87,8 +84,7 @@ class Supervision:
 
     @classmethod
     def found(cls) -> Self | None:
-        """
-        Return this worker's connection, or ``None`` if it has no supervisor.
+        """Return this worker's connection, or ``None`` if it has no supervisor.
 
         The variable is removed from the environment, so that processes started by a handler don't see it.
         """
@@ -103,8 +99,7 @@ class Supervision:
             ) from None
 
     def await_go(self, queue: Queue) -> None:
-        """
-        Report the settings of *queue*, and wait until the worker may start.
+        """Report the settings of *queue*, and wait until the worker may start.
 
         The supervisor binds the service's address first, so that no job is claimed if that fails.
         """
@@ -121,8 +116,7 @@ class Supervision:
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
-        """
-        Report the worker's metrics regularly within the ``with`` block, and once more at its end.
+        """Report the worker's metrics regularly within the ``with`` block, and once more at its end.
 
         The supervisor needs them before the worker ends, because it can't ask a process that was killed.
         """
@@ -136,15 +130,11 @@ class Supervision:
             self._tell_counts()
 
     def ready(self, queue: Queue) -> None:
-        """
-        Report that the worker is running.
-        """
+        """Report that the worker is running."""
         self._channel.send("ready", topics=sorted(queue.topics), slots=queue.config.workers)
 
     def final(self) -> None:
-        """
-        Report that starting the worker again would fail in the same way.
-        """
+        """Report that starting the worker again would fail in the same way."""
         self._channel.send("final")
 
     def _listen(self) -> None:
@@ -153,7 +143,7 @@ class Supervision:
                 case "go":
                     self._go.set()
                 case "hurry":
-                    self.signals.hurry()
+                    self.signals.force_stop()
                 case "ask":
                     with self._counting:
                         self._channel.send("answer", what=record["what"], answer=self._answer(record["what"]))
@@ -180,8 +170,7 @@ class Supervision:
                 self._channel.send("counted", families=families)
 
     def _is_orphan(self, patience: float = 0.0) -> bool:
-        """
-        Return whether the supervisor has ended; wait up to *patience* seconds for that.
+        """Return whether the supervisor has ended; wait up to *patience* seconds for that.
 
         The channel closes a moment before the parent process changes.
         """
@@ -193,17 +182,15 @@ class Supervision:
         return True
 
     def _end(self) -> None:
-        """
-        Stop the worker as by a signal; if it doesn't end in time, end the process.
-        """
+        """Stop the worker as by a signal; if it doesn't end in time, end the process."""
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(self._patience)
         os._exit(1)
 
 
 def _end_with_parent(number: int) -> None:
-    """
-    Let Linux send the signal *number* when the parent process ends. This works even if Python can't run its threads.
+    """Let Linux send the signal *number* when the parent process ends. This works even if Python can't run its
+    threads.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)

@@ -1,6 +1,4 @@
-"""
-``brooq-worker run``: runs a worker with the queue of an application.
-"""
+"""``brooq-worker run``: runs a worker with the queue of an application."""
 
 from __future__ import annotations
 
@@ -15,17 +13,17 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from sqlalchemy_brooq.cli.endings import Failed, Refused, explained
+from sqlalchemy_brooq.cli.errors import Failed, Refused, explained
 from sqlalchemy_brooq.cli.logs import FORMATS, LEVELS, log_to_stderr
 from sqlalchemy_brooq.cli.processes import OPTION, Supervision, supervise
 from sqlalchemy_brooq.cli.settings import load_dotenv, setting_option, settings_over
 from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
-from sqlalchemy_brooq.durations import counted
 from sqlalchemy_brooq.errors import SchemaMismatch
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.service import service_app
-from sqlalchemy_brooq.serving import ServiceError, ServiceServer
-from sqlalchemy_brooq.worker.engine import StopReport
+from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
+from sqlalchemy_brooq.util.durations import pluralize
+from sqlalchemy_brooq.worker.health import service_app
+from sqlalchemy_brooq.worker.worker import StopReport
 
 #: setting -> (its option, what the option takes)
 OPTIONS: Final = {
@@ -42,9 +40,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def setting_options(function: Function) -> Function:
-    """
-    Decorate a command with the options of ``run`` for settings.
-    """
+    """Decorate a command with the options of ``run`` for settings."""
     for name, (flag, metavar) in reversed(OPTIONS.items()):
         function = setting_option(flag, name, metavar)(function)
     return function
@@ -81,8 +77,7 @@ def run_command(
     processes: int,
     **options: str | None,
 ) -> None:
-    """
-    Start a worker that runs the jobs of a queue, until SIGINT or SIGTERM.
+    """Start a worker that runs the jobs of a queue, until SIGINT or SIGTERM.
 
     MODULE:QUEUE says where to find the queue, such as "shop.jobs:queue". It can also be a function without arguments
     that returns a queue.
@@ -120,9 +115,7 @@ def _run(queue: Queue) -> StopReport:
 
 
 def _run_supervised(queue: Queue, supervision: Supervision) -> StopReport:
-    """
-    Run as one of several workers. The supervisor serves ``/healthz`` and ``/metrics`` for all of them.
-    """
+    """Run as one of several workers. The supervisor serves ``/healthz`` and ``/metrics`` for all of them."""
     supervision.await_go(queue)
     with supervision.counting(), contextlib.closing(queue), explained():
         try:
@@ -133,8 +126,7 @@ def _run_supervised(queue: Queue, supervision: Supervision) -> StopReport:
 
 
 def _name_connections() -> None:
-    """
-    Give the connections of this process the beginning of the worker's name, as ``locked_by`` has it.
+    """Give the connections of this process the beginning of the worker's name, as ``locked_by`` has it.
 
     This is libpq's default, so a name that the program chooses itself has precedence. Without notifications there is
     probably a pooler, which would have to rename its connections between the transactions of different processes.
@@ -143,8 +135,7 @@ def _name_connections() -> None:
 
 
 def _freeze_loaded_objects() -> None:
-    """
-    Exclude all objects that exist now from garbage collection.
+    """Exclude all objects that exist now from garbage collection.
 
     The program's modules stay until the end. Searching them again and again, as the many short-lived objects of jobs
     would cause, takes longer than the jobs.
@@ -155,8 +146,8 @@ def _freeze_loaded_objects() -> None:
 
 @contextlib.contextmanager
 def _service(queue: Queue) -> Iterator[str | None]:
-    """
-    Serve ``/healthz`` and ``/metrics`` within the ``with`` block, and yield the URL, or ``None`` if that is turned off.
+    """Serve ``/healthz`` and ``/metrics`` within the ``with`` block, and yield the URL, or ``None`` if that is
+    turned off.
 
     The port is bound before any job is claimed. So a second worker that was started by mistake ends without doing
     anything.
@@ -165,7 +156,7 @@ def _service(queue: Queue) -> Iterator[str | None]:
         yield None
         return
     try:
-        server = ServiceServer(service_app(queue), *queue.config.listen)
+        server = HealthServer(service_app(queue), *queue.config.listen)
     except ServiceError as error:
         raise Refused(str(error)) from None
     with server:
@@ -178,7 +169,7 @@ def _announce(queue: Queue, address: str | None) -> None:
         return
     where = f"health at {address}" if address else "no health address"
     topics = ", ".join(sorted(queue.topics))
-    line = f"worker {health.worker} serves {topics} in {counted(health.slots, 'slot')}; {where}"
+    line = f"worker {health.worker} serves {topics} in {pluralize(health.slots, 'slot')}; {where}"
     try:
         click.echo(line)
     except OSError:  # nobody reads it: no reason not to work, nor to complain again when the process ends
@@ -190,6 +181,6 @@ def _left_behind(report: StopReport) -> Iterator[str]:
     if report.hung:
         yield f"all slots ({report.hung}) were taken by handlers that hang: start another worker in this one's place"
     if report.abandoned:
-        yield f"{counted(report.abandoned, 'handler')} ignored the end of the worker: {again}"
+        yield f"{pluralize(report.abandoned, 'handler')} ignored the end of the worker: {again}"
     if report.unwritten:
-        yield f"{counted(report.unwritten, 'outcome')} could not be written: {again}"
+        yield f"{pluralize(report.unwritten, 'outcome')} could not be written: {again}"

@@ -1,5 +1,4 @@
-"""
-Reads the settings of the commands from options, the environment and a ``.env`` file, in this order of precedence.
+"""Reads the settings of the commands from options, the environment and a ``.env`` file, in this order of precedence.
 
 This includes the database URL. The meaning and the limits of each setting are in `config`.
 """
@@ -15,11 +14,10 @@ from typing import Any, Final, TypeVar, cast
 import click
 from sqlalchemy import URL
 
-from sqlalchemy_brooq import environment
-from sqlalchemy_brooq.cli.endings import Refused
-from sqlalchemy_brooq.config import Config, ConfigKeywords
+from sqlalchemy_brooq import config as environment
+from sqlalchemy_brooq.cli.errors import Refused
+from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.settings import SETTINGS
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -34,9 +32,8 @@ _LONGEST_FILE: Final = 1 << 16
 """The maximum size in bytes of a file with settings. The path may be that of an endless device."""
 
 
-def load_dotenv(folder: Path) -> dict[str, Path]:
-    """
-    Set the variables of the first ``.env`` file in *folder* or above it, as Flask does.
+def load_dotenv(directory: Path) -> dict[str, Path]:
+    """Set the variables of the first ``.env`` file in *folder* or above it, as Flask does.
 
     Variables that are already set stay as they are, except that this library's variables count as unset if they are
     empty. A secret that the environment has in a file is set as well.
@@ -44,7 +41,7 @@ def load_dotenv(folder: Path) -> dict[str, Path]:
     Returns:
         The names of the variables that were set, each with the path of the file.
     """
-    path = next((file for at in _upwards(folder) if (file := at / ".env") and os.path.isfile(file)), None)  # noqa: PTH113 - pathlib's raises where a folder can't be entered
+    path = next((file for at in _upwards(directory) if (file := at / ".env") and os.path.isfile(file)), None)  # noqa: PTH113 - pathlib's raises where a folder can't be entered
     if path is None:
         return {}
     try:
@@ -62,8 +59,7 @@ def load_dotenv(folder: Path) -> dict[str, Path]:
 
 
 def database_url(option: str | None) -> URL:
-    """
-    Return the database URL for psycopg.
+    """Return the database URL for psycopg.
 
     Args:
         option: The value of ``--database-url``. If it is given, the environment isn't read.
@@ -91,8 +87,7 @@ def database_url(option: str | None) -> URL:
 
 
 def setting_option(flag: str, name: str, metavar: str) -> Callable[[Function], Function]:
-    """
-    Decorate a command with an option for a setting.
+    """Decorate a command with an option for a setting.
 
     The command receives the text as given. `settings_over` parses it, together with all other settings.
     """
@@ -102,8 +97,7 @@ def setting_option(flag: str, name: str, metavar: str) -> Callable[[Function], F
 
 
 def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapping[str, str]) -> ConfigKeywords:
-    """
-    Return the settings that override those of *config*: the options, and the variables of the environment.
+    """Return the settings that override those of *config*: the options, and the variables of the environment.
 
     Args:
         config: The settings that the program gave its queue.
@@ -130,18 +124,16 @@ def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapp
     return cast(ConfigKeywords, {name: getattr(read, name) for name in given})
 
 
-def _upwards(folder: Path) -> tuple[Path, ...]:
+def _upwards(directory: Path) -> tuple[Path, ...]:
     try:
-        start = folder.absolute()
+        start = directory.absolute()
     except FileNotFoundError:  # the current folder was removed
         return ()
     return (start, *start.parents)
 
 
 def _dotenv_values(path: Path) -> Mapping[str, str | None]:
-    """
-    Return the variables in the file *path*. Invalid lines are skipped with a warning.
-    """
+    """Return the variables in the file *path*. Invalid lines are skipped with a warning."""
     import dotenv
     from dotenv.parser import parse_stream
 
@@ -161,8 +153,7 @@ def _is_set(name: str) -> bool:
 
 
 def database_address(option: str | None) -> tuple[str, str]:
-    """
-    Return the database URL, after the name of the option or variable that it comes from.
+    """Return the database URL, after the name of the option or variable that it comes from.
 
     Raises:
         Refused: There is no URL, there are two, or the file can't be read.
@@ -186,8 +177,7 @@ def database_address(option: str | None) -> tuple[str, str]:
 
 
 def text_of(path: Path, label: str) -> str:
-    """
-    Return the content of a short text file.
+    """Return the content of a short text file.
 
     Raises:
         Refused: The file can't be read. The message calls it *label*.

@@ -1,6 +1,4 @@
-"""
-``brooq-worker stats``: prints the number of jobs in each state, by topic.
-"""
+"""``brooq-worker stats``: prints the number of jobs in each state, by topic."""
 
 from __future__ import annotations
 
@@ -10,11 +8,11 @@ from typing import Any, Final
 
 import click
 
-from sqlalchemy_brooq import browse
-from sqlalchemy_brooq.browse import TopicStats
+from sqlalchemy_brooq.admin import jobs
+from sqlalchemy_brooq.admin.jobs import TopicStats
 from sqlalchemy_brooq.cli.database import database_options, duration, jobs_database
 from sqlalchemy_brooq.cli.filters import TOPIC
-from sqlalchemy_brooq.cli.printing import DASH, Table, brief, print_json_array, room_on_stdout
+from sqlalchemy_brooq.cli.output import DASH, Table, brief, print_json_array, room_on_stdout
 
 HEADER: Final = ("TOPIC", "READY>", "SCHEDULED>", "IN FLIGHT>", "FAILED>", "DEAD>", "OLDEST>", "DONE/H>")
 UNKNOWN: Final = "?"
@@ -35,15 +33,14 @@ UNKNOWN: Final = "?"
 def stats_command(
     topics: tuple[str, ...], as_json: bool, timeout: timedelta, database_url: str | None, schema: str | None
 ) -> None:
-    """
-    Count the jobs of each topic.
+    """Count the jobs of each topic.
 
     READY jobs wait for a free slot of a worker; OLDEST is the longest such wait. SCHEDULED jobs wait for their time.
     FAILED is how many of both wait for another attempt. DONE/H is how many jobs were done within the last hour. A "?"
     means that counting took too long, and "7+" that at least 7 were found; use a longer --timeout.
     """
     with jobs_database(database_url, schema) as transactions:
-        found = browse.stats(transactions, topics, budget=timeout)
+        found = jobs.stats(transactions, topics, budget=timeout)
     if as_json:
         print_json_array(map(asdict, found))
     elif found:

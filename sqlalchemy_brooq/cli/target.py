@@ -1,5 +1,4 @@
-"""
-Imports the queue that the argument ``MODULE:QUEUE`` names.
+"""Imports the queue that the argument ``MODULE:QUEUE`` names.
 
 This runs the application's code. Whatever it raises is reported in one line; the traceback is printed on request.
 """
@@ -18,7 +17,7 @@ from typing import Any, Final
 
 import click
 
-from sqlalchemy_brooq.cli.endings import Failed, Refused, first_line, masked
+from sqlalchemy_brooq.cli.errors import Failed, Refused, first_line, masked
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
 
@@ -33,13 +32,12 @@ app_dir_option: Final = click.option(
 )
 
 
-def load_queue(target: str, folder: Path, *, show_traceback: bool | None = None) -> Queue:
-    """
-    Import the module and return its queue.
+def load_queue(target: str, directory: Path, *, show_traceback: bool | None = None) -> Queue:
+    """Import the module and return its queue.
 
     Args:
         target: The argument ``MODULE:QUEUE``.
-        folder: The folder in which modules are searched first.
+        directory: The folder in which modules are searched first.
         show_traceback: Whether to print the traceback of an error in the program. ``None`` if the command has no option
             for it.
 
@@ -49,12 +47,12 @@ def load_queue(target: str, folder: Path, *, show_traceback: bool | None = None)
     """
     module_name, path = _parts(target)
     try:
-        folder = folder.absolute()
+        directory = directory.absolute()
     except FileNotFoundError:
         raise Refused("the current folder is gone: change into one that is there") from None
-    sys.path.insert(0, str(folder))
-    with _program_code(target, folder, show_traceback):
-        module = _imported(module_name, folder)
+    sys.path.insert(0, str(directory))
+    with _program_code(target, directory, show_traceback):
+        module = _imported(module_name, directory)
         found = _attribute(module, path)
         if not isinstance(found, Queue):
             _check_factory(target, found)
@@ -74,7 +72,7 @@ def _parts(target: str) -> tuple[str, str]:
     return module, path
 
 
-def _imported(name: str, folder: Path) -> ModuleType:
+def _imported(name: str, directory: Path) -> ModuleType:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
@@ -82,7 +80,7 @@ def _imported(name: str, folder: Path) -> ModuleType:
         if name == missing or name.startswith(f"{missing}."):
             advice = "leave out .py" if missing.endswith(".py") else "check the name, or --app-dir"
             raise Refused(
-                f"there is no module {missing!r} in {folder.absolute()} or on Python's path: {advice}"
+                f"there is no module {missing!r} in {directory.absolute()} or on Python's path: {advice}"
             ) from None
         raise  # something that the module itself imports
 
@@ -114,7 +112,7 @@ def _kind(value: object) -> str:
 
 
 @contextlib.contextmanager
-def _program_code(target: str, folder: Path, show_traceback: bool | None) -> Iterator[None]:
+def _program_code(target: str, directory: Path, show_traceback: bool | None) -> Iterator[None]:
     try:
         yield
     except (Refused, KeyboardInterrupt):
@@ -126,12 +124,11 @@ def _program_code(target: str, folder: Path, show_traceback: bool | None) -> Ite
         _trace(error, show_traceback)
         hint = "; --log-level debug shows the traceback" if show_traceback is False else ""
         kind = Failed if _is_outage(error) else Refused
-        raise kind(f"{target} can't be loaded: {_described(error)}{_place(error, folder)}{hint}") from None
+        raise kind(f"{target} can't be loaded: {_described(error)}{_place(error, directory)}{hint}") from None
 
 
 def _is_outage(error: BaseException) -> bool:
-    """
-    Return whether *error* comes from a database that can't be reached, so that another try may succeed.
+    """Return whether *error* comes from a database that can't be reached, so that another try may succeed.
 
     SQLAlchemy and the drivers use the same names for their exceptions, those of PEP 249. So no driver is imported here.
     """
@@ -155,15 +152,13 @@ def _described(error: BaseException) -> str:
     return kind if line == kind else f"{kind}: {line}"
 
 
-def _place(error: BaseException, folder: Path) -> str:
-    """
-    Return the last line of the program's own files in the traceback, or an empty string.
-    """
+def _place(error: BaseException, directory: Path) -> str:
+    """Return the last line of the program's own files in the traceback, or an empty string."""
     if isinstance(error, SyntaxError):  # its text has the place
         return ""
     own = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
-        if Path(frame.filename).is_relative_to(folder.absolute())
+        if Path(frame.filename).is_relative_to(directory.absolute())
     ]
     return f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""

@@ -1,6 +1,4 @@
-"""
-``brooq-worker web``: serves the API and the dashboard.
-"""
+"""``brooq-worker web``: serves the API and the dashboard."""
 
 from __future__ import annotations
 
@@ -18,15 +16,14 @@ import click
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.cli.database import database_engine, database_options
-from sqlalchemy_brooq.cli.endings import Failed, Refused, explained, first_line
+from sqlalchemy_brooq.cli.errors import Failed, Refused, explained, first_line
 from sqlalchemy_brooq.cli.logs import FORMATS, LEVELS, log_to_stderr
 from sqlalchemy_brooq.cli.settings import load_dotenv, settings_over, text_of
 from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
-from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.kinds import SECRET, host_and_port, is_loopback
+from sqlalchemy_brooq.config import SECRET, Config, host_and_port, is_loopback
+from sqlalchemy_brooq.db.connection import short_transaction
+from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.schema import check_schema
-from sqlalchemy_brooq.worker.connection import short_transaction
 
 LISTEN: Final = "127.0.0.1:8091"
 LIMITS: Final[dict[str, Any]] = {"max_request_body_size": 2 << 20, "connection_limit": 1_000, "channel_timeout": 20}
@@ -91,8 +88,7 @@ def web_command(
     schema: str | None,
     **options: Any,
 ) -> None:
-    """
-    Serve the dashboard and the HTTP API, until SIGINT or SIGTERM.
+    """Serve the dashboard and the HTTP API, until SIGINT or SIGTERM.
 
     They show the jobs in the database of MODULE:QUEUE, or of --database-url or DATABASE_URL. With a queue, they also
     know how long its jobs are kept.
@@ -117,9 +113,7 @@ def web_command(
 
 
 def _config(queue: Queue | None) -> Config:
-    """
-    Return the settings in force, and apply them to *queue* if there is one.
-    """
+    """Return the settings in force, and apply them to *queue* if there is one."""
     if queue is None:
         return replace(Config(), **cast(dict[str, Any], settings_over(Config(), {}, {})))
     with explained():
@@ -135,9 +129,7 @@ def _place(listen: str) -> tuple[str, int]:
 
 
 def _check_proxy(address: str | None) -> None:
-    """
-    Refuse anything but an IP address: waitress would take ``*`` as permission for everybody.
-    """
+    """Refuse anything but an IP address: waitress would take ``*`` as permission for everybody."""
     try:
         ipaddress.ip_address(address or "127.0.0.1")
     except ValueError:
@@ -147,9 +139,7 @@ def _check_proxy(address: str | None) -> None:
 
 
 def _check_exposure(host: str, config: Config, options: Mapping[str, Any], tokens: Sequence[str]) -> None:
-    """
-    Refuse to serve without enough protection for the given address.
-    """
+    """Refuse to serve without enough protection for the given address."""
     if not tokens and options["anonymous"] is None:
         raise Refused(
             "there is no token: set QUEUE_API_TOKEN or QUEUE_API_TOKEN_FILE; for yourself alone, --anonymous read"
@@ -184,9 +174,7 @@ def _read_token(path: str | None) -> str | None:
 
 @contextlib.contextmanager
 def _source(queue: Queue | None, url: str | None, schema: str | None) -> Iterator[Engine | Queue]:
-    """
-    Yield the queue, or an engine for the database of the options after checking that it has the table.
-    """
+    """Yield the queue, or an engine for the database of the options after checking that it has the table."""
     if queue is not None and url is None:
         with contextlib.closing(queue):
             yield queue
@@ -216,9 +204,7 @@ def _application(source: Engine | Queue, options: Mapping[str, Any]) -> WSGIAppl
 
 @contextlib.contextmanager
 def _listening(application: WSGIApplication, place: tuple[str, int], options: Mapping[str, Any]) -> Iterator[Any]:
-    """
-    Yield a server that is bound to the address. It is closed at the end.
-    """
+    """Yield a server that is bound to the address. It is closed at the end."""
     try:
         from waitress.server import create_server
     except ImportError as error:
@@ -257,9 +243,7 @@ def _missing(error: ImportError) -> Failed:
 
 
 def _run(server: Any) -> None:
-    """
-    Serve until a signal arrives; running requests are finished.
-    """
+    """Serve until a signal arrives; running requests are finished."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _end)
     listening = getattr(server, "effective_listen", None) or [(server.effective_host, server.effective_port)]

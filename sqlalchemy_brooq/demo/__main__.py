@@ -1,6 +1,4 @@
-"""
-``python -m sqlalchemy_brooq.demo``: the same as ``brooq-worker demo``, but without click.
-"""
+"""``python -m sqlalchemy_brooq.demo``: the same as ``brooq-worker demo``, but without click."""
 
 from __future__ import annotations
 
@@ -20,9 +18,7 @@ REFUSED: Final = 2
 
 
 def main() -> int:
-    """
-    Run the demo, and return its exit code. Errors that a user can cause are printed in one line.
-    """
+    """Run the demo, and return its exit code. Errors that a user can cause are printed in one line."""
     parser = argparse.ArgumentParser(prog="python -m sqlalchemy_brooq.demo", description="Watch a small shop at work.")
     parser.add_argument("--database-url", metavar="URL", help="a PostgreSQL to use, in a schema of its own")
     parser.add_argument(

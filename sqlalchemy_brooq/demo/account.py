@@ -1,6 +1,4 @@
-"""
-Prints the demo's report in 80 columns: text, SQL statements, and their results.
-"""
+"""Prints the demo's report in 80 columns: text, SQL statements, and their results."""
 
 from __future__ import annotations
 
@@ -24,8 +22,7 @@ _BOLD, _DIM, _RED, _PLAIN = "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[0m"
 
 
 class Account:
-    """
-    Prints the report line by line.
+    """Prints the report line by line.
 
     Args:
         out: The file to write to. Colours are used for a terminal, unless ``NO_COLOR`` is set.
@@ -41,46 +38,32 @@ class Account:
 
     @property
     def elapsed(self) -> float:
-        """
-        Seconds since the beginning.
-        """
+        """Seconds since the beginning."""
         return time.monotonic() - self._began
 
     def title(self, words: str) -> None:
-        """
-        Print the title.
-        """
+        """Print the title."""
         self._write(self._in(_BOLD, words), "=" * len(words))
 
     def scene(self, words: str) -> None:
-        """
-        Print the heading of a scene.
-        """
+        """Print the heading of a scene."""
         self._write("", self._in(_BOLD, words), "-" * len(words), "")
 
     def say(self, words: str) -> None:
-        """
-        Print a text with the time.
-        """
+        """Print a text with the time."""
         first, *more = wrap(words, WIDTH - len(MARGIN))
         self._write(f"{self._time()}{first}", *(f"{MARGIN}{line}" for line in more))
 
     def note(self, words: str) -> None:
-        """
-        Print a text without the time.
-        """
+        """Print a text without the time."""
         self._write(fill(words, WIDTH, initial_indent=MARGIN, subsequent_indent=MARGIN))
 
     def code(self, source: str) -> None:
-        """
-        Print Python code.
-        """
+        """Print Python code."""
         self._write("", indent(dedent(source).strip("\n"), MARGIN + "    "), "")
 
     def ask(self, engine: Engine, statement: str) -> Sequence[Row[*tuple[Any, ...]]]:
-        """
-        Print *statement* and its result, and return the result.
-        """
+        """Print *statement* and its result, and return the result."""
         typed = dedent(statement).strip()
         with engine.connect() as connection:
             result = connection.execute(text(typed.replace(":", r"\:")))
@@ -93,15 +76,11 @@ class Account:
         return rows
 
     def table(self, names: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """
-        Print a table in the style of psql.
-        """
+        """Print a table in the style of psql."""
         self._write(*(MARGIN + line for line in table_lines(names, rows)))
 
     def verdict(self, names: Sequence[str], rows: Sequence[tuple[Sequence[Any], bool]]) -> None:
-        """
-        Print a table whose rows are right or wrong. The wrong ones are coloured.
-        """
+        """Print a table whose rows are right or wrong. The wrong ones are coloured."""
         head, rule, *body = table_lines(names, [cells for cells, _ in rows])
         marked = [line if is_good else self._in(_RED, line) for line, (_, is_good) in zip(body, rows, strict=False)]
         self._write(*(MARGIN + line for line in (head, rule, *marked)))
@@ -122,9 +101,7 @@ class Account:
 
 
 def table_lines(names: Sequence[str], rows: Sequence[Sequence[Any]]) -> Iterator[str]:
-    """
-    Yield the lines of a table.
-    """
+    """Yield the lines of a table."""
     cells = [["" if value is None else str(value) for value in row] for row in rows]
     widths = _fitting([max(len(cell) for cell in column) for column in zip(names, *cells, strict=True)])
     is_number = [all(isinstance(value, Number) for value in column) for column in zip(*rows, strict=True)]
@@ -140,9 +117,7 @@ def table_lines(names: Sequence[str], rows: Sequence[Sequence[Any]]) -> Iterator
 
 
 def _fitting(widths: Sequence[int]) -> list[int]:
-    """
-    Return *widths*, with the widest reduced until the table fits.
-    """
+    """Return *widths*, with the widest reduced until the table fits."""
     fitting = list(widths)
     room = WIDTH - len(MARGIN) - 3 * len(fitting)
     while sum(fitting) > room and max(fitting) > NARROWEST:

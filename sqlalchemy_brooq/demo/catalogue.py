@@ -1,5 +1,4 @@
-"""
-The products, customers and order forms of the shop.
+"""The products, customers and order forms of the shop.
 
 The forms come from a random generator with a seed, so that a run can be repeated.
 """
@@ -19,18 +18,14 @@ ON_THE_SHELF: Final = 500
 
 
 class Article(NamedTuple):
-    """
-    A product and its price.
-    """
+    """A product and its price."""
 
     name: str
     price: Decimal
 
 
 class Customer(NamedTuple):
-    """
-    A customer.
-    """
+    """A customer."""
 
     name: str
     email: str
@@ -79,9 +74,7 @@ UNREACHABLE: Final = Customer("Vera Falk", "vera.falk@closed.example")
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """
-    An order form of a customer.
-    """
+    """An order form of a customer."""
 
     number: int
     """The number of the order, which is printed on the form."""
@@ -97,15 +90,12 @@ class Form:
 
     @property
     def key(self) -> str:
-        """
-        The idempotency key of the form's jobs, which is equal for two copies of the form.
-        """
+        """The idempotency key of the form's jobs, which is equal for two copies of the form."""
         return f"form-{self.number}"
 
 
 class Forms:
-    """
-    Generates the order forms, with ascending numbers.
+    """Generates the order forms, with ascending numbers.
 
     Args:
         seed: The same seed gives the same forms.
@@ -124,9 +114,7 @@ class Forms:
         customers: Sequence[Customer] = CUSTOMERS,
         pause: float = 0.0,
     ) -> list[Form]:
-        """
-        Return the next *total* forms. *refused* of them will be refused, and *sent_twice* others are sent twice.
-        """
+        """Return the next *total* forms. *refused* of them will be refused, and *sent_twice* others are sent twice."""
         special = self._random.sample(range(total), refused + sent_twice)
         return [
             Form(

@@ -1,6 +1,4 @@
-"""
-Starts, stops and kills the shop's worker processes.
-"""
+"""Starts, stops and kills the shop's worker processes."""
 
 from __future__ import annotations
 
@@ -24,14 +22,11 @@ _KEPT_LINES: Final = 2000
 
 
 class WorkerFailed(BrooqError, RuntimeError):  # noqa: N818 - names the caller's situation
-    """
-    A worker ended without being asked to, or didn't start.
-    """
+    """A worker ended without being asked to, or didn't start."""
 
 
 class WorkerProcess:
-    """
-    A worker process.
+    """A worker process.
 
     Args:
         label: Its name in the report.
@@ -55,21 +50,16 @@ class WorkerProcess:
 
     @property
     def pid(self) -> int:
-        """
-        Its process ID.
-        """
+        """Its process ID."""
         return self._process.pid
 
     @property
     def lines(self) -> tuple[str, ...]:
-        """
-        The lines that it has logged.
-        """
+        """The lines that it has logged."""
         return tuple(self._lines)
 
     def await_ready(self) -> None:
-        """
-        Wait until it runs.
+        """Wait until it runs.
 
         Raises:
             WorkerFailed: It has ended, or took too long.
@@ -81,32 +71,24 @@ class WorkerProcess:
                 raise WorkerFailed(f"{self.label} didn't start within {START_TIMEOUT:.0f} s{self._last_words()}")
 
     def check(self) -> None:
-        """
-        Raise `WorkerFailed` if it has ended without being asked to.
-        """
+        """Raise `WorkerFailed` if it has ended without being asked to."""
         if not self.ended_as_asked and (code := self._process.poll()) is not None:
             self._reader.join(1.0)
             raise WorkerFailed(f"{self.label} ended by itself with the exit code {code}{self._last_words()}")
 
     def kill(self) -> None:
-        """
-        Kill it like ``kill -9``.
-        """
+        """Kill it like ``kill -9``."""
         self.ended_as_asked = True
         self._process.kill()
         self._process.wait()
 
     def ask_to_stop(self) -> None:
-        """
-        Send it SIGTERM.
-        """
+        """Send it SIGTERM."""
         self.ended_as_asked = True
         self._process.terminate()
 
     def await_stop(self) -> int:
-        """
-        Wait until it has ended, and return its exit code. If that takes too long, kill it.
-        """
+        """Wait until it has ended, and return its exit code. If that takes too long, kill it."""
         try:
             return self._process.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
@@ -114,9 +96,7 @@ class WorkerProcess:
             return self._process.wait()
 
     def end(self) -> None:
-        """
-        Kill it if it is still running, and close its pipes.
-        """
+        """Kill it if it is still running, and close its pipes."""
         self.kill()
         self._reader.join(5.0)
         programs.let_go(self._process)
@@ -137,9 +117,7 @@ class WorkerProcess:
 
 
 class Crew:
-    """
-    All workers of a run. They are killed at the end of the ``with`` block.
-    """
+    """All workers of a run. They are killed at the end of the ``with`` block."""
 
     def __init__(self, url: URL, interrupts: Interrupts) -> None:
         self._url = url
@@ -156,9 +134,7 @@ class Crew:
             worker.end()
 
     def start(self, *labels: str) -> list[WorkerProcess]:
-        """
-        Start a worker for each of *labels* at the same time, and wait until they run.
-        """
+        """Start a worker for each of *labels* at the same time, and wait until they run."""
         with self._interrupts.deferred():
             for label in labels:
                 self._workers.append(WorkerProcess(label, self._url))
@@ -168,35 +144,25 @@ class Crew:
         return started
 
     def check(self) -> None:
-        """
-        Raise `WorkerFailed` if a worker has ended without being asked to.
-        """
+        """Raise `WorkerFailed` if a worker has ended without being asked to."""
         for worker in self._workers:
             worker.check()
 
     def running(self) -> list[WorkerProcess]:
-        """
-        Return the workers that were neither stopped nor killed.
-        """
+        """Return the workers that were neither stopped nor killed."""
         return [worker for worker in self._workers if not worker.ended_as_asked]
 
     def by_identity(self, identity: str) -> WorkerProcess:
-        """
-        Return the worker that writes *identity* to ``locked_by``.
-        """
+        """Return the worker that writes *identity* to ``locked_by``."""
         return next(worker for worker in self._workers if worker.identity == identity)
 
     def stop(self) -> list[int]:
-        """
-        Stop all running workers, and return their exit codes.
-        """
+        """Stop all running workers, and return their exit codes."""
         running = self.running()
         for worker in running:
             worker.ask_to_stop()
         return [worker.await_stop() for worker in running]
 
     def said(self, words: str) -> str | None:
-        """
-        Return the last line with *words* that any worker has logged.
-        """
+        """Return the last line with *words* that any worker has logged."""
         return next((line for worker in self._workers for line in reversed(worker.lines) if words in line), None)

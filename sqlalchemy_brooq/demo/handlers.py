@@ -1,5 +1,4 @@
-"""
-The shop's queue and its handlers, as an application would define them.
+"""The shop's queue and its handlers, as an application would define them.
 
 There is one handler of each kind: plain, ``async def``, transactional, one that keeps its result, and one that runs for
 a long time and reacts to an interruption.
@@ -45,16 +44,12 @@ _ONE_SHELF: Final = 0.25
 
 
 def shop_engine(url: URL) -> Engine:
-    """
-    Return an engine for one of the shop's programs.
-    """
+    """Return an engine for one of the shop's programs."""
     return create_engine(url, pool_pre_ping=True)
 
 
 def build_queue(engine: Engine) -> brooq.Queue:
-    """
-    Return the shop's queue with all handlers.
-    """
+    """Return the shop's queue with all handlers."""
     queue = brooq.Queue(engine, CONFIG)
     # For the async handler alone; without a pool there is nothing that would have to be closed in its event loop.
     outside = create_async_engine(engine.url.set(drivername="postgresql+psycopg_async"), poolclass=NullPool)
@@ -68,8 +63,7 @@ def build_queue(engine: Engine) -> brooq.Queue:
 
 
 def write_invoice(engine: Engine, claim: brooq.Claim) -> dict[str, str]:
-    """
-    Calculate the total of an order, and chain the mail to the customer.
+    """Calculate the total of an order, and chain the mail to the customer.
 
     The mail's job is created only when this job is done.
     """
@@ -84,9 +78,7 @@ def write_invoice(engine: Engine, claim: brooq.Claim) -> dict[str, str]:
 
 
 def post_to_ledger(claim: brooq.Claim, session: Session) -> None:
-    """
-    Book the payment and reduce the stock, in the transaction that also marks the job as done.
-    """
+    """Book the payment and reduce the stock, in the transaction that also marks the job as done."""
     order = session.get_one(Order, claim.payload["order"])
     session.add(LedgerEntry(order_number=order.number, amount=order.total))
     session.flush()
@@ -97,9 +89,7 @@ def post_to_ledger(claim: brooq.Claim, session: Session) -> None:
 
 
 async def send_mail(outside: AsyncEngine, claim: brooq.Claim) -> None:
-    """
-    Send a mail to the mail server, which sometimes refuses it.
-    """
+    """Send a mail to the mail server, which sometimes refuses it."""
     await asyncio.sleep(_ON_THE_WIRE)
     answer_of_mail_server(claim.payload, delivery=claim.attempt - claim.requeues)
     async with AsyncSession(outside) as session, session.begin():
@@ -111,8 +101,7 @@ async def send_mail(outside: AsyncEngine, claim: brooq.Claim) -> None:
 
 
 def answer_of_mail_server(mail: Mapping[str, Any], delivery: int) -> None:
-    """
-    Simulate the mail server. Return if it accepts *mail*.
+    """Simulate the mail server. Return if it accepts *mail*.
 
     Args:
         mail: The payload of the job.
@@ -133,8 +122,7 @@ def answer_of_mail_server(mail: Mapping[str, Any], delivery: int) -> None:
 
 
 def failures_of(order: int, pause: float) -> int:
-    """
-    Return how often the mail server refuses the mail for *order* before it accepts it.
+    """Return how often the mail server refuses the mail for *order* before it accepts it.
 
     Every fifth mail fails once, and every seventh twice. Mails with a pause never fail, because there a worker is
     killed.
@@ -145,9 +133,7 @@ def failures_of(order: int, pause: float) -> int:
 
 
 def count_stock(engine: Engine, claim: brooq.Claim) -> None:
-    """
-    Count the shelves one after the other. This takes ten seconds, unless the job is canceled.
-    """
+    """Count the shelves one after the other. This takes ten seconds, unless the job is canceled."""
     try:
         for shelf in range(1, SHELVES + 1):
             claim.wait(_ONE_SHELF)
@@ -163,9 +149,7 @@ def _take_note(engine: Engine, claim: brooq.Claim, note: str) -> None:
 
 
 def report(engine: Engine, _claim: brooq.Claim) -> dict[str, object]:
-    """
-    Return the figures of the day, which are stored as the job's result.
-    """
+    """Return the figures of the day, which are stored as the job's result."""
     sold = func.sum(OrderLine.quantity)
     turnover = select(func.count(), func.sum(LedgerEntry.amount))
     best = (

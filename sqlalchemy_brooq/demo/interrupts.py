@@ -1,6 +1,4 @@
-"""
-Handles Ctrl-C and similar signals: the first one ends the demo, and none interrupts the cleanup.
-"""
+"""Handles Ctrl-C and similar signals: the first one ends the demo, and none interrupts the cleanup."""
 
 from __future__ import annotations
 
@@ -15,14 +13,11 @@ SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Stopped(KeyboardInterrupt):
-    """
-    A signal has stopped the demo. This is a ``KeyboardInterrupt``, so that database drivers stop waiting.
-    """
+    """A signal has stopped the demo. This is a ``KeyboardInterrupt``, so that database drivers stop waiting."""
 
 
 class Interrupts:
-    """
-    Raises `Stopped` in the main thread for the first signal within the ``with`` block. Later signals are ignored.
+    """Raises `Stopped` in the main thread for the first signal within the ``with`` block. Later signals are ignored.
 
     In another thread this does nothing, because Python runs signal handlers only in the main thread.
     """
@@ -49,8 +44,7 @@ class Interrupts:
             signal.signal(number, old)
 
     def check(self) -> None:
-        """
-        Raise `Stopped` if a signal has arrived. The exception raised by the signal itself may have been caught
+        """Raise `Stopped` if a signal has arrived. The exception raised by the signal itself may have been caught
         somewhere.
         """
         if self.number is not None:
@@ -59,8 +53,7 @@ class Interrupts:
 
     @contextmanager
     def deferred(self) -> Iterator[None]:
-        """
-        Delay the exception for a signal until the end of the ``with`` block. A second signal is not delayed.
+        """Delay the exception for a signal until the end of the ``with`` block. A second signal is not delayed.
 
         This is for starting a process: an exception before the process was stored would leave it running.
         """
@@ -73,9 +66,7 @@ class Interrupts:
 
     @contextmanager
     def over_afterwards(self) -> Iterator[None]:
-        """
-        Only record signals after the end of the ``with`` block, while the cleanup runs.
-        """
+        """Only record signals after the end of the ``with`` block, while the cleanup runs."""
         try:
             yield
         finally:

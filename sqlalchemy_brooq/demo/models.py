@@ -1,5 +1,4 @@
-"""
-The shop's own tables, next to the table ``job`` in the same database.
+"""The shop's own tables, next to the table ``job`` in the same database.
 
 The ledger and the mail log have no unique constraints. If a job had its effect twice, the tables would show it.
 """
@@ -16,9 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 
 class Base(DeclarativeBase):
-    """
-    The declarative base of the shop.
-    """
+    """The declarative base of the shop."""
 
     type_annotation_map: ClassVar[dict[Any, Any]] = {
         str: Text,
@@ -28,9 +25,7 @@ class Base(DeclarativeBase):
 
 
 class Product(Base):
-    """
-    A product and its stock.
-    """
+    """A product and its stock."""
 
     __tablename__ = "product"
 
@@ -41,9 +36,7 @@ class Product(Base):
 
 
 class OrderLine(Base):
-    """
-    The quantity of a product in an order.
-    """
+    """The quantity of a product in an order."""
 
     __tablename__ = "order_line"
 
@@ -54,9 +47,7 @@ class OrderLine(Base):
 
 
 class Order(Base):
-    """
-    An order that was placed and paid.
-    """
+    """An order that was placed and paid."""
 
     __tablename__ = "orders"
 
@@ -68,16 +59,12 @@ class Order(Base):
 
     @property
     def total(self) -> Decimal:
-        """
-        The sum to pay.
-        """
+        """The sum to pay."""
         return sum((line.quantity * line.product.price for line in self.lines), Decimal(0))
 
 
 class LedgerEntry(Base):
-    """
-    The payment of an order, written in the same transaction as its job's outcome.
-    """
+    """The payment of an order, written in the same transaction as its job's outcome."""
 
     __tablename__ = "ledger_entry"
 
@@ -87,9 +74,7 @@ class LedgerEntry(Base):
 
 
 class SentMail(Base):
-    """
-    A mail that was sent. It represents effects outside of the database, which can't be rolled back.
-    """
+    """A mail that was sent. It represents effects outside of the database, which can't be rolled back."""
 
     __tablename__ = "sent_mail"
 
@@ -101,9 +86,7 @@ class SentMail(Base):
 
 
 class StockNote(Base):
-    """
-    A note about the progress of counting the stock.
-    """
+    """A note about the progress of counting the stock."""
 
     __tablename__ = "stock_note"
 

@@ -1,6 +1,4 @@
-"""
-The demo's database: a local PostgreSQL, or a new schema on the user's server. Either is removed at the end.
-"""
+"""The demo's database: a local PostgreSQL, or a new schema on the user's server. Either is removed at the end."""
 
 from __future__ import annotations
 
@@ -16,9 +14,9 @@ from typing import Final
 from sqlalchemy import URL, NullPool, create_engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.demo import programs
 from sqlalchemy_brooq.demo.interrupts import Interrupts
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
 from sqlalchemy_brooq.demo.schema_keeper import described, drop_schema
 from sqlalchemy_brooq.errors import BrooqError, ConfigError
 from sqlalchemy_brooq.migrations import database_url
@@ -32,16 +30,12 @@ LAST_WORDS: Final = 5.0
 
 
 class DemoUnavailable(BrooqError, RuntimeError):  # noqa: N818 - names the caller's situation
-    """
-    The database can't be used for the demo. The message says why, in one line and without a password.
-    """
+    """The database can't be used for the demo. The message says why, in one line and without a password."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """
-    A database for the demo.
-    """
+    """A database for the demo."""
 
     url: URL
     """A connection to this URL finds the tables without a schema name."""
@@ -53,8 +47,7 @@ class Place:
 
 @contextmanager
 def embedded(interrupts: Interrupts) -> Iterator[Place]:
-    """
-    Start a local PostgreSQL, and remove it at the end.
+    """Start a local PostgreSQL, and remove it at the end.
 
     Raises:
         PostgresUnavailable: PostgreSQL isn't installed or doesn't start.
@@ -70,8 +63,7 @@ def embedded(interrupts: Interrupts) -> Iterator[Place]:
 
 @contextmanager
 def own_schema(url: URL, interrupts: Interrupts) -> Iterator[Place]:
-    """
-    Create a new schema in the database of *url*, and drop it at the end.
+    """Create a new schema in the database of *url*, and drop it at the end.
 
     A separate process does both, so the schema is dropped even if this process is killed.
 
@@ -93,8 +85,7 @@ def own_schema(url: URL, interrupts: Interrupts) -> Iterator[Place]:
 
 
 def checked_url(value: str | URL) -> URL:
-    """
-    Return *value* as a URL for psycopg.
+    """Return *value* as a URL for psycopg.
 
     Raises:
         ConfigError: It isn't one.
@@ -110,9 +101,7 @@ def checked_url(value: str | URL) -> URL:
 
 
 def _see_to_it(keeper: subprocess.Popen[bytes], url: URL, schema: str) -> None:
-    """
-    Let *keeper* drop the schema. If it can't, because it was killed, drop the schema here.
-    """
+    """Let *keeper* drop the schema. If it can't, because it was killed, drop the schema here."""
     programs.let_go(keeper)
     answer = _answer(keeper)
     if answer == {}:
@@ -129,9 +118,7 @@ def _see_to_it(keeper: subprocess.Popen[bytes], url: URL, schema: str) -> None:
 
 
 def _answer(keeper: subprocess.Popen[bytes]) -> dict[str, str]:
-    """
-    Return the next answer of *keeper*; if it has ended without one, its last output.
-    """
+    """Return the next answer of *keeper*; if it has ended without one, its last output."""
     last = b""
     for line in keeper.stdout or ():
         last = line
@@ -142,9 +129,7 @@ def _answer(keeper: subprocess.Popen[bytes]) -> dict[str, str]:
 
 
 def _leave(keeper: subprocess.Popen[bytes]) -> None:
-    """
-    Let *keeper* end. It must not be killed, because it may be creating or dropping the schema.
-    """
+    """Let *keeper* end. It must not be killed, because it may be creating or dropping the schema."""
     programs.let_go(keeper)
     with suppress(subprocess.TimeoutExpired):
         keeper.wait(LAST_WORDS)
@@ -158,8 +143,7 @@ def _with_defaults(url: URL) -> URL:
 
 
 def _in_schema(url: URL, schema: str) -> URL:
-    """
-    Return *url* with the schema as the ``search_path`` of each connection.
+    """Return *url* with the schema as the ``search_path`` of each connection.
 
     This has to be in the URL: other processes, and engines derived from an ``AsyncEngine``, use nothing else.
     """
@@ -170,8 +154,8 @@ def _in_schema(url: URL, schema: str) -> URL:
 
 @contextmanager
 def _libpq_left_alone() -> Iterator[None]:
-    """
-    Remove libpq's variables from the environment meanwhile. ``PGHOSTADDR``, for example, would lead to another server.
+    """Remove libpq's variables from the environment meanwhile. ``PGHOSTADDR``, for example, would lead to another
+    server.
     """
     ours = {name: value for name, value in os.environ.items() if name.startswith("PG")}
     for name in ours:

@@ -1,5 +1,4 @@
-"""
-Starts modules of this package as processes, each connected to its parent by a pipe.
+"""Starts modules of this package as processes, each connected to its parent by a pipe.
 
 Each process has a session of its own, so Ctrl-C in the terminal doesn't reach it. Its orders are sent through the pipe,
 because other users could read arguments. When the pipe is closed, the process ends. So it ends with its parent, even if
@@ -21,8 +20,7 @@ _CHUNK: Final = 1 << 16
 
 
 def start(module: str, orders: Mapping[str, object]) -> subprocess.Popen[bytes]:
-    """
-    Start *module* of ``sqlalchemy_brooq.demo``, and send it *orders*.
+    """Start *module* of ``sqlalchemy_brooq.demo``, and send it *orders*.
 
     Its stdout and stderr are the same pipe.
     """
@@ -43,18 +41,14 @@ def start(module: str, orders: Mapping[str, object]) -> subprocess.Popen[bytes]:
 
 
 def let_go(process: subprocess.Popen[bytes]) -> None:
-    """
-    Close the pipe to *process*, so that it ends.
-    """
+    """Close the pipe to *process*, so that it ends."""
     if process.stdin is not None:
         with suppress(BrokenPipeError):
             process.stdin.close()
 
 
 def read_orders() -> dict[str, Any]:
-    """
-    Return the orders for this process. A process that `start` has started calls this first, and only once.
-    """
+    """Return the orders for this process. A process that `start` has started calls this first, and only once."""
     line = bytearray()
     while not line.endswith(b"\n"):
         if not (some := os.read(_STDIN, _CHUNK)):
@@ -65,8 +59,6 @@ def read_orders() -> dict[str, Any]:
 
 
 def await_release() -> None:
-    """
-    Wait until the parent has closed the pipe or has ended.
-    """
+    """Wait until the parent has closed the pipe or has ended."""
     while os.read(_STDIN, _CHUNK):
         pass

@@ -1,5 +1,4 @@
-"""
-Creates a schema on the user's server, and drops it at the end: ``python -m sqlalchemy_brooq.demo.schema_keeper``.
+"""Creates a schema on the user's server, and drops it at the end: ``python -m sqlalchemy_brooq.demo.schema_keeper``.
 
 This process waits until its parent closes the pipe or ends, and then drops the schema. So nothing is left on the
 server, even after ``kill -9`` of the parent.
@@ -18,8 +17,8 @@ from typing import Final
 from sqlalchemy import URL, Connection, NullPool, create_engine, make_url, text
 from sqlalchemy.exc import SQLAlchemyError
 
+from sqlalchemy_brooq.db.errors import INSUFFICIENT_PRIVILEGE, server_message, sqlstate
 from sqlalchemy_brooq.demo import programs
-from sqlalchemy_brooq.sqlstates import INSUFFICIENT_PRIVILEGE, server_message, sqlstate
 
 OLDEST: Final = 140_000
 """The oldest supported server, as its ``server_version_num``."""
@@ -28,15 +27,11 @@ PATIENCE: Final = 20.0
 
 
 class Refused(Exception):  # noqa: N818 - said to the user as it is
-    """
-    The server can't be used. The message is shown to the user.
-    """
+    """The server can't be used. The message is shown to the user."""
 
 
 def main() -> None:
-    """
-    Create and drop the schema of the orders. After each step, print a line with a JSON object.
-    """
+    """Create and drop the schema of the orders. After each step, print a line with a JSON object."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # it is dropped when the parent lets go, not before
     orders = programs.read_orders()
@@ -52,8 +47,7 @@ def main() -> None:
 
 
 def create_schema(url: URL, name: str) -> str:
-    """
-    Create the schema *name*, which must not exist, and return the server's version.
+    """Create the schema *name*, which must not exist, and return the server's version.
 
     Raises:
         Refused: The server is too old, or the role may not create a schema.
@@ -73,9 +67,7 @@ def create_schema(url: URL, name: str) -> str:
 
 
 def drop_schema(url: URL, name: str) -> None:
-    """
-    Drop the schema *name* with its content. Retry if it is locked or the server can't be reached.
-    """
+    """Drop the schema *name* with its content. Retry if it is locked or the server can't be reached."""
     engine = create_engine(url, poolclass=NullPool)
     deadline = time.monotonic() + PATIENCE
     while True:
@@ -92,17 +84,13 @@ def drop_schema(url: URL, name: str) -> None:
 
 
 def described(error: BaseException, url: URL) -> str:
-    """
-    Return the message of *error* in one line, without the password of *url*.
-    """
+    """Return the message of *error* in one line, without the password of *url*."""
     line = plain_text(error)
     return line.replace(str(url.password), "***") if url.password else line
 
 
 def plain_text(error: BaseException) -> str:
-    """
-    Return the message of *error* in one line, without the statement and its parameters.
-    """
+    """Return the message of *error* in one line, without the statement and its parameters."""
     return " ".join((server_message(error) or str(getattr(error, "orig", None) or error)).split())
 
 

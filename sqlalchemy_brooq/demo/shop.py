@@ -1,6 +1,4 @@
-"""
-The demo: a small shop that enqueues jobs in its transactions, and workers that run them, one of which is killed.
-"""
+"""The demo: a small shop that enqueues jobs in its transactions, and workers that run them, one of which is killed."""
 
 from __future__ import annotations
 
@@ -25,8 +23,7 @@ TITLE: Final = "A small shop, its jobs, and a worker that is killed"
 
 
 def run_demo(database_url: str | URL | None = None, *, seed: int = SEED, out: TextIO | None = None) -> int:
-    """
-    Run the demo, which takes less than a minute, and print what happens.
+    """Run the demo, which takes less than a minute, and print what happens.
 
     At the end, all processes, folders and schemas are removed, also after Ctrl-C, an error, or ``kill -9`` of this
     process. In the main thread, the signals SIGINT, SIGTERM and SIGHUP stop the demo.
@@ -56,9 +53,7 @@ def run_demo(database_url: str | URL | None = None, *, seed: int = SEED, out: Te
 
 
 def _tell(account: Account, url: URL | None, interrupts: Interrupts, seed: int) -> int:
-    """
-    Run the story in a database for it, clean up, and return the exit code.
-    """
+    """Run the story in a database for it, clean up, and return the exit code."""
     with (
         embedded(interrupts) if url is None else own_schema(url, interrupts) as place,
         Crew(place.url, interrupts) as crew,

@@ -1,6 +1,4 @@
-"""
-Helpers for the story: queries, and waiting for results with messages about the progress.
-"""
+"""Helpers for the story: queries, and waiting for results with messages about the progress."""
 
 from __future__ import annotations
 
@@ -26,9 +24,7 @@ T = TypeVar("T")
 
 
 class Stage:
-    """
-    The report, the database and the workers of a run.
-    """
+    """The report, the database and the workers of a run."""
 
     def __init__(self, account: Account, engine: Engine, crew: Crew, interrupts: Interrupts) -> None:
         self.account = account
@@ -37,28 +33,21 @@ class Stage:
         self.interrupts = interrupts
 
     def show(self, statement: str) -> None:
-        """
-        Print a statement and its result.
-        """
+        """Print a statement and its result."""
         self.account.ask(self.engine, statement)
 
     def scalar(self, statement: str, **parameters: object) -> Any:
-        """
-        Return the only value in the result of *statement*.
-        """
+        """Return the only value in the result of *statement*."""
         with self.engine.connect() as connection:
             return connection.scalar(text(statement), parameters)
 
     def column(self, statement: str, **parameters: object) -> list[Any]:
-        """
-        Return the first column of the result of *statement*.
-        """
+        """Return the first column of the result of *statement*."""
         with self.engine.connect() as connection:
             return list(connection.scalars(text(statement), parameters))
 
     def until(self, ask: Callable[[], T], progress: Callable[[], str] | None = None, patience: float = PATIENCE) -> T:
-        """
-        Wait until *ask* returns something true, and return its last value, which is false after a timeout.
+        """Wait until *ask* returns something true, and return its last value, which is false after a timeout.
 
         The result of *progress* is printed about every second.
 
@@ -82,9 +71,7 @@ class Stage:
         return value
 
     def until_quiet(self) -> None:
-        """
-        Wait until all jobs have ended.
-        """
+        """Wait until all jobs have ended."""
         self.until(lambda: self.scalar(UNFINISHED) == 0, self._how_far)
 
     def _how_far(self) -> str:

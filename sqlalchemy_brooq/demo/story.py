@@ -1,6 +1,4 @@
-"""
-The story: one day at the shop, scene by scene.
-"""
+"""The story: one day at the shop, scene by scene."""
 
 from __future__ import annotations
 
@@ -34,9 +32,7 @@ _MAILED: Final = "SELECT count(DISTINCT job_id) FROM sent_mail WHERE job_id = AN
 
 
 class Story:
-    """
-    Runs the scenes on *stage*. The same *seed* gives the same orders.
-    """
+    """Runs the scenes on *stage*. The same *seed* gives the same orders."""
 
     def __init__(self, stage: Stage, seed: int) -> None:
         self._stage = stage
@@ -47,9 +43,7 @@ class Story:
         self._notes = tally.Notes()
 
     def tell(self) -> bool:
-        """
-        Run all scenes, and return whether all results were as promised.
-        """
+        """Run all scenes, and return whether all results were as promised."""
         self._open_the_shop()
         self._orders_without_workers()
         self._two_workers()
@@ -243,9 +237,7 @@ class Story:
     # -- parts of scenes
 
     def _take(self, forms: Sequence[Form]) -> Sequence[Form]:
-        """
-        Process *forms* at the till.
-        """
+        """Process *forms* at the till."""
         before = self._till.takings
         for form in forms:
             self._stage.interrupts.check()
@@ -266,9 +258,7 @@ class Story:
             self._account.say(f"{worker.label} is up, pid {worker.pid}, with {SLOTS} slots.")
 
     def _catch(self) -> WorkerProcess | None:
-        """
-        Place slow orders until a worker has sent a mail and is writing a ledger entry, and return that worker.
-        """
+        """Place slow orders until a worker has sent a mail and is writing a ledger entry, and return that worker."""
         for _ in range(WAVES):
             self._take(self._forms.take(4, pause=PAUSE))
             if caught := self._stage.until(lambda: self._stage.column(_CAUGHT), patience=PAUSE):

@@ -1,5 +1,4 @@
-"""
-Compares the content of the database with what was promised.
+"""Compares the content of the database with what was promised.
 
 `count` queries the database, and `promises` compares the results. So tests can call `promises` with wrong results.
 """
@@ -57,9 +56,7 @@ FIGURES: Final[Mapping[str, str]] = {
 
 @dataclass(slots=True)
 class Notes:
-    """
-    What the demo itself has done, in contrast to what the database contains.
-    """
+    """What the demo itself has done, in contrast to what the database contains."""
 
     forms: list[Form] = field(default_factory=list)
     """All forms that were processed."""
@@ -75,23 +72,17 @@ class Notes:
 
     @property
     def orders(self) -> list[Form]:
-        """
-        The forms that lead to an order.
-        """
+        """The forms that lead to an order."""
         return [form for form in self.forms if not form.is_refused]
 
     @property
     def reachable(self) -> list[Form]:
-        """
-        The orders of customers whose mailbox exists.
-        """
+        """The orders of customers whose mailbox exists."""
         return [form for form in self.orders if form.customer is not UNREACHABLE]
 
 
 class Promise(NamedTuple):
-    """
-    A line of the summary.
-    """
+    """A line of the summary."""
 
     what: str
     found: int
@@ -100,16 +91,12 @@ class Promise(NamedTuple):
 
     @property
     def is_kept(self) -> bool:
-        """
-        Whether the result is as promised.
-        """
+        """Whether the result is as promised."""
         return self.found >= self.wanted if self.at_least else self.found == self.wanted
 
 
 def count(engine: Engine, notes: Notes) -> dict[str, int]:
-    """
-    Query all `FIGURES`.
-    """
+    """Query all `FIGURES`."""
     known: dict[str, Any] = {
         "refused": [form.number for form in notes.forms if form.is_refused],
         "held": notes.held,
@@ -126,9 +113,7 @@ def count(engine: Engine, notes: Notes) -> dict[str, int]:
 
 
 def promises(found: Mapping[str, int], notes: Notes) -> Sequence[Promise]:
-    """
-    Compare the figures that were *found* with the expected ones.
-    """
+    """Compare the figures that were *found* with the expected ones."""
     return (
         *_promises_of_enqueuing(found, notes),
         *_promises_of_execution(found, notes),

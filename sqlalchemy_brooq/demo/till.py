@@ -1,5 +1,4 @@
-"""
-The till: places orders in transactions that also enqueue their jobs.
+"""The till: places orders in transactions that also enqueue their jobs.
 
 This is how an application enqueues jobs: they are added to the session like all other objects.
 """
@@ -18,15 +17,11 @@ from sqlalchemy_brooq.demo.models import Order, OrderLine
 
 
 class PaymentRefused(Exception):  # noqa: N818 - names what happened
-    """
-    The payment was refused, so the order has to be rolled back.
-    """
+    """The payment was refused, so the order has to be rolled back."""
 
 
 class Takings(NamedTuple):
-    """
-    What the till itself has counted.
-    """
+    """What the till itself has counted."""
 
     placed: int = 0
     refused: int = 0
@@ -35,8 +30,7 @@ class Takings(NamedTuple):
 
 
 def place(session: Session, form: Form) -> bool:
-    """
-    Place an order in the transaction of *session*. Return ``False`` if the same form was processed before.
+    """Place an order in the transaction of *session*. Return ``False`` if the same form was processed before.
 
     Raises:
         PaymentRefused: The payment was refused. After a rollback, neither the order nor its jobs exist.
@@ -58,25 +52,19 @@ def place(session: Session, form: Form) -> bool:
 
 
 def payload_of(form: Form) -> dict[str, object]:
-    """
-    Return the payload of the jobs for *form*.
-    """
+    """Return the payload of the jobs for *form*."""
     return {"order": form.number, **({"pause": form.pause} if form.pause else {})}
 
 
 class Till:
-    """
-    Processes forms, and counts the results.
-    """
+    """Processes forms, and counts the results."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.takings = Takings()
 
     def take(self, form: Form) -> None:
-        """
-        Process *form*. If it was sent twice, process both copies at the same time.
-        """
+        """Process *form*. If it was sent twice, process both copies at the same time."""
         copies = [form] * (2 if form.is_sent_twice else 1)
         with ThreadPoolExecutor(len(copies)) as clerks:
             answers = list(clerks.map(self._handle, copies))
@@ -86,9 +74,7 @@ class Till:
         )
 
     def _handle(self, form: Form) -> bool | None:
-        """
-        Return the result of `place`, or ``None`` if the payment was refused.
-        """
+        """Return the result of `place`, or ``None`` if the payment was refused."""
         try:
             with Session(self._engine) as session, session.begin():
                 return place(session, form)

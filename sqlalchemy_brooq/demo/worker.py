@@ -1,5 +1,4 @@
-"""
-A worker process of the shop: ``python -m sqlalchemy_brooq.demo.worker``, started by `crew`.
+"""A worker process of the shop: ``python -m sqlalchemy_brooq.demo.worker``, started by `crew`.
 
 It logs to stdout, and ends when its parent ends.
 """
@@ -22,9 +21,7 @@ READY: Final = "ready "
 
 
 def main() -> int:
-    """
-    Run the worker until SIGTERM. Return 0 if all handlers have ended and all outcomes were written, otherwise 1.
-    """
+    """Run the worker until SIGTERM. Return 0 if all handlers have ended and all outcomes were written, otherwise 1."""
     logging.raiseExceptions = False  # once nobody reads the log, nobody wants to hear of that either
     logging.basicConfig(stream=sys.stdout, format="%(levelname)s %(message)s", level=logging.INFO)
     orders = programs.read_orders()
@@ -43,9 +40,7 @@ def main() -> int:
 
 
 def _end_with_parent() -> None:
-    """
-    End the process as soon as the parent has ended.
-    """
+    """End the process as soon as the parent has ended."""
     programs.await_release()
     os._exit(1)
 

@@ -1,5 +1,4 @@
-"""
-The revisions of the table ``job``, and the ways to run them.
+"""The revisions of the table ``job``, and the ways to run them.
 
 - An application that uses alembic lists ``sqlalchemy_brooq:migrations/versions`` in ``version_locations``, or calls
   `upgrade` and `downgrade` in a revision of its own.
@@ -12,10 +11,16 @@ imported, so the modules here import alembic only inside of functions.
 
 from __future__ import annotations
 
-from sqlalchemy_brooq.migrations.calling import downgrade, upgrade
-from sqlalchemy_brooq.migrations.database import database_url
-from sqlalchemy_brooq.migrations.lock import MigrationBlocked
-from sqlalchemy_brooq.migrations.runner import VERSION_TABLE, MigrationResult, migrate, migration_sql, stamp
+from sqlalchemy_brooq.migrations.operations import downgrade, upgrade
+from sqlalchemy_brooq.migrations.runner import (
+    VERSION_TABLE,
+    MigrationBlocked,
+    MigrationResult,
+    database_url,
+    migrate,
+    migration_sql,
+    stamp,
+)
 
 __all__ = [
     "VERSION_TABLE",

@@ -1,5 +1,4 @@
-"""
-Decides what alembic's autogenerate and ``alembic check`` do with the table ``job``.
+"""Decides what alembic's autogenerate and ``alembic check`` do with the table ``job``.
 
 These commands compare an application's database with its models. If `brooq.metadata` is not among the models, they
 would propose to drop ``job``; if it is, and the table doesn't exist, they would propose to create it without its
@@ -13,10 +12,18 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import MetaData, Table
 
-from sqlalchemy_brooq.migrations.revising import schema_option
+from sqlalchemy_brooq.db.schema import (
+    REVISIONS,
+    SchemaState,
+    SchemaStatus,
+    judged,
+    location,
+    schema_state,
+    translated_schema,
+)
+from sqlalchemy_brooq.migrations.helpers import schema_option
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
-from sqlalchemy_brooq.model import JOB, REVISION
-from sqlalchemy_brooq.schema import REVISIONS, SchemaState, Verdict, judged, location, schema_state, translated_schema
+from sqlalchemy_brooq.models import JOB, REVISION
 
 if TYPE_CHECKING:
     from alembic.migration import MigrationContext
@@ -24,8 +31,7 @@ if TYPE_CHECKING:
 
 
 def include_object(object_: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:
-    """
-    Exclude this library's tables from autogenerate: ``context.configure(include_object=brooq.include_object)``.
+    """Exclude this library's tables from autogenerate: ``context.configure(include_object=brooq.include_object)``.
 
     This is needed for alembic before 1.18. Later versions load a plugin that does the same. The application's tables
     are compared as always.
@@ -57,8 +63,7 @@ def included(
     compare_to: Table | None,
     migration: MigrationContext | None,
 ) -> bool:
-    """
-    Return whether autogenerate should compare *table*.
+    """Return whether autogenerate should compare *table*.
 
     Args:
         table: A table of the metadata or, if *reflected*, a table that exists only in the database.
@@ -84,16 +89,12 @@ def included(
 
 
 def is_ours(table: Table) -> bool:
-    """
-    Return whether *table* has this library's version mark.
-    """
-    return table.name == JOB.name and judged(table.comment).verdict is not Verdict.FOREIGN
+    """Return whether *table* has this library's version mark."""
+    return table.name == JOB.name and judged(table.comment).verdict is not SchemaStatus.FOREIGN
 
 
 def refuse_twins(targets: Iterable[MetaData]) -> None:
-    """
-    Raise ``CommandError`` if another table among the *targets* has the name and schema of this library's table.
-    """
+    """Raise ``CommandError`` if another table among the *targets* has the name and schema of this library's table."""
     tables = [table for target in targets for table in target.tables.values()]
     for ours in filter(is_ours, tables):
         if any(other.key == ours.key and other is not ours for other in tables):
@@ -104,9 +105,7 @@ def refuse_twins(targets: Iterable[MetaData]) -> None:
 
 
 def _migration_under_way() -> MigrationContext | None:
-    """
-    Return the context of the running alembic environment, or ``None``: ``compare_metadata()`` works without one.
-    """
+    """Return the context of the running alembic environment, or ``None``: ``compare_metadata()`` works without one."""
     from alembic import context
 
     try:
@@ -116,9 +115,7 @@ def _migration_under_way() -> MigrationContext | None:
 
 
 def _is_comparable(table: Table, compare_to: Table | None, migration: MigrationContext | None) -> bool:
-    """
-    Return whether this library's *table*, which is among the targets, should be compared with the database's.
-    """
+    """Return whether this library's *table*, which is among the targets, should be compared with the database's."""
     if migration is not None and migration.dialect.name != "postgresql":
         raise _error(
             f"brooq.metadata is among the target_metadata, and this database is {migration.dialect.name}: "
@@ -127,8 +124,8 @@ def _is_comparable(table: Table, compare_to: Table | None, migration: MigrationC
     if compare_to is not None:
         state = judged(compare_to.comment, table.schema)
     else:
-        state = _state_elsewhere(table, migration) or SchemaState(Verdict.MISSING, schema=table.schema)
-    if state.verdict is Verdict.MISSING:
+        state = _state_elsewhere(table, migration) or SchemaState(SchemaStatus.MISSING, schema=table.schema)
+    if state.verdict is SchemaStatus.MISSING:
         raise _error(_missing(state))
     if state.problem is not None:
         raise _error(state.problem)
@@ -136,8 +133,8 @@ def _is_comparable(table: Table, compare_to: Table | None, migration: MigrationC
 
 
 def _state_elsewhere(table: Table, migration: MigrationContext | None) -> SchemaState | None:
-    """
-    Return the state of the table in the schema that the migrations use, or ``None`` if that is the schema of *table*.
+    """Return the state of the table in the schema that the migrations use, or ``None`` if that is the schema of
+    *table*.
     """
     connection = migration.connection if migration is not None else None
     if migration is None or connection is None or table.schema is not None:

@@ -1,5 +1,4 @@
-"""
-The alembic environment of this package. Alembic runs this file; nothing imports it.
+"""The alembic environment of this package. Alembic runs this file; nothing imports it.
 
 The caller passes a connection in the configuration's attributes. So no URL, and no password in one, has to be escaped
 for an INI file.
@@ -11,14 +10,12 @@ from alembic import context
 from alembic.util import CommandError
 from sqlalchemy import func, select
 
-from sqlalchemy_brooq.kinds import server_timeout
+from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
 
 
 def run() -> None:
-    """
-    Run the revisions that the command asks for, or write their SQL.
-    """
+    """Run the revisions that the command asks for, or write their SQL."""
     if context.is_offline_mode():
         context.configure(
             dialect_name="postgresql",
@@ -44,9 +41,7 @@ def run() -> None:
 
 
 def _limit_waiting() -> None:
-    """
-    Set PostgreSQL's ``lock_timeout`` to what the caller asked for, until the end of the transaction.
-    """
+    """Set PostgreSQL's ``lock_timeout`` to what the caller asked for, until the end of the transaction."""
     limit = context.config.attributes.get("lock_timeout")
     if limit is not None:
         context.get_bind().execute(select(func.set_config("lock_timeout", str(server_timeout(limit)), True)))

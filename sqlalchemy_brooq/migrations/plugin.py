@@ -1,5 +1,4 @@
-"""
-The plugin that alembic 1.18 and later loads by its entry point, ``alembic.autogenerate.brooq``.
+"""The plugin that alembic 1.18 and later loads by its entry point, ``alembic.autogenerate.brooq``.
 
 It is active in every environment whose ``autogenerate_plugins`` doesn't list ``"~alembic.autogenerate.brooq"``. Alembic
 imports this module while alembic itself is being imported, so alembic is imported only inside of functions.
@@ -16,7 +15,7 @@ from sqlalchemy import MetaData
 
 from sqlalchemy_brooq.migrations.autogenerate import included, is_ours, refuse_twins
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
-from sqlalchemy_brooq.private import FILTERS
+from sqlalchemy_brooq.util.compat import FILTERS
 
 if TYPE_CHECKING:
     from alembic.autogenerate.api import AutogenContext
@@ -26,9 +25,7 @@ if TYPE_CHECKING:
 
 
 def setup(plugin: Plugin) -> None:
-    """
-    Register a function that runs before each comparison, and one that runs after it.
-    """
+    """Register a function that runs before each comparison, and one that runs after it."""
     from alembic.util import DispatchPriority
 
     plugin.add_autogenerate_comparator(announce, "autogenerate", priority=DispatchPriority.FIRST)
@@ -36,9 +33,7 @@ def setup(plugin: Plugin) -> None:
 
 
 def announce(context: AutogenContext, _operations: UpgradeOps) -> PriorityDispatchResult:
-    """
-    Add this library's filter to those of the comparison, in addition to the environment's ``include_object``.
-    """
+    """Add this library's filter to those of the comparison, in addition to the environment's ``include_object``."""
     from alembic.util import PriorityDispatchResult
 
     targets = context.metadata
@@ -56,18 +51,15 @@ def announce(context: AutogenContext, _operations: UpgradeOps) -> PriorityDispat
 
 
 def _filters(context: AutogenContext) -> list[Any] | None:
-    """
-    Return alembic's list of filters, or ``None`` if it has none. The list is private to alembic; without it, `strip`
-    still protects the table.
+    """Return alembic's list of filters, or ``None`` if it has none. The list is private to alembic; without it,
+    `strip` still protects the table.
     """
     filters = getattr(context, FILTERS, None)
     return filters if isinstance(filters, list) else None
 
 
 def strip(_context: AutogenContext, operations: UpgradeOps) -> PriorityDispatchResult:
-    """
-    Remove operations that would drop this library's tables.
-    """
+    """Remove operations that would drop this library's tables."""
     from alembic.operations.ops import DropTableOp, ModifyTableOps
     from alembic.util import PriorityDispatchResult
 
@@ -87,8 +79,7 @@ def strip(_context: AutogenContext, operations: UpgradeOps) -> PriorityDispatchR
 
 
 class _Plugin(ModuleType):
-    """
-    A module that is also an iterable with itself as the only item.
+    """A module that is also an iterable with itself as the only item.
 
     Alembic 1.18.0 to 1.20.0 iterates over the object of the entry point; later versions expect a module.
     """

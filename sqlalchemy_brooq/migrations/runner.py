@@ -1,5 +1,4 @@
-"""
-Runs the shipped revisions with an alembic environment and a version table of this package.
+"""Runs the shipped revisions with an alembic environment and a version table of this package.
 
 Under a lock, this module first decides whether the table may be migrated here. Alembic then runs the revisions on the
 same connection.
@@ -8,21 +7,205 @@ same connection.
 from __future__ import annotations
 
 import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from io import StringIO
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import Connection, Engine, MetaData, Table
+from sqlalchemy import (
+    BigInteger,
+    Connection,
+    Engine,
+    MetaData,
+    NullPool,
+    Table,
+    create_engine,
+    event,
+    func,
+    literal,
+    make_url,
+    select,
+    text,
+)
 from sqlalchemy.engine import URL
+from sqlalchemy.exc import ArgumentError, DBAPIError
 
-from sqlalchemy_brooq.errors import SchemaMismatch
-from sqlalchemy_brooq.migrations.chain import BASE, HEAD, chain_config, rank, target
-from sqlalchemy_brooq.migrations.database import engine_of
-from sqlalchemy_brooq.migrations.lock import Patience, migration_lock
-from sqlalchemy_brooq.model import REVISION
-from sqlalchemy_brooq.schema import SchemaState, Verdict, creation_schema, schema_state, translated_schema
-from sqlalchemy_brooq.statements.schema import visible_in
+from sqlalchemy_brooq.db.connection import make_readable
+from sqlalchemy_brooq.db.errors import LOCK_NOT_AVAILABLE, sqlstate
+from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, creation_schema, schema_state, translated_schema
+from sqlalchemy_brooq.db.sql.catalog import visible_in
+from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
+from sqlalchemy_brooq.migrations.operations import BASE, HEAD, chain_config, rank, target
+from sqlalchemy_brooq.models import REVISION
+from sqlalchemy_brooq.util.durations import format_duration
+
+# Converts the *database* argument of the migration functions to an engine.
+
+
+def database_url(value: str | URL) -> URL:
+    """Return *value* as a URL for psycopg, unless it names another driver. ``postgres://`` is accepted, too.
+
+    Raises:
+        ConfigError: The URL is invalid or isn't PostgreSQL's. The message doesn't contain the URL, which may contain a
+            password.
+    """
+    try:
+        url = make_url(value)
+    except (ArgumentError, ValueError):
+        raise ConfigError(
+            ["the database URL can't be read: write it like postgresql://user:password@host:5432/database"]
+        ) from None
+    if url.drivername in ("postgres", "postgresql"):
+        return url.set(drivername="postgresql+psycopg")
+    if url.get_backend_name() != "postgresql":
+        raise ConfigError([f"the database URL names {url.drivername!r}: sqlalchemy-brooq works on postgresql alone"])
+    return url
+
+
+def engine_of(database: Engine | URL | str) -> Engine:
+    """Return *database* if it is an engine, otherwise an engine for the URL that keeps no connections open.
+
+    Raises:
+        ConfigError: It is neither, isn't PostgreSQL, or the driver is asynchronous.
+    """
+    if isinstance(database, Engine):
+        if database.dialect.name != "postgresql":
+            raise ConfigError([f"the engine's dialect is {database.dialect.name!r}: it has to be postgresql"])
+        return database
+    if not isinstance(database, URL | str):
+        raise ConfigError([f"migrate takes an Engine or a URL, not {type(database).__name__}: give it engine.url"])
+    engine = create_engine(database_url(database), poolclass=NullPool)
+    if engine.dialect.is_async:
+        raise ConfigError([f"the driver {engine.driver} is asynchronous: use postgresql+psycopg for migrations"])
+    if engine.driver == "psycopg":
+        event.listen(engine, "connect", make_readable, insert=True)  # before SQLAlchemy reads the version
+    return engine
+
+
+# Waiting of a migration: for another migration of the same database, and for transactions that use the table.
+#
+# A PostgreSQL advisory lock allows one migration at a time in a database.
+
+
+LOCK_KEY: Final = int.from_bytes(b"brooqmig", "big")
+"""The key of the advisory lock. All session locks of a database share one space of keys."""
+
+_PAUSE: Final = timedelta(milliseconds=100)
+#: While a migration waits for the table, everybody else waits behind it, workers and producers.
+_LONGEST_SLICE: Final = timedelta(seconds=2)
+_HOLDER: Final = text(
+    "SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1"
+    " AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())"
+    " AND (classid::bigint << 32) + objid::bigint = :key"
+)
+_USERS: Final = text(
+    "SELECT DISTINCT pid FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_class.oid = relation"
+    " WHERE database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())"
+    " AND relname = 'job' AND granted AND pid <> pg_backend_pid() ORDER BY pid"
+)
+
+
+class MigrationBlocked(BrooqError, TimeoutError):  # noqa: N818 - names the caller's situation
+    """Another migration, or a transaction that uses the table, didn't end in time. Nothing was changed."""
+
+
+class Patience:
+    """The time that a migration may spend waiting, counted from the creation of this object."""
+
+    def __init__(self, total: timedelta) -> None:
+        self.total = total
+        self._deadline = time.monotonic() + total.total_seconds()
+
+    @property
+    def left(self) -> timedelta:
+        """The remaining time."""
+        return max(timedelta(seconds=self._deadline - time.monotonic()), timedelta(0))
+
+    @property
+    def slice(self) -> timedelta:
+        """How long one statement may wait for a lock. Never zero, which would mean no limit."""
+        return max(min(self.left, _LONGEST_SLICE), timedelta(milliseconds=1))
+
+    def try_again(self, connection: Connection, attempt: Callable[[], None]) -> None:
+        """Call *attempt* until it isn't stopped by another transaction's lock. Between the calls, other transactions
+        can proceed.
+
+        Raises:
+            MigrationBlocked: The time is over.
+        """
+        while True:
+            try:
+                return attempt()
+            except DBAPIError as error:
+                if sqlstate(error) != LOCK_NOT_AVAILABLE:
+                    raise
+                if not self.left:
+                    raise MigrationBlocked(_in_use(connection, self.total)) from error
+            time.sleep(_PAUSE.total_seconds())
+
+
+@contextmanager
+def migration_lock(connection: Connection, patience: Patience) -> Iterator[None]:
+    """Hold the advisory lock within the ``with`` block. The connection has no open transaction at its beginning and
+    end.
+
+    The lock is polled. A session that waits in ``pg_advisory_lock()`` has a snapshot, and a ``CREATE INDEX
+    CONCURRENTLY`` of the lock's holder would wait for that snapshot: a deadlock, for which PostgreSQL ends one of the
+    two.
+
+    Raises:
+        MigrationBlocked: Another session held the lock until the time was over.
+    """
+    while not _taken(connection):
+        if not patience.left:
+            raise MigrationBlocked(_blocked(connection, patience.total))
+        time.sleep(_PAUSE.total_seconds())
+    try:
+        yield
+    finally:
+        _release(connection)
+
+
+def _taken(connection: Connection) -> bool:
+    with connection.begin():
+        return bool(connection.scalar(select(func.pg_try_advisory_lock(literal(LOCK_KEY, BigInteger)))))
+
+
+def _blocked(connection: Connection, timeout: timedelta) -> str:
+    with connection.begin():
+        pid = connection.scalar(_HOLDER.bindparams(key=LOCK_KEY))
+    return (
+        f"another migration of this database is under way (server process {pid or 'unknown'}) and didn't end within "
+        f"{format_duration(timeout)}; nothing was changed here: wait for it, or end it with "
+        f"SELECT pg_terminate_backend({pid or 'pid'})"
+    )
+
+
+def _in_use(connection: Connection, timeout: timedelta) -> str:
+    with connection.begin():
+        pids = [str(pid) for pid in connection.scalars(_USERS)]
+    return (
+        f"the table job is in use (server processes: {', '.join(pids) or 'unknown'}), and no moment without was found "
+        f"within {format_duration(timeout)}; nothing was changed: try again when these transactions are over, or end "
+        f"one with SELECT pg_terminate_backend({pids[0] if pids else 'pid'})"
+    )
+
+
+def _release(connection: Connection) -> None:
+    """Release the lock. If that fails, close the session, which releases it too."""
+    if connection.closed or connection.invalidated:
+        return
+    try:
+        if connection.in_transaction():
+            connection.rollback()
+        with connection.begin():
+            connection.scalar(select(func.pg_advisory_unlock(literal(LOCK_KEY, BigInteger))))
+    except DBAPIError:
+        connection.invalidate()
+
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -37,9 +220,7 @@ _alembic_in_use = threading.Lock()
 
 @dataclass(frozen=True, slots=True)
 class MigrationResult:
-    """
-    The result of `migrate` or `stamp`.
-    """
+    """The result of `migrate` or `stamp`."""
 
     before: str | None
     """The table's revision before the call; ``None`` if there was no table."""
@@ -52,17 +233,13 @@ class MigrationResult:
 
     @property
     def changed(self) -> bool:
-        """
-        Whether the table was changed.
-        """
+        """Whether the table was changed."""
         return self.before != self.after
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """
-    The state of the database before a migration.
-    """
+    """The state of the database before a migration."""
 
     state: SchemaState
     recorded: str | None
@@ -72,8 +249,8 @@ class _Found:
 def migrate(
     database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedelta = _LOCK_TIMEOUT
 ) -> MigrationResult:
-    """
-    Upgrade or downgrade the table ``job`` to a revision, which is recorded in the table ``brooq_alembic_version``.
+    """Upgrade or downgrade the table ``job`` to a revision, which is recorded in the table
+    ``brooq_alembic_version``.
 
     If two processes call this at once, one waits for the other. A table that was created by an application's own
     alembic migrations is left unchanged, and the result says so. The table is created in the schema to which the
@@ -102,9 +279,8 @@ def migrate(
 
 
 def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedelta = _LOCK_TIMEOUT) -> MigrationResult:
-    """
-    Record the revision of an existing table ``job``, without changing that table, so that `migrate` manages it from now
-    on.
+    """Record the revision of an existing table ``job``, without changing that table, so that `migrate` manages it
+    from now on.
 
     Args:
         database: As for `migrate`.
@@ -126,8 +302,8 @@ def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedel
 
 
 def migration_sql(to: str = HEAD) -> str:
-    """
-    Return the SQL that migrates an empty database to *to*; for ``"base"``, the SQL that removes the newest revision.
+    """Return the SQL that migrates an empty database to *to*; for ``"base"``, the SQL that removes the newest
+    revision.
 
     The SQL also records the revision in ``brooq_alembic_version``, so `migrate` can continue from there.
 
@@ -176,7 +352,7 @@ def _stamp(connection: Connection, to: str) -> MigrationResult:
         _drop_version_table(connection, state)
         text = f"{VERSION_TABLE} is gone from the schema {state.schema!r}, and job is left as it is"
         return MigrationResult(before, before, f"{text}: another chain of revisions manages it from now on")
-    if before is None or state.verdict is Verdict.NEWER:
+    if before is None or state.verdict is SchemaStatus.NEWER:
         raise SchemaMismatch(f"{state.found}: there is nothing to record")
     if to not in (HEAD, before):
         raise SchemaMismatch(f"{state.found}, and not of {to}: leave out --to, to record what it is")
@@ -201,22 +377,20 @@ def _look(connection: Connection) -> _Found:
 
 
 def _refuse(found: _Found) -> None:
-    """
-    Raise `SchemaMismatch` if a migration could do harm.
-    """
+    """Raise `SchemaMismatch` if a migration could do harm."""
     state = found.state
     if found.recorded not in (None, state.revision):
         raise SchemaMismatch(
             f"{VERSION_TABLE} says {found.recorded}, but {state.found}: something else changed it; "
             f"restore what is recorded, or drop {VERSION_TABLE} and migrate again"
         )
-    if state.verdict in (Verdict.FOREIGN, Verdict.NEWER):
+    if state.verdict in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
         raise SchemaMismatch(str(state.problem))
 
 
 def _refuse_to_hide(connection: Connection, state: SchemaState) -> None:
-    """
-    Raise `SchemaMismatch` if a new table would hide the one that the ``search_path`` finds now, with its waiting jobs.
+    """Raise `SchemaMismatch` if a new table would hide the one that the ``search_path`` finds now, with its waiting
+    jobs.
     """
     with connection.begin():
         if translated_schema(connection) is not None:

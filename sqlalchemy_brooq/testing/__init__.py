@@ -1,6 +1,5 @@
-"""
-Tools for an application's tests: they run jobs in the test's own transaction, check what was enqueued, let time pass,
-and simulate faults.
+"""Tools for an application's tests: they run jobs in the test's own transaction, check what was enqueued, let time
+pass, and simulate faults.
 
 Such a test needs no worker, no sleep and no cleanup. Nothing here imports pytest; the fixtures are in the pytest
 plugin.
@@ -8,15 +7,7 @@ plugin.
 
 from __future__ import annotations
 
-from sqlalchemy_brooq.testing.crashing import (
-    CrashPlace,
-    CrashReport,
-    NotIdempotent,
-    acrash_everywhere,
-    crash_everywhere,
-)
-from sqlalchemy_brooq.testing.faults import Fault, crash_after_commit, crash_before_settle, interrupt, lose_lease
-from sqlalchemy_brooq.testing.looking import (
+from sqlalchemy_brooq.testing.assertions import (
     aassert_enqueued,
     aassert_not_enqueued,
     aenqueued,
@@ -24,10 +15,17 @@ from sqlalchemy_brooq.testing.looking import (
     assert_not_enqueued,
     enqueued,
 )
+from sqlalchemy_brooq.testing.faults import Fault, crash_after_commit, crash_before_settle, interrupt, lose_lease
+from sqlalchemy_brooq.testing.idempotency import (
+    CrashPlace,
+    CrashReport,
+    NotIdempotent,
+    acrash_everywhere,
+    crash_everywhere,
+)
 from sqlalchemy_brooq.testing.records import AttemptRecord
 from sqlalchemy_brooq.testing.routing import arolled_back, rolled_back
-from sqlalchemy_brooq.testing.running import adrain, arun_job, drain, run_job
-from sqlalchemy_brooq.testing.travel import aadvance, advance
+from sqlalchemy_brooq.testing.runner import aadvance, adrain, advance, arun_job, drain, run_job
 
 __all__ = [
     "AttemptRecord",

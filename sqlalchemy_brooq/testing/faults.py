@@ -1,6 +1,4 @@
-"""
-Simulated faults. Within one of these ``with`` blocks, a fault affects the first attempt at each job.
-"""
+"""Simulated faults. Within one of these ``with`` blocks, a fault affects the first attempt at each job."""
 
 from __future__ import annotations
 
@@ -14,12 +12,12 @@ from uuid import UUID
 from sqlalchemy import Engine, event
 
 from sqlalchemy_brooq.errors import AttemptTimeout, Interruption, Shutdown
-from sqlalchemy_brooq.testing.shared import WorkerCrashed
-from sqlalchemy_brooq.testing.standin import StandIn
+from sqlalchemy_brooq.testing.connection import WorkerCrashed
+from sqlalchemy_brooq.testing.worker import StandIn
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import STOPPING
+from sqlalchemy_brooq.worker.leases import timed_out
 from sqlalchemy_brooq.worker.store import SETTLE
-from sqlalchemy_brooq.worker.watchdog import timed_out
 
 #: What can interrupt a handler by demand, in the words of the engine.
 CAUSES: Final[Mapping[type[Interruption], Callable[[Attempt], Interruption]]] = {
@@ -34,9 +32,7 @@ OnStatement = Callable[[str, Any], None]
 
 
 class Fault:
-    """
-    A fault that affects the first attempt at each job.
-    """
+    """A fault that affects the first attempt at each job."""
 
     def __init__(self, name: str, topic: str | None, strike: Strike) -> None:
         self.name = name
@@ -47,9 +43,7 @@ class Fault:
         self._strike = strike
 
     def strike(self, stand_in: StandIn, attempt: Attempt) -> AbstractContextManager[Any]:
-        """
-        Return the context manager to enter around *attempt*.
-        """
+        """Return the context manager to enter around *attempt*."""
         claim = attempt.claim
         if claim.id in self.struck or self.topic not in {None, claim.topic}:
             return contextlib.nullcontext()
@@ -59,9 +53,7 @@ class Fault:
 
 @contextlib.contextmanager
 def active(stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
-    """
-    Apply the active faults to *attempt*.
-    """
+    """Apply the active faults to *attempt*."""
     with ExitStack() as stack:
         for fault in _faults.get():
             stack.enter_context(fault.strike(stand_in, attempt))
@@ -70,9 +62,7 @@ def active(stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
 
 @contextlib.contextmanager
 def watched(engine: Engine, on_statement: OnStatement) -> Iterator[None]:
-    """
-    Call *on_statement* before each statement that *engine* sends within the ``with`` block.
-    """
+    """Call *on_statement* before each statement that *engine* sends within the ``with`` block."""
 
     def listener(_connection: Any, _cursor: Any, text: str, _parameters: Any, context: Any, _many: bool) -> None:
         on_statement(text, getattr(context, "invoked_statement", None))
@@ -85,8 +75,7 @@ def watched(engine: Engine, on_statement: OnStatement) -> Iterator[None]:
 
 
 def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractContextManager[Fault]:
-    """
-    Let the lease expire while the handler runs, so that the job becomes available again.
+    """Let the lease expire while the handler runs, so that the job becomes available again.
 
     The handler runs to its end, as it would if it blocked its worker's heartbeat, but its outcome is not written.
     `drain` then makes the next attempt.
@@ -100,15 +89,14 @@ def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractConte
     def strike(stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
         stand_in.expire(attempt.claim.id)
         if told:
-            stand_in.desk.lose(attempt)
+            stand_in.tracker.lose(attempt)
         yield
 
     return _demanded("lose_lease", topic, strike)
 
 
 def crash_before_settle(topic: str | None = None) -> AbstractContextManager[Fault]:
-    """
-    Simulate a crash of the worker after the handler has ended, and before its outcome is written.
+    """Simulate a crash of the worker after the handler has ended, and before its outcome is written.
 
     What the handler has committed remains; a transaction that was to be committed together with the outcome doesn't.
     The job keeps its lease. To run it again, `advance` the time by more than ``queue.config.lease``, and call `drain`.
@@ -130,8 +118,8 @@ def crash_before_settle(topic: str | None = None) -> AbstractContextManager[Faul
 
 
 def crash_after_commit(topic: str | None = None) -> AbstractContextManager[Fault]:
-    """
-    Simulate a crash of the worker directly after the commit of the outcome, before the worker gets the server's answer.
+    """Simulate a crash of the worker directly after the commit of the outcome, before the worker gets the server's
+    answer.
 
     The outcome and all that the handler wrote are stored, and the job isn't run again.
 
@@ -155,8 +143,7 @@ def crash_after_commit(topic: str | None = None) -> AbstractContextManager[Fault
 
 
 def interrupt(cause: type[Interruption], topic: str | None = None) -> AbstractContextManager[Fault]:
-    """
-    Interrupt the handler from its beginning.
+    """Interrupt the handler from its beginning.
 
     A plain function finds the cause in its claim; an ``async def`` function is canceled.
 
@@ -181,18 +168,14 @@ def interrupt(cause: type[Interruption], topic: str | None = None) -> AbstractCo
 
 
 def crash(stand_in: StandIn) -> None:
-    """
-    Block the connection and end the attempt.
-    """
+    """Block the connection and end the attempt."""
     stand_in.shared.is_cut = True
     raise WorkerCrashed
 
 
 @contextlib.contextmanager
 def _demanded(name: str, topic: str | None, strike: Strike) -> Iterator[Fault]:
-    """
-    Activate a fault within the ``with`` block. If it affected no job, fail: the test would have proved nothing.
-    """
+    """Activate a fault within the ``with`` block. If it affected no job, fail: the test would have proved nothing."""
     fault = Fault(name, topic, strike)
     token = _faults.set((*_faults.get(), fault))
     try:

@@ -1,5 +1,4 @@
-"""
-The session or connection in which a test works.
+"""The session or connection in which a test works.
 
 Before jobs run, the session is flushed; afterwards its objects are refreshed.
 """
@@ -15,18 +14,16 @@ from sqlalchemy import Connection, inspect
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import aio, producer
-from sqlalchemy_brooq.aio import AsyncSessionLike
-from sqlalchemy_brooq.book import connection_of
-from sqlalchemy_brooq.model import Job
-from sqlalchemy_brooq.producer import SessionLike
+from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
+from sqlalchemy_brooq.producer.session import connection_of
 
 T = TypeVar("T")
 
 
 class Place:
-    """
-    A test's session or connection.
+    """A test's session or connection.
 
     Args:
         target: The session or connection.
@@ -40,8 +37,7 @@ class Place:
 
     @contextlib.contextmanager
     def settled(self) -> Iterator[Connection]:
-        """
-        Flush the session and yield its connection. At the end, let the session's objects show what was changed
+        """Flush the session and yield its connection. At the end, let the session's objects show what was changed
         meanwhile.
         """
         if isinstance(self.target, Connection):
@@ -57,9 +53,7 @@ class Place:
 
     @contextlib.contextmanager
     def session(self) -> Iterator[Session]:
-        """
-        Yield the session; for a connection, a new session that leaves the connection's transaction open.
-        """
+        """Yield the session; for a connection, a new session that leaves the connection's transaction open."""
         if isinstance(self.target, Session):
             self.target.flush()
             yield self.target
@@ -69,13 +63,11 @@ class Place:
                 session.expunge_all()
 
     def stored(self, job: Job | UUID | str) -> UUID:
-        """
-        Return the ID of *job*. If it has no row yet, enqueue it.
-        """
+        """Return the ID of *job*. If it has no row yet, enqueue it."""
         if not isinstance(job, Job):
-            return producer.checked_id(job)
+            return api.checked_id(job)
         key = inspect(job).identity
-        return key[0] if key is not None else producer.enqueue(self.target, job).id
+        return key[0] if key is not None else api.enqueue(self.target, job).id
 
     def _refresh(self, session: Session) -> None:
         if not self._is_async:
@@ -92,14 +84,12 @@ class Place:
 
 
 def place_of(door: str, target: SessionLike) -> Place:
+    """Return the place of a plain session or connection. *door* is the name of the called function, for error
+    messages.
     """
-    Return the place of a plain session or connection. *door* is the name of the called function, for error messages.
-    """
-    return Place(producer.target_of(door, target), is_async=False)
+    return Place(api.target_of(door, target), is_async=False)
 
 
 async def arun(door: str, target: AsyncSessionLike, work: Callable[[Place], T]) -> T:
-    """
-    Run the plain function *work* with the place of an async session, in SQLAlchemy's greenlet.
-    """
-    return await aio.run(door, target, lambda inner: work(Place(inner, is_async=True)))
+    """Run the plain function *work* with the place of an async session, in SQLAlchemy's greenlet."""
+    return await api.run(door, target, lambda inner: work(Place(inner, is_async=True)))

@@ -1,6 +1,4 @@
-"""
-The records of attempts that `drain` and `run_job` return.
-"""
+"""The records of attempts that `drain` and `run_job` return."""
 
 from __future__ import annotations
 
@@ -11,8 +9,8 @@ from typing import NamedTuple
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import JobState, Label, Outcome
-from sqlalchemy_brooq.worker.journal import Journal, Listeners, Meter
+from sqlalchemy_brooq.states import JobState, Outcome, OutcomeLabel
+from sqlalchemy_brooq.worker.events import EventReporter, Listeners, Meter
 
 CRASHED = "crashed"
 """The only outcome that no worker writes."""
@@ -20,9 +18,7 @@ CRASHED = "crashed"
 
 @dataclass(frozen=True, slots=True)
 class AttemptRecord:
-    """
-    One attempt at a job, and its outcome.
-    """
+    """One attempt at a job, and its outcome."""
 
     job_id: UUID
     """The job's ``id``."""
@@ -31,10 +27,9 @@ class AttemptRecord:
     attempt: int
     """The number of the attempt, from 1."""
     outcome: str
-    """
-    ``done``, ``failed``, ``dead`` or ``canceled``; ``preserved`` if it failed without using up an attempt; ``requeued``
-    if the job became available again; ``lost`` if the lease was lost, so that nothing was written; ``crashed`` if a
-    simulated fault ended the worker.
+    """``done``, ``failed``, ``dead`` or ``canceled``; ``preserved`` if it failed without using up an attempt;
+    ``requeued`` if the job became available again; ``lost`` if the lease was lost, so that nothing was written;
+    ``crashed`` if a simulated fault ended the worker.
     """
     state: JobState | None
     """The state of the job afterwards; ``None`` if its row was deleted."""
@@ -52,19 +47,16 @@ class AttemptRecord:
 
 
 class End(NamedTuple):
-    """
-    The end of an attempt, as the worker reports it.
-    """
+    """The end of an attempt, as the worker reports it."""
 
     claim: Claim
-    label: Label
+    label: OutcomeLabel
     outcome: Outcome | None
     trace: str | None
 
 
-class Notebook(Journal):
-    """
-    A journal that stores the ends of attempts.
+class Notebook(EventReporter):
+    """A journal that stores the ends of attempts.
 
     Args:
         meter: Receives the metrics.
@@ -79,36 +71,28 @@ class Notebook(Journal):
         self._trace: str | None = None
 
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
-        """
-        Record written outcomes.
-        """
+        """Record written outcomes."""
         for claim, outcome in settled:
             self.settled(claim, outcome)
 
     def settled(self, claim: Claim, outcome: Outcome) -> None:
-        """
-        Record a written outcome.
-        """
+        """Record a written outcome."""
         if not self._is_silent():
             super().settled(claim, outcome)
             self._note(claim, outcome.label, outcome)
 
     def lost(self, claim: Claim) -> None:
-        """
-        Record that no outcome was written.
-        """
+        """Record that no outcome was written."""
         if not self._is_silent():
             super().lost(claim)
-            self._note(claim, Label.LOST, None)
+            self._note(claim, OutcomeLabel.LOST, None)
 
     def raised(self, claim: Claim, trace: str) -> None:
-        """
-        Record the traceback of a handler's exception.
-        """
+        """Record the traceback of a handler's exception."""
         if not self._is_silent():
             super().raised(claim, trace)
             self._trace = trace
 
-    def _note(self, claim: Claim, label: Label, outcome: Outcome | None) -> None:
+    def _note(self, claim: Claim, label: OutcomeLabel, outcome: Outcome | None) -> None:
         self.ends.append(End(claim, label, outcome, self._trace))
         self._trace = None

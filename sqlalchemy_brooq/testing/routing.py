@@ -1,6 +1,4 @@
-"""
-Makes engines use the connection of a test, and provides transactions that are rolled back after a test.
-"""
+"""Makes engines use the connection of a test, and provides transactions that are rolled back after a test."""
 
 from __future__ import annotations
 
@@ -14,9 +12,8 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.parts import parts_of
-from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.testing.shared import ConnectionShare, SharedConnection
+from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.testing.connection import ConnectionShare, SharedConnection
 
 FAMILY: Final = frozenset({"psycopg", "psycopg_async"})
 """These count as one driver: a plain psycopg connection can also serve an async engine."""
@@ -26,31 +23,24 @@ AnyEngine = Engine | AsyncEngine
 
 
 class SharedPool(NullPool):
-    """
-    A pool whose connections are shares of one connection.
-    """
+    """A pool whose connections are shares of one connection."""
 
     def __init__(self, shared: SharedConnection, engine: Engine) -> None:
         super().__init__(lambda: ConnectionShare(shared), dialect=engine.dialect)
         self.shared = shared
 
     def recreate(self) -> SharedPool:
-        """
-        Return this pool: an engine that is disposed of during a test continues to use the test's connection.
-        """
+        """Return this pool: an engine that is disposed of during a test continues to use the test's connection."""
         return self
 
 
 def sync_engine(engine: AnyEngine) -> Engine:
-    """
-    Return *engine*, or the plain engine within an async one.
-    """
+    """Return *engine*, or the plain engine within an async one."""
     return engine.sync_engine if isinstance(engine, AsyncEngine) else engine
 
 
 def route(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedConnection, ExitStack]:
-    """
-    Let *engines* use the connection of a test until the returned stack is closed.
+    """Let *engines* use the connection of a test until the returned stack is closed.
 
     Args:
         engines: The engines of the queue and of its handlers.
@@ -75,9 +65,7 @@ def route(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedC
 
 
 def _shared(connection: Connection) -> SharedConnection:
-    """
-    Return the shared connection of which *connection* is a share. If it is none, make it the shared one.
-    """
+    """Return the shared connection of which *connection* is a share. If it is none, make it the shared one."""
     pooled = connection.connection
     driver = pooled.dbapi_connection
     if isinstance(driver, ConnectionShare):
@@ -93,9 +81,7 @@ def _shared(connection: Connection) -> SharedConnection:
 
 @contextlib.contextmanager
 def _told(engine: Engine) -> Iterator[None]:
-    """
-    Inform the shares of each statement that they send.
-    """
+    """Inform the shares of each statement that they send."""
 
     def tell(connection: Connection, _cursor: Any, statement: str, *_: Any) -> None:
         share = connection.connection.dbapi_connection
@@ -111,9 +97,7 @@ def _told(engine: Engine) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _in_one_phase(dialect: Dialect) -> Iterator[None]:
-    """
-    Replace two-phase transactions by normal ones: neither the test's transaction nor a savepoint can be prepared.
-    """
+    """Replace two-phase transactions by normal ones: neither the test's transaction nor a savepoint can be prepared."""
     phases: dict[str, Callable[..., None]] = {
         "do_begin_twophase": lambda connection, _xid: dialect.do_begin(connection.connection),
         "do_prepare_twophase": lambda _connection, _xid: None,
@@ -143,9 +127,7 @@ def _check_driver(engine: AnyEngine, connection: Connection) -> None:
 
 
 def _introduce(engine: Engine, connection: Connection) -> None:
-    """
-    Let an engine that has never connected query the server's version and settings, as with its first connection.
-    """
+    """Let an engine that has never connected query the server's version and settings, as with its first connection."""
     if getattr(engine.dialect, "server_version_info", None) is not None:
         return
     if engine.dialect.is_async and not connection.dialect.is_async:
@@ -156,17 +138,14 @@ def _introduce(engine: Engine, connection: Connection) -> None:
 
 
 async def _touch(engine: AsyncEngine) -> None:
-    """
-    Connect once, and keep no connection in the pool, because it would belong to an event loop that ends.
-    """
+    """Connect once, and keep no connection in the pool, because it would belong to an event loop that ends."""
     async with engine.connect():
         pass
     await engine.dispose()
 
 
 def unjoined(session: Session) -> Session:
-    """
-    Let *session*, which a test has bound to its connection, use the engine instead, and return it.
+    """Let *session*, which a test has bound to its connection, use the engine instead, and return it.
 
     The library sets the isolation level of its transactions, which is not possible within the test's transaction.
     """
@@ -181,8 +160,8 @@ def unjoined(session: Session) -> Session:
 
 @contextlib.contextmanager
 def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
-    """
-    Yield a session in a transaction that is rolled back at the end, with everything that the application has written.
+    """Yield a session in a transaction that is rolled back at the end, with everything that the application has
+    written.
 
     Until then, every connection that the queue's engine returns is a part of that transaction, whether for a request, a
     fixture or a handler. They see what the others commit, and nobody else sees it.
@@ -206,9 +185,7 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
 
 @contextlib.contextmanager
 def taken_back(shared: SharedConnection) -> Iterator[None]:
-    """
-    Undo at the end of the ``with`` block whatever was written in it, also what was committed.
-    """
+    """Undo at the end of the ``with`` block whatever was written in it, also what was committed."""
     savepoint = shared.savepoint()
     try:
         yield
@@ -218,9 +195,7 @@ def taken_back(shared: SharedConnection) -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[AsyncSession]:
-    """
-    Like `rolled_back`, for ``async def`` tests and a queue with an ``AsyncEngine`` of any driver.
-    """
+    """Like `rolled_back`, for ``async def`` tests and a queue with an ``AsyncEngine`` of any driver."""
     engine = parts_of(queue).engine
     if not isinstance(engine, AsyncEngine):
         raise TypeError("arolled_back() is for a queue with an AsyncEngine; this one has an Engine: use rolled_back()")

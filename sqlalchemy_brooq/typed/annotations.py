@@ -1,5 +1,4 @@
-"""
-Analyzes annotations: removes wrappers such as ``Annotated``, resolves strings, and finds models.
+"""Analyzes annotations: removes wrappers such as ``Annotated``, resolves strings, and finds models.
 
 A model is a dataclass, a ``TypedDict``, a msgspec ``Struct``, or a model or dataclass of pydantic.
 """
@@ -24,24 +23,18 @@ Scope = Mapping[str, Any]
 
 
 class Unreadable(TypeError):  # noqa: N818 - names what was found
-    """
-    No JSON value can be converted to what an annotation asks for.
-    """
+    """No JSON value can be converted to what an annotation asks for."""
 
 
 class Hint(NamedTuple):
-    """
-    An annotation without its wrappers, and the qualifiers that were among these.
-    """
+    """An annotation without its wrappers, and the qualifiers that were among these."""
 
     annotation: Any
     qualifiers: frozenset[str]
 
 
 def unwrapped(annotation: Any) -> Hint:
-    """
-    Remove what doesn't change a value's form: ``Annotated``, ``NewType``, aliases, qualifiers and ``InitVar``.
-    """
+    """Remove what doesn't change a value's form: ``Annotated``, ``NewType``, aliases, qualifiers and ``InitVar``."""
     qualifiers: set[str] = set()
     while True:
         origin = get_origin(annotation)
@@ -67,9 +60,7 @@ def _is_alias(annotation: Any) -> bool:
 
 
 def model_of(annotation: Any) -> type | None:
-    """
-    Return the model that an unwrapped *annotation* refers to, or ``None``.
-    """
+    """Return the model that an unwrapped *annotation* refers to, or ``None``."""
     found = get_origin(annotation) or annotation
     if isinstance(found, type) and (is_dataclass(found) or is_typed_dict(found) or library_of(found)):
         return found
@@ -77,16 +68,14 @@ def model_of(annotation: Any) -> type | None:
 
 
 def is_typed_dict(found: type) -> bool:
-    """
-    Return whether *found* is a ``TypedDict``. ``typing.is_typeddict`` doesn't recognize those of typing_extensions.
+    """Return whether *found* is a ``TypedDict``. ``typing.is_typeddict`` doesn't recognize those of
+    typing_extensions.
     """
     return issubclass(found, dict) and hasattr(found, "__total__") and hasattr(found, "__required_keys__")
 
 
 def names_models(annotation: Any) -> bool:
-    """
-    Return whether *annotation* is a model or a union of models, with or without ``None``.
-    """
+    """Return whether *annotation* is a model or a union of models, with or without ``None``."""
     annotation = unwrapped(annotation).annotation
     if get_origin(annotation) in UNIONS:
         return all(member is type(None) or names_models(member) for member in get_args(annotation))
@@ -94,8 +83,7 @@ def names_models(annotation: Any) -> bool:
 
 
 def resolved(annotation: Any, names: Scope, scope: Scope) -> Any:
-    """
-    Return *annotation* with its strings evaluated.
+    """Return *annotation* with its strings evaluated.
 
     Args:
         annotation: The annotation of a parameter.
@@ -116,8 +104,8 @@ def resolved(annotation: Any, names: Scope, scope: Scope) -> Any:
 
 
 def hints_of(annotation: Any, scope: Scope) -> dict[str, Any]:
-    """
-    Return the evaluated annotations of a model's fields. Type variables are replaced by the model's type arguments.
+    """Return the evaluated annotations of a model's fields. Type variables are replaced by the model's type
+    arguments.
 
     Raises:
         Unreadable: A name is defined neither in the module of the class nor in *scope*.
@@ -138,9 +126,7 @@ def hints_of(annotation: Any, scope: Scope) -> dict[str, Any]:
 
 
 def parameters_of(dataclass: type) -> list[tuple[str, bool]]:
-    """
-    Return the parameters of the constructor of *dataclass*, each with whether it is required.
-    """
+    """Return the parameters of the constructor of *dataclass*, each with whether it is required."""
     found = inspect.signature(dataclass).parameters.values()
     return [
         (one.name, one.default is one.empty) for one in found if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
@@ -155,9 +141,7 @@ def _unresolved(error: Exception) -> Unreadable:
 
 
 def _bindings(model: type, arguments: Sequence[Any]) -> dict[Any, dict[Any, Any]]:
-    """
-    Return the values of the type variables of *model* and of each of its generic base classes.
-    """
+    """Return the values of the type variables of *model* and of each of its generic base classes."""
     found = {model: dict(zip(getattr(model, "__parameters__", ()), arguments, strict=False))}
     for one in model.__mro__:
         for base in vars(one).get("__orig_bases__", ()):

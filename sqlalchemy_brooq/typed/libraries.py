@@ -1,5 +1,4 @@
-"""
-Reads and writes objects of pydantic's and msgspec's classes, with the library of the class and by its rules.
+"""Reads and writes objects of pydantic's and msgspec's classes, with the library of the class and by its rules.
 
 Neither library is imported here. An object of such a class can exist only if its library is loaded, so the library is
 taken from ``sys.modules``.
@@ -25,9 +24,7 @@ _SELF_EXPLAINING: Final = _EXTRA | {"missing", "value_error", "assertion_error"}
 
 
 class Library(NamedTuple):
-    """
-    The functions that read and write objects of a library's classes.
-    """
+    """The functions that read and write objects of a library's classes."""
 
     reader: Callable[[Any], Callable[[Any], Any]]
     """Annotation -> a function that converts a JSON value to it, or raises `Mismatch`."""
@@ -38,9 +35,7 @@ class Library(NamedTuple):
 
 
 def library_of(model: type) -> Library | None:
-    """
-    Return the library that the class *model* was made with, or ``None`` if it is neither pydantic nor msgspec.
-    """
+    """Return the library that the class *model* was made with, or ``None`` if it is neither pydantic nor msgspec."""
     if issubclass(model, _named("msgspec", "Struct")):
         return MSGSPEC
     if issubclass(model, _named("pydantic", "BaseModel")) or _is_pydantic_dataclass(model):
@@ -49,8 +44,7 @@ def library_of(model: type) -> Library | None:
 
 
 def is_table(model: type) -> bool:
-    """
-    Return whether *model*, a class of one of these libraries, is mapped to a table, as SQLModel does.
+    """Return whether *model*, a class of one of these libraries, is mapped to a table, as SQLModel does.
 
     Such a class doesn't validate what it is made from, and its objects are written empty after a commit.
     """
@@ -58,8 +52,8 @@ def is_table(model: type) -> bool:
 
 
 def _named(module: str, name: str) -> Any:
-    """
-    Return the class *name* of *module*; if the module isn't loaded, an empty tuple, of which nothing is a subclass.
+    """Return the class *name* of *module*; if the module isn't loaded, an empty tuple, of which nothing is a
+    subclass.
     """
     return getattr(sys.modules.get(module), name, ())
 
@@ -86,8 +80,8 @@ def _msgspec_reader(annotation: Any) -> Callable[[Any], Any]:
 
 
 def _told_by_msgspec(said: str) -> Problem:
-    """
-    Convert a message such as "Expected `int`, got `str` - at `$.items[...].price`" to a problem that shows no value.
+    """Convert a message such as "Expected `int`, got `str` - at `$.items[...].price`" to a problem that shows no
+    value.
     """
     text, at, place = said.rpartition(" - at ")
     if not at:
@@ -158,8 +152,7 @@ def _is_name(key: str, names: frozenset[str] | None) -> bool:
 
 
 def _field_names(adapter: Any) -> frozenset[str] | None:
-    """
-    Return the names of all fields that *adapter* knows, or ``None`` if they can't be found out.
+    """Return the names of all fields that *adapter* knows, or ``None`` if they can't be found out.
 
     Other keys in the path of an error are data, and must not be shown.
     """

@@ -1,5 +1,4 @@
-"""
-The problems of a JSON value: where it doesn't match an annotation, and why.
+"""The problems of a JSON value: where it doesn't match an annotation, and why.
 
 The texts contain names of fields and types, but never a value: a payload may contain data that must not appear in a log
 or in ``last_error``.
@@ -30,9 +29,7 @@ _JSON: Final = {
 
 
 class Problem(NamedTuple):
-    """
-    One problem of a value.
-    """
+    """One problem of a value."""
 
     path: str
     text: str
@@ -43,39 +40,30 @@ class Problem(NamedTuple):
 
 
 class Mismatch(Exception):  # noqa: N818 - always caught within this package
-    """
-    A value doesn't match an annotation.
-    """
+    """A value doesn't match an annotation."""
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         super().__init__()
         self.problems = list(problems)
 
     def under(self, step: str) -> list[Problem]:
-        """
-        Return the problems with *step*, which leads to this value, added to the front of their paths.
-        """
+        """Return the problems with *step*, which leads to this value, added to the front of their paths."""
         return [problem._replace(path=joined(step, problem.path)) for problem in self.problems]
 
     def texts(self) -> list[str]:
-        """
-        Return a line for each problem.
-        """
+        """Return a line for each problem."""
         lines = [f"{problem.path or ROOT}: {problem.text}" for problem in self.problems[:_MOST]]
         more = len(self.problems) - len(lines)
         return [*lines, f"and {more} more"] if more else lines
 
 
 def joined(step: str, path: str) -> str:
-    """
-    Return *path* behind *step*: ``items`` and ``[2].price`` are ``items[2].price``.
-    """
+    """Return *path* behind *step*: ``items`` and ``[2].price`` are ``items[2].price``."""
     return f"{step}.{path}" if path and not path.startswith("[") else step + path
 
 
 def expected(what: str, value: Any, *, in_strings: bool = False, weight: int = 1) -> Mismatch:
-    """
-    Return the exception to raise if *value* is not *what* was expected.
+    """Return the exception to raise if *value* is not *what* was expected.
 
     Args:
         what: What the annotation asks for.
@@ -88,7 +76,5 @@ def expected(what: str, value: Any, *, in_strings: bool = False, weight: int = 1
 
 
 def given(value: Any) -> str:
-    """
-    Return the name of the type of *value* in JSON's terms, without anything of its content.
-    """
+    """Return the name of the type of *value* in JSON's terms, without anything of its content."""
     return _JSON.get(type(value), type(value).__name__)

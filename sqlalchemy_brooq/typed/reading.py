@@ -1,5 +1,4 @@
-"""
-Builds the functions that convert JSON values to the types of annotations: models, and the types of their fields.
+"""Builds the functions that convert JSON values to the types of annotations: models, and the types of their fields.
 
 Dataclasses and ``TypedDict`` are converted by strict rules: a string is never taken for a number, nor a boolean for an
 integer. Unknown keys are ignored. An annotation that no JSON value can match is refused when its function is built, not
@@ -42,9 +41,8 @@ _COLLECTIONS: Final[Sequence[tuple[Any, Callable[[list[Any]], Any]]]] = (
 
 
 def reader_of(annotation: Any, scope: Scope) -> Reader:
-    """
-    Return a function that converts a JSON value to *annotation*. It raises `InvalidPayload`, which names each invalid
-    field.
+    """Return a function that converts a JSON value to *annotation*. It raises `InvalidPayload`, which names each
+    invalid field.
 
     Args:
         annotation: A model or a union of models.
@@ -68,18 +66,14 @@ def reader_of(annotation: Any, scope: Scope) -> Reader:
 
 
 class _Readers:
-    """
-    Builds the readers of annotations. That of a model is built only once, because a model may contain itself.
-    """
+    """Builds the readers of annotations. That of a model is built only once, because a model may contain itself."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
         self._made: dict[Any, Reader] = {}
 
     def reader(self, annotation: Any) -> Reader:
-        """
-        Return the reader of any annotation.
-        """
+        """Return the reader of any annotation."""
         is_named = model_of(annotation) is not None or type(annotation).__name__ == "TypeAliasType"
         if not is_named or not _has_hash(annotation):
             return self._made_of(annotation)
@@ -109,9 +103,7 @@ class _Readers:
         return partial(values.read_union, [Member(self.reader(member), self._names(member)) for member in members])
 
     def _variable(self, variable: TypeVar) -> Reader:
-        """
-        Read a type variable that has no type argument by its constraints or its bound.
-        """
+        """Read a type variable that has no type argument by its constraints or its bound."""
         if variable.__constraints__:
             return self._union(variable.__constraints__)
         return self.reader(Any if variable.__bound__ is None else variable.__bound__)
@@ -130,9 +122,7 @@ class _Readers:
     # -- models
 
     def _names(self, annotation: Any) -> frozenset[str] | None:
-        """
-        Return the keys that a model knows; ``None`` if *annotation* is none, or they can't be found out.
-        """
+        """Return the keys that a model knows; ``None`` if *annotation* is none, or they can't be found out."""
         annotation = unwrapped(annotation).annotation
         if (model := model_of(annotation)) is None:
             return None
@@ -175,8 +165,7 @@ class _Readers:
 
 
 def _is_required(model: Any, name: str, hint: Any) -> bool:
-    """
-    Return whether a ``TypedDict`` requires the key *name*.
+    """Return whether a ``TypedDict`` requires the key *name*.
 
     The qualifier in the evaluated hint takes precedence, because the class doesn't see a qualifier within a string.
     """

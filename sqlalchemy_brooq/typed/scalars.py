@@ -1,5 +1,4 @@
-"""
-Types that JSON writes as strings: dates, times, durations, UUIDs and decimals.
+"""Types that JSON writes as strings: dates, times, durations, UUIDs and decimals.
 
 One table serves both directions. The formats are those of pydantic and msgspec.
 """
@@ -20,9 +19,7 @@ _DECIMAL: Final = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,9})?", r
 
 
 class Scalar(NamedTuple):
-    """
-    A type whose values are written as strings.
-    """
+    """A type whose values are written as strings."""
 
     type: type
     expected: str
@@ -33,17 +30,15 @@ class Scalar(NamedTuple):
 
 
 def duration_text(duration: timedelta) -> str:
-    """
-    Return *duration* in ISO 8601 without rounding, for example ``P1DT3.000005S``.
-    """
+    """Return *duration* in ISO 8601 without rounding, for example ``P1DT3.000005S``."""
     sign, length = ("-", -duration) if duration < timedelta(0) else ("", duration)
     fraction = f".{length.microseconds:06}".rstrip("0") if length.microseconds else ""
     return f"{sign}P{length.days}DT{length.seconds}{fraction}S"
 
 
 def duration_of(text: str) -> timedelta:
-    """
-    Return the duration that *text* represents in ISO 8601. Years and months are refused: they have no fixed length.
+    """Return the duration that *text* represents in ISO 8601. Years and months are refused: they have no fixed
+    length.
     """
     match = _DURATION.fullmatch(text)
     if match is None:
@@ -64,18 +59,14 @@ def duration_of(text: str) -> timedelta:
 
 
 def decimal_text(number: Decimal) -> str:
-    """
-    Return *number* as a string. Raises ``ValueError`` unless it is finite.
-    """
+    """Return *number* as a string. Raises ``ValueError`` unless it is finite."""
     if not number.is_finite():
         raise ValueError
     return str(number)
 
 
 def decimal_of(text: str) -> Decimal:
-    """
-    Return the number that *text* represents. Raises ``ValueError`` unless it is a finite decimal number.
-    """
+    """Return the number that *text* represents. Raises ``ValueError`` unless it is a finite decimal number."""
     if _DECIMAL.fullmatch(text) is None:
         raise ValueError
     return Decimal(text)

@@ -1,5 +1,4 @@
-"""
-Functions that convert each kind of JSON value, and raise `Mismatch` if the value doesn't fit.
+"""Functions that convert each kind of JSON value, and raise `Mismatch` if the value doesn't fit.
 
 `reading` combines them for an annotation; no function here looks at annotations.
 """
@@ -28,9 +27,7 @@ _MOST_NAMED: Final = 10
 
 
 class Field(NamedTuple):
-    """
-    A field of a model.
-    """
+    """A field of a model."""
 
     name: str
     read: Reader
@@ -38,9 +35,7 @@ class Field(NamedTuple):
 
 
 def read_any(value: Any) -> Any:
-    """
-    Accept any value.
-    """
+    """Accept any value."""
     return value
 
 
@@ -104,8 +99,8 @@ SIMPLE: Final[Sequence[tuple[Any, Reader]]] = (
 
 
 def read_key(read: Reader, key: str) -> Any:
-    """
-    Convert the key of an object, which is always a string: one that *read* doesn't accept may spell another value.
+    """Convert the key of an object, which is always a string: one that *read* doesn't accept may spell another
+    value.
 
     Python writes ``{1: …, None: …}`` as ``{"1": …, "null": …}``.
     """
@@ -119,9 +114,7 @@ def read_key(read: Reader, key: str) -> Any:
 
 
 def _spelt(key: str) -> bool | int | float | None:
-    """
-    Return the number, the boolean or the null that *key* is the JSON text of; raise ``ValueError`` if it is none.
-    """
+    """Return the number, the boolean or the null that *key* is the JSON text of; raise ``ValueError`` if it is none."""
     if key.startswith(("{", "[", '"', "N", "I", "-I")):  # Python would read NaN and Infinity, which JSON doesn't have
         raise ValueError(key)
     value, end = _JSON.raw_decode(key)
@@ -131,9 +124,7 @@ def _spelt(key: str) -> bool | int | float | None:
 
 
 def literal(choices: Sequence[Any]) -> Reader:
-    """
-    Return a reader that accepts only *choices*.
-    """
+    """Return a reader that accepts only *choices*."""
     plain = [(choice.value if isinstance(choice, Enum) else choice, choice) for choice in choices]
     values = [value for value, _ in plain]
     what, in_strings = _one_of(values), any(isinstance(value, str) for value in values)
@@ -148,9 +139,7 @@ def literal(choices: Sequence[Any]) -> Reader:
 
 
 def enum(kind: type[Enum]) -> Reader:
-    """
-    Return a reader that converts a value to the member of *kind*.
-    """
+    """Return a reader that converts a value to the member of *kind*."""
     values = [member.value for member in kind]
     what, in_strings = _one_of(values), any(isinstance(value, str) for value in values)
 
@@ -165,17 +154,14 @@ def enum(kind: type[Enum]) -> Reader:
 
 
 def _one_of(values: Sequence[Any]) -> str:
-    """
-    Return a text with the allowed values. They come from the code, so they may be shown.
-    """
+    """Return a text with the allowed values. They come from the code, so they may be shown."""
     named = ", ".join(map(repr, values[:_MOST_NAMED]))
     more = "" if len(values) <= _MOST_NAMED else f" and {len(values) - _MOST_NAMED} more"
     return f"one of {named}{more}" if len(values) > 1 else named
 
 
 def _gathered(parts: Iterable[tuple[str | int, Reader, Any]]) -> list[Any]:
-    """
-    Convert the items of a value, and raise one `Mismatch` with the problems of all of them.
+    """Convert the items of a value, and raise one `Mismatch` with the problems of all of them.
 
     Each part is the step that leads to the item, its reader, and the item.
     """
@@ -191,18 +177,14 @@ def _gathered(parts: Iterable[tuple[str | int, Reader, Any]]) -> list[Any]:
 
 
 def read_list(build: Callable[[list[Any]], Any], item: Reader, value: Any) -> Any:
-    """
-    Convert an array of any length, and pass the list to *build*.
-    """
+    """Convert an array of any length, and pass the list to *build*."""
     if not isinstance(value, list):
         raise expected("an array", value)
     return build(_gathered((place, item, one) for place, one in enumerate(value)))
 
 
 def read_tuple(items: Sequence[Reader], value: Any) -> tuple[Any, ...]:
-    """
-    Convert an array that has a reader of its own for each position.
-    """
+    """Convert an array that has a reader of its own for each position."""
     if not isinstance(value, list):
         raise expected("an array", value)
     if len(value) != len(items):
@@ -211,9 +193,7 @@ def read_tuple(items: Sequence[Reader], value: Any) -> tuple[Any, ...]:
 
 
 def read_mapping(key: Reader, item: Reader, value: Any) -> dict[Any, Any]:
-    """
-    Convert an object with any keys.
-    """
+    """Convert an object with any keys."""
     if not isinstance(value, dict):
         raise expected("an object", value)
     keys = _gathered((KEY, key, name) for name in value)
@@ -221,9 +201,7 @@ def read_mapping(key: Reader, item: Reader, value: Any) -> dict[Any, Any]:
 
 
 def read_object(name: str, fields: Sequence[Field], build: Callable[[dict[str, Any]], Any], value: Any) -> Any:
-    """
-    Convert the *fields* of an object, and pass them to *build*. Unknown keys are ignored.
-    """
+    """Convert the *fields* of an object, and pass them to *build*. Unknown keys are ignored."""
     if not isinstance(value, dict):
         raise expected(f"an object ({name})", value)
     found, problems = {}, []
@@ -241,9 +219,7 @@ def read_object(name: str, fields: Sequence[Field], build: Callable[[dict[str, A
 
 
 def built(model: Callable[..., Any], found: dict[str, Any]) -> Any:
-    """
-    Create an instance of a dataclass, whose ``__post_init__`` may refuse the values with a ``ValueError``.
-    """
+    """Create an instance of a dataclass, whose ``__post_init__`` may refuse the values with a ``ValueError``."""
     try:
         return model(**found)
     except ValueError as error:  # what __post_init__ found
@@ -251,9 +227,7 @@ def built(model: Callable[..., Any], found: dict[str, Any]) -> Any:
 
 
 class Member(NamedTuple):
-    """
-    A type in a union.
-    """
+    """A type in a union."""
 
     read: Reader
     names: frozenset[str] | None
@@ -261,9 +235,8 @@ class Member(NamedTuple):
 
 
 def read_union(members: Sequence[Member], value: Any) -> Any:
-    """
-    Convert a value with the first of *members* that accepts it. Of the models, those that know more of its keys come
-    first.
+    """Convert a value with the first of *members* that accepts it. Of the models, those that know more of its keys
+    come first.
     """
     if isinstance(value, dict):
         models = iter(sorted(filter(_is_model, members), key=lambda model: len(value.keys() - (model.names or ()))))
@@ -282,9 +255,8 @@ def _is_model(member: Member) -> bool:
 
 
 def _closest(failures: Sequence[Mismatch], value: Any) -> Mismatch:
-    """
-    Return the exception for a value that fits no member of a union: the problems of the member that fits best, if any
-    does.
+    """Return the exception for a value that fits no member of a union: the problems of the member that fits best, if
+    any does.
     """
     inside = [one for one in failures if any(problem.path or not problem.expected for problem in one.problems)]
     if inside:

@@ -1,5 +1,4 @@
-"""
-Converts the models within a payload to JSON values.
+"""Converts the models within a payload to JSON values.
 
 Everything else in the payload is left as it is; whether that is valid JSON is checked elsewhere.
 """
@@ -23,8 +22,7 @@ _PLAIN: Final = frozenset({str, int, float, bool, NoneType})
 
 
 def written(payload: Any) -> Any:
-    """
-    Return *payload* with JSON values instead of models. Without models, the same object is returned.
+    """Return *payload* with JSON values instead of models. Without models, the same object is returned.
 
     Raises:
         PayloadError: A model doesn't keep everything that its constructor needs, or can't be written.
@@ -33,9 +31,7 @@ def written(payload: Any) -> Any:
 
 
 def _written(value: Any, leaf: Callable[[Any], Any]) -> Any:
-    """
-    Convert *value*. *leaf* converts what is neither a model nor a container.
-    """
+    """Convert *value*. *leaf* converts what is neither a model nor a container."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, dict):
@@ -76,9 +72,7 @@ def _model(value: Any) -> Any:
 
 
 def _in_a_model(value: Any) -> Any:
-    """
-    Convert the value of a model's field.
-    """
+    """Convert the value of a model's field."""
     if isinstance(value, Enum):
         return _written(value.value, _in_a_model)
     if isinstance(value, set | frozenset):
@@ -88,9 +82,7 @@ def _in_a_model(value: Any) -> Any:
 
 @lru_cache
 def _kept(model: Any) -> tuple[str, ...]:
-    """
-    Return the fields of a dataclass that its constructor takes.
-    """
+    """Return the fields of a dataclass that its constructor takes."""
     kept = tuple(field.name for field in fields(model) if field.init)
     lost = [name for name, is_needed in parameters_of(model) if is_needed and name not in kept]
     if lost:

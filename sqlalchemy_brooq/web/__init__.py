@@ -1,5 +1,4 @@
-"""
-The HTTP API and the dashboard, to look at jobs, and to cancel and replay them.
+"""The HTTP API and the dashboard, to look at jobs, and to cancel and replay them.
 
 ``brooq-worker web`` serves them; `create_app` returns a WSGI application that can be mounted anywhere. This package
 needs the extra ``web``. Only the command line imports it.
@@ -14,7 +13,7 @@ except ImportError as error:
         f"sqlalchemy_brooq.web needs more than a worker does ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
-from sqlalchemy_brooq.web.access import Authorize, Grant, Role
 from sqlalchemy_brooq.web.app import create_app
+from sqlalchemy_brooq.web.auth import Authorize, Grant, Role
 
 __all__ = ["Authorize", "Grant", "Role", "create_app"]

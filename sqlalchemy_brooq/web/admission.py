@@ -1,5 +1,4 @@
-"""
-Checks every request before it is answered, and adds security headers to every answer.
+"""Checks every request before it is answered, and adds security headers to every answer.
 
 Endpoints that aren't listed here as open need a grant. A request that changes anything needs the role to write, and
 must come from one of our own pages or prove itself by a header. So pages and API routes need no checks of their own.
@@ -13,10 +12,10 @@ from typing import Final
 from flask import Response, redirect, request, url_for
 from flask.typing import ResponseReturnValue
 
-from sqlalchemy_brooq.web import access as gate
+from sqlalchemy_brooq.web import auth as gate
 from sqlalchemy_brooq.web import current
-from sqlalchemy_brooq.web.access import Access, Grant, Role
-from sqlalchemy_brooq.web.problems import is_api, problem
+from sqlalchemy_brooq.web.auth import Access, Grant, Role
+from sqlalchemy_brooq.web.errors import is_api, problem
 
 SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 STATIC: Final = "static"
@@ -47,9 +46,7 @@ HEADERS: Final = {
 
 
 def admit() -> ResponseReturnValue | None:
-    """
-    Return ``None`` if the request is allowed, otherwise the answer that refuses it.
-    """
+    """Return ``None`` if the request is allowed, otherwise the answer that refuses it."""
     access = current.access()
     if access.is_closed:
         return problem(HTTPStatus.NOT_FOUND, "nothing is served here")
@@ -69,17 +66,13 @@ def _check_write(grant: Grant | None) -> ResponseReturnValue | None:
 
 
 def _is_ours() -> bool:
-    """
-    Return whether the request was sent by one of our own pages.
-    """
+    """Return whether the request was sent by one of our own pages."""
     given = request.headers.get(gate.CSRF_HEADER) or request.form.get(gate.CSRF_FIELD, "")
     return gate.is_same_site(request.environ) and gate.is_csrf(request.environ, given)
 
 
 def _unknown(access: Access) -> ResponseReturnValue:
-    """
-    Answer a request without a grant. If there is a token, browsers are redirected to the login form.
-    """
+    """Answer a request without a grant. If there is a token, browsers are redirected to the login form."""
     if not access.has_login:
         return problem(HTTPStatus.FORBIDDEN, "you are not logged in, or may not see jobs")
     if request.method in SAFE and not is_api():
@@ -90,9 +83,7 @@ def _unknown(access: Access) -> ResponseReturnValue:
 
 
 def protect(answer: Response) -> Response:
-    """
-    Add the security headers and, if needed, the cookie for the forms to an answer.
-    """
+    """Add the security headers and, if needed, the cookie for the forms to an answer."""
     answer.headers.update(HEADERS)
     if request.endpoint != STATIC:
         answer.headers["Cache-Control"] = "no-store"

@@ -1,6 +1,4 @@
-"""
-The JSON API. `openapi` describes it, and `parsing` reads the parameters and bodies of the requests.
-"""
+"""The JSON API. `openapi` describes it, and `parsing` reads the parameters and bodies of the requests."""
 
 from __future__ import annotations
 
@@ -14,13 +12,12 @@ from uuid import UUID
 from flask import Blueprint, Response, request
 from werkzeug.exceptions import BadRequest, Conflict, UnsupportedMediaType
 
-from sqlalchemy_brooq.browse import TooSlow, iso
-from sqlalchemy_brooq.documents import to_json
-from sqlalchemy_brooq.durations import format_duration
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, TooSlow, iso
+from sqlalchemy_brooq.admin.redact import to_json
+from sqlalchemy_brooq.admin.stats import TopicOverview
+from sqlalchemy_brooq.db.sql.jobs import Since
 from sqlalchemy_brooq.errors import JobNotFound
-from sqlalchemy_brooq.overview import TopicOverview
-from sqlalchemy_brooq.search import InvalidQuery, JobQuery
-from sqlalchemy_brooq.statements.searching import Since
+from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import current, parsing
 from sqlalchemy_brooq.web.backend import MOST, Answer, Changes
 from sqlalchemy_brooq.web.openapi import document
@@ -47,27 +44,21 @@ Change = Callable[..., Changes]
 
 @api.get("/openapi.json")
 def show_document() -> Response:
-    """
-    Return the OpenAPI description.
-    """
+    """Return the OpenAPI description."""
     _arguments()
     return _answered(document(request.root_path))
 
 
 @api.get("/topics")
 def list_topics() -> Response:
-    """
-    Return the numbers of jobs of each topic.
-    """
+    """Return the numbers of jobs of each topic."""
     _arguments()
     return _answered({"topics": [_topic(one) for one in _known(current.backend().topics())]})
 
 
 @api.get("/throughput")
 def show_throughput() -> Response:
-    """
-    Return how many jobs ended, by time and topic.
-    """
+    """Return how many jobs ended, by time and topic."""
     given = _arguments("period", "buckets", "topic")
     period = single(given, "period", duration)
     period = PERIOD if period is None else period
@@ -91,9 +82,7 @@ def show_throughput() -> Response:
 
 @api.get("/holders")
 def list_holders() -> Response:
-    """
-    Return the workers that hold leases.
-    """
+    """Return the workers that hold leases."""
     _arguments()
     holders = _known(current.backend().holders())
     moments = ("oldest", "until", "asked_at")
@@ -104,9 +93,7 @@ def list_holders() -> Response:
 
 @api.get("/retention")
 def show_retention() -> Response:
-    """
-    Return how long jobs are kept, and how many are due for deletion.
-    """
+    """Return how long jobs are kept, and how many are due for deletion."""
     _arguments()
     found = _known(current.backend().retention())
     return _answered(
@@ -124,9 +111,7 @@ def show_retention() -> Response:
 
 @api.get("/jobs")
 def list_jobs() -> Response:
-    """
-    Return a page of jobs.
-    """
+    """Return a page of jobs."""
     given = _arguments(*FILTER, PAYLOAD, "include", "limit", "after")
     limit = single(given, "limit", number(1, LONGEST_PAGE)) or PAGE
     after = single(given, "after", str)
@@ -138,51 +123,39 @@ def list_jobs() -> Response:
 
 @api.get("/jobs/<uuid:job_id>")
 def show_job(job_id: UUID) -> Response:
-    """
-    Return everything about one job.
-    """
+    """Return everything about one job."""
     _arguments()
     return _answered(current.backend().job(job_id, pretty=False).all_facts())
 
 
 @api.post("/jobs/cancel")
 def cancel_jobs() -> Response:
-    """
-    Cancel several jobs.
-    """
+    """Cancel several jobs."""
     return _changed(current.backend().cancel, current.backend().cancelable)
 
 
 @api.post("/jobs/replay")
 def replay_jobs() -> Response:
-    """
-    Replay several jobs that have ended.
-    """
+    """Replay several jobs that have ended."""
     return _changed(current.backend().replay, current.backend().replayable)
 
 
 @api.post("/jobs/<uuid:job_id>/cancel")
 def cancel_job(job_id: UUID) -> Response:
-    """
-    Cancel one job.
-    """
+    """Cancel one job."""
     _arguments()
     return _changed_one(job_id, current.backend().cancel([job_id], who=current.who()))
 
 
 @api.post("/jobs/<uuid:job_id>/replay")
 def replay_job(job_id: UUID) -> Response:
-    """
-    Replay one job that has ended.
-    """
+    """Replay one job that has ended."""
     _arguments()
     return _changed_one(job_id, current.backend().replay([job_id], who=current.who()))
 
 
 def _changed(change: Change, judged: Callable[[JobQuery], JobQuery]) -> Response:
-    """
-    Change the jobs that the body selects, or only count them if the body asks for that.
-    """
+    """Change the jobs that the body selects, or only count them if the body asks for that."""
     _arguments()
     order = parsing.order_of(_body())
     if not isinstance(order.which, JobQuery):
@@ -203,9 +176,7 @@ def _changed(change: Change, judged: Callable[[JobQuery], JobQuery]) -> Response
 
 
 def _changed_one(job_id: UUID, changes: Changes) -> Response:
-    """
-    Return the answer about the only job that was to be changed. Raise an exception if it couldn't be.
-    """
+    """Return the answer about the only job that was to be changed. Raise an exception if it couldn't be."""
     counts = changes.counts
     if counts.missing:
         raise JobNotFound(job_id)
@@ -230,9 +201,7 @@ def _arguments(*names: str) -> dict[str, list[str]]:
 
 
 def _known(answer: Answer[T]) -> T:
-    """
-    Return the value of *answer*. Raise `TooSlow` if there is none.
-    """
+    """Return the value of *answer*. Raise `TooSlow` if there is none."""
     if answer.value is None:
         raise TooSlow(answer.reason or "not known")
     return answer.value

@@ -1,6 +1,4 @@
-"""
-Creates the Flask application from its parts.
-"""
+"""Creates the Flask application from its parts."""
 
 from __future__ import annotations
 
@@ -14,16 +12,14 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from werkzeug.exceptions import HTTPException
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.parts import parts_of
-from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState
-from sqlalchemy_brooq.web import admission, current, problems
-from sqlalchemy_brooq.web.access import Access, Authorize, Role
+from sqlalchemy_brooq.db.engines import derived_engine, needs_derived
+from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.web import admission, current, errors
 from sqlalchemy_brooq.web.api import api
-from sqlalchemy_brooq.web.backend import BUDGET, Backend
-from sqlalchemy_brooq.web.deadlines import PATIENCE, LimitedTransactions
+from sqlalchemy_brooq.web.auth import Access, Authorize, Role
+from sqlalchemy_brooq.web.backend import BUDGET, PATIENCE, Backend, LimitedTransactions
 from sqlalchemy_brooq.web.pages import pages
-from sqlalchemy_brooq.worker.origin import derived_engine, needs_derived
 
 Source: TypeAlias = Engine | AsyncEngine | Queue
 
@@ -44,8 +40,7 @@ def create_app(
     schema: str | None = None,
     budget: timedelta = BUDGET,
 ) -> Flask:
-    """
-    Return a WSGI application with the API and the dashboard, which can be served or mounted under any prefix.
+    """Return a WSGI application with the API and the dashboard, which can be served or mounted under any prefix.
 
     Without *token*, *read_token*, *authorize* and *anonymous*, every request is answered with 404.
 
@@ -82,16 +77,12 @@ def create_app(
 
 
 def ttls(config: Config) -> dict[JobState, timedelta]:
-    """
-    Return how long jobs are kept, by the state in which they ended. Zero means forever.
-    """
+    """Return how long jobs are kept, by the state in which they ended. Zero means forever."""
     return {state: getattr(config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
 
 
 def _engine(source: Source) -> Engine:
-    """
-    Return a plain psycopg engine for *source*. If it isn't one itself, an engine is created from its URL.
-    """
+    """Return a plain psycopg engine for *source*. If it isn't one itself, an engine is created from its URL."""
     if isinstance(source, Queue):
         return parts_of(source).plain_source()
     if isinstance(source, AsyncEngine) or needs_derived(source):
@@ -104,10 +95,10 @@ def _wire(app: Flask, title: str) -> None:
     app.register_blueprint(pages)
     app.before_request(admission.admit)
     app.after_request(admission.protect)
-    app.register_error_handler(HTTPException, problems.refused)
-    for kind in problems.CODES:
-        app.register_error_handler(kind, problems.known)
-    app.register_error_handler(Exception, problems.failed)
+    app.register_error_handler(HTTPException, errors.refused)
+    for kind in errors.CODES:
+        app.register_error_handler(kind, errors.known)
+    app.register_error_handler(Exception, errors.failed)
     app.jinja_env.globals.update(
         csrf_token=current.csrf_token, may_write=current.may_write, grant=current.grant, title=title
     )

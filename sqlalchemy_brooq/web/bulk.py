@@ -1,6 +1,4 @@
-"""
-The pages that cancel or replay several jobs: the first shows how many, and the second changes them.
-"""
+"""The pages that cancel or replay several jobs: the first shows how many, and the second changes them."""
 
 from __future__ import annotations
 
@@ -14,10 +12,10 @@ from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import MultiDict
 
-from sqlalchemy_brooq.durations import shown
-from sqlalchemy_brooq.operations import Counts
-from sqlalchemy_brooq.search import InvalidQuery, JobQuery
-from sqlalchemy_brooq.vocabulary import JobState
+from sqlalchemy_brooq.admin.bulk import Counts
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
+from sqlalchemy_brooq.states import JobState
+from sqlalchemy_brooq.util.durations import short_repr
 from sqlalchemy_brooq.web import current
 from sqlalchemy_brooq.web.backend import MOST, Grown
 from sqlalchemy_brooq.web.forms import JobForm
@@ -33,9 +31,7 @@ _DIGITS: Final = 9
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """
-    The action, and the jobs that it is for.
-    """
+    """The action, and the jobs that it is for."""
 
     action: str
     form: JobForm
@@ -45,23 +41,20 @@ class Plan:
 
     @classmethod
     def of(cls, given: MultiDict[str, str]) -> Plan:
-        """
-        Return the plan that the form's fields describe.
+        """Return the plan that the form's fields describe.
 
         Raises:
             InvalidQuery: A field is invalid.
         """
         action = given.get("action", "")
         if action not in (CANCEL, REPLAY):
-            raise InvalidQuery(f"the action must be cancel or replay, not {shown(action)}")
+            raise InvalidQuery(f"the action must be cancel or replay, not {short_repr(action)}")
         form, everything = JobForm.of(given), EVERYTHING in given
         return cls(action, form, () if everything else tuple(map(_id, dict.fromkeys(given.getlist("id")))), everything)
 
     @property
     def states(self) -> frozenset[JobState]:
-        """
-        The states of the jobs that the action can change.
-        """
+        """The states of the jobs that the action can change."""
         found = self.form.cancelable if self.action == CANCEL else self.form.replayable
         if not found:
             raise InvalidQuery(f"there is no job to {self.action} in these states: choose others")
@@ -69,25 +62,19 @@ class Plan:
 
     @property
     def query(self) -> JobQuery:
-        """
-        The query for the jobs.
-        """
+        """The query for the jobs."""
         return self.form.query(self.states)
 
 
 @bulk.get("/jobs/bulk")
 def preview() -> ResponseReturnValue:
-    """
-    Show how many jobs would be changed.
-    """
+    """Show how many jobs would be changed."""
     return _preview(Plan.of(request.args))
 
 
 @bulk.post("/jobs/bulk")
 def change() -> ResponseReturnValue:
-    """
-    Change the jobs, unless more jobs match now than were shown.
-    """
+    """Change the jobs, unless more jobs match now than were shown."""
     plan = Plan.of(request.form)
     expected = request.form.get("expected", "")
     if plan.everything and not (expected.isdecimal() and len(expected) < _DIGITS):
@@ -127,9 +114,7 @@ def _done(plan: Plan, expected: int | None) -> Counts:
 
 
 def _rest(counts: Counts) -> Mapping[str, int]:
-    """
-    Return the numbers of jobs that were not changed, by reason.
-    """
+    """Return the numbers of jobs that were not changed, by reason."""
     found = {
         "already": counts.already,
         "unfit": counts.unfit,

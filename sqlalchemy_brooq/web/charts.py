@@ -1,5 +1,4 @@
-"""
-Computes the small charts of the dashboard: SVG paths, scales, labels and a summary for screen readers.
+"""Computes the small charts of the dashboard: SVG paths, scales, labels and a summary for screen readers.
 
 The templates have the markup, the style sheet the colours. A chart is one unit wide for each bucket and `HEIGHT` units
 high; the page stretches it to any width.
@@ -13,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from sqlalchemy_brooq.overview import Series
+from sqlalchemy_brooq.admin.stats import Series
 from sqlalchemy_brooq.web import formatting
 
 HEIGHT: Final = 100
@@ -27,9 +26,7 @@ _LOWEST: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """
-    A period up to now, divided into buckets of the same length.
-    """
+    """A period up to now, divided into buckets of the same length."""
 
     name: str
     length: timedelta
@@ -42,9 +39,7 @@ DAY: Final = Period("Last day", timedelta(days=1), 48)
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """
-    One part of a period, and how many jobs ended in it.
-    """
+    """One part of a period, and how many jobs ended in it."""
 
     at: int
     """Its position from the left, from 0."""
@@ -56,17 +51,13 @@ class Bucket:
 
     @property
     def total(self) -> int:
-        """
-        How many jobs ended in it, in any state.
-        """
+        """How many jobs ended in it, in any state."""
         return self.done + self.dead + self.canceled
 
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """
-    Bars that share a scale.
-    """
+    """Bars that share a scale."""
 
     top: int
     """The number of jobs that the full height stands for."""
@@ -76,9 +67,7 @@ class Band:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """
-    How many jobs ended over a period. Dead jobs have a scale of their own, as one in a thousand matters too.
-    """
+    """How many jobs ended over a period. Dead jobs have a scale of their own, as one in a thousand matters too."""
 
     name: str
     summary: str
@@ -90,17 +79,13 @@ class Chart:
 
     @property
     def total(self) -> int:
-        """
-        How many jobs ended in the whole period.
-        """
+        """How many jobs ended in the whole period."""
         return sum(one.total for one in self.buckets)
 
 
 @dataclass(frozen=True, slots=True)
 class Spark:
-    """
-    A chart that fits into a line of text.
-    """
+    """A chart that fits into a line of text."""
 
     buckets: int
     summary: str
@@ -108,9 +93,7 @@ class Spark:
 
 
 def summed(series: Iterable[Series], buckets: int) -> Series:
-    """
-    Add up *series*, bucket by bucket; each has *buckets* of them.
-    """
+    """Add up *series*, bucket by bucket; each has *buckets* of them."""
     found = list(series)
     kinds = ("done", "dead", "canceled")
     columns = ([getattr(one, kind) for one in found] for kind in kinds)
@@ -118,9 +101,7 @@ def summed(series: Iterable[Series], buckets: int) -> Series:
 
 
 def chart(period: Period, moments: Sequence[datetime], counts: Series) -> Chart:
-    """
-    Return the chart of *counts* over *period*, whose buckets begin at *moments*.
-    """
+    """Return the chart of *counts* over *period*, whose buckets begin at *moments*."""
     width = period.length / period.buckets
     buckets = [
         Bucket(at, begin, f"{formatting.clock(begin)} to {formatting.clock(begin + width)}", *each)
@@ -137,8 +118,7 @@ def chart(period: Period, moments: Sequence[datetime], counts: Series) -> Chart:
 
 
 def spark(name: str, counts: Series) -> Spark:
-    """
-    Return the small chart of *counts*, with the dead jobs at the bottom, where they are seen first.
+    """Return the small chart of *counts*, with the dead jobs at the bottom, where they are seen first.
 
     Each bar stands for two buckets, since there is little room.
     """
@@ -153,9 +133,7 @@ def _paired(values: Sequence[int]) -> list[int]:
 
 
 def nice(most: float) -> int:
-    """
-    Return the end of a scale that has room for *most*: 1, 2, 4, 6, 8 or 10 times a power of ten.
-    """
+    """Return the end of a scale that has room for *most*: 1, 2, 4, 6, 8 or 10 times a power of ten."""
     if most <= 1:
         return 1
     power = 10 ** math.floor(math.log10(most))
@@ -168,9 +146,7 @@ def _stacked(parts: Mapping[str, Sequence[int]]) -> Band:
 
 
 def _paths(parts: Mapping[str, Sequence[int]], top: int) -> dict[str, str]:
-    """
-    Return the bars of each part, stacked on those of the parts before it.
-    """
+    """Return the bars of each part, stacked on those of the parts before it."""
     paths: dict[str, str] = {}
     floors = [0] * len(next(iter(parts.values()), ()))
     for kind, values in parts.items():

@@ -1,5 +1,4 @@
-"""
-Formats numbers, times, durations and text for the pages.
+"""Formats numbers, times, durations and text for the pages.
 
 Text from the database is never trusted. It is escaped for HTML, and characters that are invisible or that change the
 direction of the text are replaced by their numbers.
@@ -17,8 +16,8 @@ from uuid import UUID
 
 from markupsafe import Markup, escape
 
-from sqlalchemy_brooq.browse import iso
-from sqlalchemy_brooq.durations import counted, largest_units
+from sqlalchemy_brooq.admin.jobs import iso
+from sqlalchemy_brooq.util.durations import largest_units, pluralize
 
 UNKNOWN: Final = "unknown"
 DASH: Final = "\N{EN DASH}"
@@ -32,18 +31,14 @@ _UNSEEN: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 
 
 def number(count: float | None) -> str:
-    """
-    Return *count* with thousands separators; ``None`` means unknown.
-    """
+    """Return *count* with thousands separators; ``None`` means unknown."""
     if count is None:
         return UNKNOWN
     return f"{count:,}" if isinstance(count, int) else f"{count:,.1f}"
 
 
 def short(count: int) -> str:
-    """
-    Return a round *count* in a short form, for example ``40k`` or ``2M``.
-    """
+    """Return a round *count* in a short form, for example ``40k`` or ``2M``."""
     for unit, size in (("G", 1_000_000_000), ("M", 1_000_000), ("k", 1_000)):
         if count >= size:
             return f"{count / size:g}{unit}"
@@ -51,9 +46,7 @@ def short(count: int) -> str:
 
 
 def share(part: float | None) -> str:
-    """
-    Return a fraction as a percentage. Only an exact zero is shown as ``0%``.
-    """
+    """Return a fraction as a percentage. Only an exact zero is shown as ``0%``."""
     if part is None:
         return DASH
     if 0 < part < 0.001:  # noqa: PLR2004 - the finest that is shown
@@ -62,8 +55,7 @@ def share(part: float | None) -> str:
 
 
 def brief(duration: timedelta | float | None) -> str:
-    """
-    Return *duration* in its one or two largest units, for example ``3d 4h``, ``1.25s`` or ``8ms``. A number means
+    """Return *duration* in its one or two largest units, for example ``3d 4h``, ``1.25s`` or ``8ms``. A number means
     seconds.
     """
     if duration is None:
@@ -82,31 +74,24 @@ def _fine(duration: timedelta) -> str:
 
 
 def moment(at: datetime, *, fine: bool = False) -> str:
-    """
-    Return *at* in UTC with seconds; if *fine*, with milliseconds.
-    """
+    """Return *at* in UTC with seconds; if *fine*, with milliseconds."""
     return at.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "milliseconds" if fine else "seconds")
 
 
 def clock(at: datetime, *, fine: bool = False) -> str:
-    """
-    Return the time of day in UTC with minutes; if *fine*, with seconds.
-    """
+    """Return the time of day in UTC with minutes; if *fine*, with seconds."""
     return f"{at.astimezone(UTC):%H:%M:%S}" if fine else f"{at.astimezone(UTC):%H:%M}"
 
 
 def tail(job_id: UUID | str) -> str:
-    """
-    Return the last characters of an ID. They are random, while the first ones are similar for jobs of about the same
-    time.
+    """Return the last characters of an ID. They are random, while the first ones are similar for jobs of about the
+    same time.
     """
     return str(job_id)[-_TAIL:]
 
 
 def text(value: object) -> Markup:
-    """
-    Return *value* escaped for HTML, with the numbers of invisible characters instead of these.
-    """
+    """Return *value* escaped for HTML, with the numbers of invisible characters instead of these."""
     return Markup("").join(_marked(str(value)))
 
 
@@ -124,42 +109,32 @@ def _is_unseen(character: str) -> bool:
 
 
 def first_line(value: str, room: int = LINE) -> str:
-    """
-    Return the first line of *value*, shortened to *room* characters.
-    """
+    """Return the first line of *value*, shortened to *room* characters."""
     line = value.strip().partition("\n")[0]
     return line if len(line) <= room and line == value.strip() else line[:room].rstrip() + CUT
 
 
 def document(value: Any) -> str:
-    """
-    Return a payload or a result as indented JSON. A string is assumed to be JSON already.
-    """
+    """Return a payload or a result as indented JSON. A string is assumed to be JSON already."""
     raw = getattr(value, "text", value)
     return raw if isinstance(raw, str) else json.dumps(raw, indent=4, ensure_ascii=False, default=str)
 
 
 def lately(since: timedelta | datetime) -> str:
-    """
-    Return the time from *since* until now in words, for example ``within the last day``.
-    """
+    """Return the time from *since* until now in words, for example ``within the last day``."""
     return f"since {moment(since)} UTC" if isinstance(since, datetime) else f"within the last {span(since)}"
 
 
 def span(duration: timedelta) -> str:
-    """
-    Return a round *duration* in words, for example ``day``, ``30 days`` or ``90m``.
-    """
+    """Return a round *duration* in words, for example ``day``, ``30 days`` or ``90m``."""
     days, rest = divmod(duration, timedelta(days=1))
     if rest or not days:
         return "hour" if duration == timedelta(hours=1) else brief(duration)
-    return "day" if days == 1 else counted(days, "day")
+    return "day" if days == 1 else pluralize(days, "day")
 
 
 def is_id(value: object) -> bool:
-    """
-    Return whether *value* is a valid ID of a job.
-    """
+    """Return whether *value* is a valid ID of a job."""
     try:
         UUID(str(value))
     except ValueError:
@@ -170,7 +145,7 @@ def is_id(value: object) -> bool:
 FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "brief": brief,
     "clock": clock,
-    "counted": counted,
+    "counted": pluralize,
     "document": document,
     "first_line": first_line,
     "is_id": is_id,

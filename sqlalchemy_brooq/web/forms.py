@@ -1,6 +1,4 @@
-"""
-The search form for jobs, and the links from one page of results to the next and back.
-"""
+"""The search form for jobs, and the links from one page of results to the next and back."""
 
 from __future__ import annotations
 
@@ -12,10 +10,10 @@ from uuid import UUID
 
 from werkzeug.datastructures import MultiDict
 
-from sqlalchemy_brooq.durations import parse_duration
-from sqlalchemy_brooq.operations import CANCELABLE
-from sqlalchemy_brooq.search import InvalidQuery, JobQuery
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState
+from sqlalchemy_brooq.admin.bulk import CANCELABLE
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
+from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.util.durations import parse_duration
 
 TEXTS: Final = ("topic", "key", "path", "value", "clock", "within", "since", "until")
 """The fields with one value. The field ``state`` may have several."""
@@ -29,18 +27,14 @@ _DIGITS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class JobForm:
-    """
-    The search form as it was filled in.
-    """
+    """The search form as it was filled in."""
 
     texts: Mapping[str, str] = field(default_factory=dict)
     states: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, given: MultiDict[str, str]) -> JobForm:
-        """
-        Return the form for the fields *given*. Empty fields are ignored.
-        """
+        """Return the form for the fields *given*. Empty fields are ignored."""
         texts = {name: text for name in TEXTS if (text := given.get(name, "").strip())}
         if "clock" in texts and not texts.keys() & {"within", "since", "until"}:
             del texts["clock"]
@@ -53,30 +47,22 @@ class JobForm:
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """
-        The arguments of a link to the same search.
-        """
+        """The arguments of a link to the same search."""
         return {**self.texts, **({"state": list(self.states)} if self.states else {})}
 
     @property
     def is_empty(self) -> bool:
-        """
-        Whether no field was filled in.
-        """
+        """Whether no field was filled in."""
         return not self.arguments
 
     @property
     def has_more(self) -> bool:
-        """
-        Whether one of the hidden fields was filled in, so that they have to be shown.
-        """
+        """Whether one of the hidden fields was filled in, so that they have to be shown."""
         return bool(self.texts.keys() & {"path", "value", "since", "until"})
 
     @property
     def job_id(self) -> UUID | None:
-        """
-        The ID of a job, if nothing else was entered; otherwise ``None``.
-        """
+        """The ID of a job, if nothing else was entered; otherwise ``None``."""
         try:
             return UUID(self.texts["key"]) if self.texts.keys() == {"key"} and not self.states else None
         except ValueError:
@@ -84,16 +70,12 @@ class JobForm:
 
     @property
     def cancelable(self) -> frozenset[JobState]:
-        """
-        The searched states in which jobs can be canceled; empty if there are none.
-        """
+        """The searched states in which jobs can be canceled; empty if there are none."""
         return frozenset() if self._asks_for_ends else self._among(CANCELABLE, CANCELABLE)
 
     @property
     def replayable(self) -> frozenset[JobState]:
-        """
-        The searched states in which jobs can be replayed; only ``dead`` if no state was chosen.
-        """
+        """The searched states in which jobs can be replayed; only ``dead`` if no state was chosen."""
         return self._among(TERMINAL, frozenset({JobState.DEAD}))
 
     @property
@@ -104,8 +86,7 @@ class JobForm:
         return fitting & frozenset(map(_state, self.states)) if self.states else otherwise
 
     def query(self, states: Collection[JobState] = ()) -> JobQuery:
-        """
-        Return the query for the form.
+        """Return the query for the form.
 
         Args:
             states: States to search for instead of the chosen ones.
@@ -141,9 +122,8 @@ class JobForm:
 
 @dataclass(frozen=True, slots=True)
 class Trail:
-    """
-    The position in the pages of results: the cursors that led to the present page, without the oldest if there are
-    many.
+    """The position in the pages of results: the cursors that led to the present page, without the oldest if there
+    are many.
     """
 
     cursors: tuple[str, ...] = ()
@@ -152,40 +132,30 @@ class Trail:
 
     @classmethod
     def of(cls, given: Mapping[str, str]) -> Trail:
-        """
-        Return the position that the arguments of a link contain.
-        """
+        """Return the position that the arguments of a link contain."""
         cursors = tuple(filter(None, given.get("after", "").split(_SEPARATOR)))
         number = given.get("page", "")
         return cls(cursors, max(int(number) if number.isdecimal() and len(number) < _DIGITS else 1, len(cursors) + 1))
 
     @property
     def after(self) -> str | None:
-        """
-        The cursor of the present page; ``None`` for the first one.
-        """
+        """The cursor of the present page; ``None`` for the first one."""
         return self.cursors[-1] if self.cursors else None
 
     @property
     def arguments(self) -> dict[str, str]:
-        """
-        The arguments of a link to the present page.
-        """
+        """The arguments of a link to the present page."""
         return {"after": _SEPARATOR.join(self.cursors), "page": str(self.number)} if self.cursors else {}
 
     @property
     def back(self) -> Trail | None:
-        """
-        The previous page; ``None`` if there is none, or if its cursor is no longer known.
-        """
+        """The previous page; ``None`` if there is none, or if its cursor is no longer known."""
         if not self.cursors or (len(self.cursors) == 1 and self.number > 2):  # noqa: PLR2004 - the second page
             return None
         return Trail(self.cursors[:-1], self.number - 1)
 
     def on(self, cursor: str) -> Trail:
-        """
-        Return the next page, which begins after *cursor*.
-        """
+        """Return the next page, which begins after *cursor*."""
         return Trail((*self.cursors, cursor)[-TRAIL:], self.number + 1)
 
 
@@ -204,9 +174,7 @@ def _ago(text: str) -> timedelta:
 
 
 def _moment(text: str) -> datetime | None:
-    """
-    Return the time in a browser's date field, or ``None`` if it is empty. Without a time zone, it is in UTC.
-    """
+    """Return the time in a browser's date field, or ``None`` if it is empty. Without a time zone, it is in UTC."""
     if not text:
         return None
     try:

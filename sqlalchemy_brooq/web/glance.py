@@ -1,5 +1,4 @@
-"""
-The figures at the top of the dashboard: totals, and a row for each topic.
+"""The figures at the top of the dashboard: totals, and a row for each topic.
 
 Decides which figures are highlighted as alarming, and which are unknown. Asks the database nothing.
 """
@@ -10,8 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sqlalchemy_brooq.durations import counted
-from sqlalchemy_brooq.overview import Holder, Series, Throughput, TopicOverview
+from sqlalchemy_brooq.admin.stats import Holder, Series, Throughput, TopicOverview
+from sqlalchemy_brooq.util.durations import pluralize
 from sqlalchemy_brooq.web import charts, formatting
 from sqlalchemy_brooq.web.backend import Answer
 from sqlalchemy_brooq.web.charts import Spark
@@ -28,9 +27,7 @@ _COUNTED: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """
-    One figure.
-    """
+    """One figure."""
 
     name: str
     value: int | None
@@ -42,9 +39,7 @@ class Tile:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """
-    A topic, with a small chart of the last hour and of the last day, if they are known.
-    """
+    """A topic, with a small chart of the last hour and of the last day, if they are known."""
 
     topic: TopicOverview
     hour: Spark | None
@@ -52,17 +47,13 @@ class Row:
 
     @property
     def is_late(self) -> bool:
-        """
-        Whether its oldest ready job has waited for `LATE` seconds or more.
-        """
+        """Whether its oldest ready job has waited for `LATE` seconds or more."""
         return (self.topic.oldest_ready_seconds or 0) >= LATE
 
 
 @dataclass(frozen=True, slots=True)
 class Glance:
-    """
-    The figures at the top of the dashboard.
-    """
+    """The figures at the top of the dashboard."""
 
     tiles: Sequence[Tile] = ()
     rows: Sequence[Row] = ()
@@ -78,9 +69,7 @@ def glance(
     hour: Answer[Throughput],
     day: Answer[Throughput],
 ) -> Glance:
-    """
-    Return the figures for these answers.
-    """
+    """Return the figures for these answers."""
     if topics.value is None:
         return Glance(reason=topics.reason)
     hours, days = (answer.value.topics if answer.value else {} for answer in (hour, day))
@@ -130,7 +119,7 @@ def _held_by(holders: Answer[list[Holder]]) -> str:
     if not holders.value:
         return "no worker holds one"
     expired = sum(one.expired for one in holders.value)
-    return f"on {counted(len(holders.value), 'worker')}" + (f", {expired:,} ran out" if expired else "")
+    return f"on {pluralize(len(holders.value), 'worker')}" + (f", {expired:,} ran out" if expired else "")
 
 
 def _ended(topics: Iterable[TopicOverview], period: str, kind: str) -> int | None:
@@ -139,9 +128,7 @@ def _ended(topics: Iterable[TopicOverview], period: str, kind: str) -> int | Non
 
 
 def _total(counts: Iterable[int | None]) -> int | None:
-    """
-    Return the sum of *counts*; ``None``, which means unknown, if one of them is.
-    """
+    """Return the sum of *counts*; ``None``, which means unknown, if one of them is."""
     total = 0
     for count in counts:
         if count is None:

@@ -1,17 +1,15 @@
-"""
-The description of the API in OpenAPI 3.1. It is written by hand; a test compares it with the routes.
-"""
+"""The description of the API in OpenAPI 3.1. It is written by hand; a test compares it with the routes."""
 
 from __future__ import annotations
 
 from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.browse import IN_JSON
-from sqlalchemy_brooq.kinds import MAX_DURATION
-from sqlalchemy_brooq.statements.browsing import PRIVATE
-from sqlalchemy_brooq.statements.overview import ENDS
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState
+from sqlalchemy_brooq.admin.jobs import IN_JSON
+from sqlalchemy_brooq.config import MAX_DURATION
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE
+from sqlalchemy_brooq.db.sql.stats import ENDS
+from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import MOST
 from sqlalchemy_brooq.web.parsing import BUCKETS, LONGEST_PAGE, MOST_BUCKETS, PAGE
 
@@ -24,9 +22,7 @@ JSON: Final = "application/json"
 
 
 def document(prefix: str) -> dict[str, Any]:
-    """
-    Return the description of the API that is mounted under *prefix*.
-    """
+    """Return the description of the API that is mounted under *prefix*."""
     return {
         "openapi": "3.1.0",
         "info": {
@@ -82,18 +78,14 @@ def _by_end(values: Schema) -> Schema:
 
 
 def _operation(name: str, summary: str, answer: Schema, *codes: int, **further: Any) -> dict[str, Any]:
-    """
-    Return an operation that answers with *answer*, or with one of the error *codes*.
-    """
+    """Return an operation that answers with *answer*, or with one of the error *codes*."""
     problems = {str(code): {"$ref": f"#/components/responses/{code}"} for code in (401, 403, *codes, 422, 503)}
     known = {"200": {"description": "Success.", "content": {JSON: {"schema": answer}}}}
     return {"operationId": name, "summary": summary, "responses": known | dict(sorted(problems.items())), **further}
 
 
 def _body(which: str) -> dict[str, Any]:
-    """
-    Return a request body that selects jobs by their IDs, or by a filter after counting them.
-    """
+    """Return a request body that selects jobs by their IDs, or by a filter after counting them."""
     ways = [
         _object({"ids": _array(_ID, maxItems=MOST)}),
         _object({"filter": _ref(which), "dry_run": {"const": True}}),

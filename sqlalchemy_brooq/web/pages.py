@@ -1,5 +1,4 @@
-"""
-The pages of the dashboard: overview, jobs, one job, and retention.
+"""The pages of the dashboard: overview, jobs, one job, and retention.
 
 They work without scripts. With scripts, they update themselves: parts of a page also have an address of their own,
 which returns only that part.
@@ -18,12 +17,11 @@ from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.browse import JobView
+from sqlalchemy_brooq.admin.bulk import Counts
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobView
+from sqlalchemy_brooq.admin.stats import Throughput
 from sqlalchemy_brooq.errors import JobNotFound
-from sqlalchemy_brooq.operations import Counts
-from sqlalchemy_brooq.overview import Throughput
-from sqlalchemy_brooq.search import InvalidQuery
-from sqlalchemy_brooq.vocabulary import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, current, formatting, timeline
 from sqlalchemy_brooq.web.backend import MOST, Answer
 from sqlalchemy_brooq.web.bulk import bulk
@@ -59,9 +57,7 @@ def _prepare(state: BlueprintSetupState) -> None:
 
 @pages.app_context_processor
 def _common() -> dict[str, Any]:
-    """
-    Return the variables that all templates use.
-    """
+    """Return the variables that all templates use."""
     return {
         "asset": lambda name: url_for("static", filename=name, v=__version__),
         "now": datetime.now(UTC),
@@ -79,9 +75,7 @@ def _common() -> dict[str, Any]:
 
 @pages.get("/")
 def overview() -> str:
-    """
-    Show the overview.
-    """
+    """Show the overview."""
     return render_template(
         "overview.html", **{name: value for part in OVERVIEW.values() for name, value in part().items()}
     )
@@ -89,9 +83,7 @@ def overview() -> str:
 
 @pages.get("/parts/<name>")
 def part(name: str) -> Response:
-    """
-    Return a part of the overview.
-    """
+    """Return a part of the overview."""
     if name not in OVERVIEW:
         abort(HTTPStatus.NOT_FOUND)
     return _part(name, **OVERVIEW[name]())
@@ -142,9 +134,7 @@ OVERVIEW: Final[dict[str, Callable[[], dict[str, Any]]]] = {
 
 @pages.get("/jobs")
 def jobs() -> ResponseReturnValue:
-    """
-    Show the jobs that match the search form.
-    """
+    """Show the jobs that match the search form."""
     form = JobForm.of(request.args)
     if form.job_id is not None and _exists(form.job_id):
         return redirect(url_for("pages.job", job_id=form.job_id))
@@ -156,9 +146,7 @@ def jobs() -> ResponseReturnValue:
 
 @pages.get("/jobs/part")
 def jobs_part() -> Response:
-    """
-    Return only the list of jobs.
-    """
+    """Return only the list of jobs."""
     return _part("rows", **_found(JobForm.of(request.args)))
 
 
@@ -185,18 +173,14 @@ def _exists(job_id: UUID) -> bool:
 
 @pages.get("/jobs/<uuid:job_id>")
 def job(job_id: UUID) -> str:
-    """
-    Show everything about a job.
-    """
+    """Show everything about a job."""
     note = NOTES.get(request.args.get("note", ""))
     return render_template("job.html", note=note, **_described(job_id))
 
 
 @pages.get("/jobs/<uuid:job_id>/part")
 def job_part(job_id: UUID) -> Response:
-    """
-    Return only the content of a job's page.
-    """
+    """Return only the content of a job's page."""
     return _part("job", **_described(job_id))
 
 
@@ -207,9 +191,7 @@ def _described(job_id: UUID) -> dict[str, Any]:
 
 @pages.post("/jobs/<uuid:job_id>/cancel")
 def cancel(job_id: UUID) -> Response:
-    """
-    Cancel a job.
-    """
+    """Cancel a job."""
     counts = current.backend().cancel([job_id], who=current.who()).counts
     note = _left(job_id, counts) or ("over" if counts.already else "canceled")
     return _see("pages.job", job_id=job_id, note=note)
@@ -217,9 +199,7 @@ def cancel(job_id: UUID) -> Response:
 
 @pages.post("/jobs/<uuid:job_id>/replay")
 def replay(job_id: UUID) -> Response:
-    """
-    Replay a job.
-    """
+    """Replay a job."""
     changes = current.backend().replay([job_id], who=current.who())
     found = changes.replays.get(job_id)
     if found is None:
@@ -228,8 +208,7 @@ def replay(job_id: UUID) -> Response:
 
 
 def _left(job_id: UUID, counts: Counts) -> str | None:
-    """
-    Return the name of the note that says why a job was not changed; ``None`` if it was.
+    """Return the name of the note that says why a job was not changed; ``None`` if it was.
 
     Raises:
         JobNotFound: There is no such job.
@@ -246,17 +225,13 @@ def _left(job_id: UUID, counts: Counts) -> str | None:
 
 @pages.get("/retention")
 def retention() -> str:
-    """
-    Show how long jobs are kept, and how many are due for deletion.
-    """
+    """Show how long jobs are kept, and how many are due for deletion."""
     return render_template("retention.html", retention=current.backend().retention())
 
 
 @pages.get("/retention/part")
 def retention_part() -> Response:
-    """
-    Return only the content of the retention page.
-    """
+    """Return only the content of the retention page."""
     return _part("retention", retention=current.backend().retention())
 
 
@@ -265,8 +240,8 @@ def retention_part() -> Response:
 
 @pages.route("/login", methods=["GET", "POST"])
 def login() -> ResponseReturnValue:
-    """
-    Show the login form, or check the token that was sent with it. The token never appears in an address or a cookie.
+    """Show the login form, or check the token that was sent with it. The token never appears in an address or a
+    cookie.
     """
     target = _own(request.values.get("next", ""))
     if request.method == "GET":
@@ -281,18 +256,14 @@ def login() -> ResponseReturnValue:
 
 @pages.post("/logout")
 def logout() -> Response:
-    """
-    End the login of this browser.
-    """
+    """End the login of this browser."""
     answer = _see("pages.login")
     current.log_out(answer)
     return answer
 
 
 def _own(path: str) -> str:
-    """
-    Return the address of *path* if it is a page of this application, otherwise that of the overview.
-    """
+    """Return the address of *path* if it is a page of this application, otherwise that of the overview."""
     is_ours = path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable()
     return request.root_path + path if is_ours else url_for("pages.overview")
 

@@ -1,6 +1,4 @@
-"""
-Parses the parameters and JSON bodies of requests.
-"""
+"""Parses the parameters and JSON bodies of requests."""
 
 from __future__ import annotations
 
@@ -13,12 +11,11 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import parse_qsl
 from uuid import UUID
 
-from sqlalchemy_brooq.durations import shown
-from sqlalchemy_brooq.kinds import DURATION, MAX_INTEGER
-from sqlalchemy_brooq.search import InvalidQuery, JobQuery
-from sqlalchemy_brooq.statements.browsing import PRIVATE
-from sqlalchemy_brooq.statements.searching import Since
-from sqlalchemy_brooq.vocabulary import JobState
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
+from sqlalchemy_brooq.config import DURATION, MAX_INTEGER
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE, Since
+from sqlalchemy_brooq.states import JobState
+from sqlalchemy_brooq.util.durations import short_repr
 
 T = TypeVar("T")
 
@@ -44,8 +41,7 @@ PLURALS: Final = {"topic": "topics", "state": "states"}
 
 
 def arguments(query_string: bytes, names: Iterable[str], *, from_form: bool = False) -> dict[str, list[str]]:
-    """
-    Return the parameters of a query string.
+    """Return the parameters of a query string.
 
     Args:
         query_string: The query string as it was sent.
@@ -60,20 +56,19 @@ def arguments(query_string: bytes, names: Iterable[str], *, from_form: bool = Fa
     for name, value in _pairs(query_string):
         is_payload = name.startswith(PAYLOAD) and PAYLOAD in allowed
         if name not in allowed and not is_payload:
-            raise InvalidQuery(f"there is no parameter {shown(name)} here: {_listed(allowed)}")
+            raise InvalidQuery(f"there is no parameter {short_repr(name)} here: {_listed(allowed)}")
         if value or is_payload:
             found.setdefault(name, []).append(value)
         elif not from_form:
             raise InvalidQuery(f"{name}: it is empty: give it a value, or leave it out")
     for name, values in found.items():
         if len(values) > 1 and name not in SEVERAL:
-            raise InvalidQuery(f"{shown(name)} is given {len(values)} times: once is enough")
+            raise InvalidQuery(f"{short_repr(name)} is given {len(values)} times: once is enough")
     return found
 
 
 def query_of(given: Arguments) -> JobQuery:
-    """
-    Return the query for the given parameters.
+    """Return the query for the given parameters.
 
     Raises:
         InvalidQuery: A value is invalid.
@@ -93,8 +88,7 @@ def query_of(given: Arguments) -> JobQuery:
 
 
 def single(given: Arguments, name: str, read: Callable[[str], T]) -> T | None:
-    """
-    Return the value of a parameter, converted by *read*; ``None`` if it isn't given.
+    """Return the value of a parameter, converted by *read*; ``None`` if it isn't given.
 
     Raises:
         InvalidQuery: *read* has raised a ``ValueError``.
@@ -109,19 +103,15 @@ def single(given: Arguments, name: str, read: Callable[[str], T]) -> T | None:
 
 
 def state(text: str) -> JobState:
-    """
-    Return the state with the name *text*.
-    """
+    """Return the state with the name *text*."""
     try:
         return JobState(text)
     except ValueError:
-        raise InvalidQuery(f"state: {shown(text)} is not a state: {_listed(JobState)}") from None
+        raise InvalidQuery(f"state: {short_repr(text)} is not a state: {_listed(JobState)}") from None
 
 
 def since(text: str) -> Since:
-    """
-    Return the time that *text* represents, or how long ago it was.
-    """
+    """Return the time that *text* represents, or how long ago it was."""
     if re.match("[0-9]{4}-", text) is None:
         return duration(text)
     try:
@@ -131,46 +121,39 @@ def since(text: str) -> Since:
     except (ValueError, OverflowError):
         pass
     raise ValueError(
-        f"{shown(text)} is not a time: write it like 2026-12-01T08:30:00Z, with its time zone (and a + in an address as"
+        f"{short_repr(text)} is not a time: write it like 2026-12-01T08:30:00Z, with its time zone "
+        "(and a + in an address as"
         " %2B), or how long ago that was, like 1h30m"
     )
 
 
 def duration(text: str) -> timedelta:
-    """
-    Return the duration that *text* represents.
-    """
+    """Return the duration that *text* represents."""
     return cast(timedelta, DURATION.check(text))
 
 
 def number(least: int, most: int) -> Callable[[str], int]:
-    """
-    Return a function that converts a string to an integer from *least* to *most*.
-    """
+    """Return a function that converts a string to an integer from *least* to *most*."""
 
     def read(text: str) -> int:
         if re.fullmatch("[0-9]{1,9}", text) and least <= int(text) <= most:
             return int(text)
-        raise ValueError(f"{shown(text)} is not a whole number from {least} to {most}")
+        raise ValueError(f"{short_repr(text)} is not a whole number from {least} to {most}")
 
     return read
 
 
 def included(given: Arguments) -> frozenset[str]:
-    """
-    Return the names of what is requested of each job in addition to its state and times.
-    """
+    """Return the names of what is requested of each job in addition to its state and times."""
     names = frozenset(given.get("include", ()))
     for name in names - PRIVATE.keys():
-        raise InvalidQuery(f"include: {shown(name)} is unknown: {_listed(PRIVATE)}")
+        raise InvalidQuery(f"include: {short_repr(name)} is unknown: {_listed(PRIVATE)}")
     return names
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """
-    The jobs that a request wants to change.
-    """
+    """The jobs that a request wants to change."""
 
     which: JobQuery | list[UUID]
     expected: int | None
@@ -178,8 +161,8 @@ class Order:
 
 
 def order_of(body: object) -> Order:
-    """
-    Return the jobs that the JSON value *body* selects: by ``ids``, or by ``filter`` with ``dry_run`` or ``expected``.
+    """Return the jobs that the JSON value *body* selects: by ``ids``, or by ``filter`` with ``dry_run`` or
+    ``expected``.
 
     Raises:
         InvalidQuery: The body is invalid.
@@ -193,7 +176,7 @@ def order_of(body: object) -> Order:
         return Order([_id(one) for one in _texts("ids", given["ids"])], None)
     dry_run, expected = given.get("dry_run", False), None
     if not isinstance(dry_run, bool):
-        raise InvalidQuery(f"dry_run: {shown(dry_run)} is neither true nor false")
+        raise InvalidQuery(f"dry_run: {short_repr(dry_run)} is neither true nor false")
     if "expected" in given:
         expected = _count("expected", given["expected"])
     if dry_run == (expected is not None):
@@ -202,8 +185,7 @@ def order_of(body: object) -> Order:
 
 
 def decoded(data: bytes) -> object:
-    """
-    Return *data* decoded from JSON.
+    """Return *data* decoded from JSON.
 
     Raises:
         ValueError: It is not valid JSON.
@@ -225,7 +207,7 @@ def _query_of_object(value: object) -> JobQuery:
             if "" in fields[name]:
                 raise InvalidQuery(f"{field}: it is empty: give it a value, or leave it out")
     for path, wanted in _object("payload", given.get("payload", {}), None).items():
-        fields[PAYLOAD + path] = [_text(f"payload {shown(path)}", wanted)]
+        fields[PAYLOAD + path] = [_text(f"payload {short_repr(path)}", wanted)]
     return query_of(fields)
 
 
@@ -233,7 +215,7 @@ def _object(what: str, value: object, names: Iterable[str] | None) -> dict[str, 
     if not isinstance(value, dict):
         raise InvalidQuery(f"{what} must be a JSON object")
     for name in () if names is None else value.keys() - set(names):
-        raise InvalidQuery(f"{what} has nothing called {shown(name)}: {_listed(names or ())}")
+        raise InvalidQuery(f"{what} has nothing called {short_repr(name)}: {_listed(names or ())}")
     return value
 
 
@@ -244,18 +226,16 @@ def _texts(what: str, value: object) -> list[str]:
 
 
 def _count(what: str, value: object) -> int:
-    """
-    Return *value* as a number of jobs. 2.0 is accepted, because JSON doesn't distinguish it from 2.
-    """
+    """Return *value* as a number of jobs. 2.0 is accepted, because JSON doesn't distinguish it from 2."""
     whole = int(value) if isinstance(value, float) and value.is_integer() else value
     if isinstance(whole, int) and not isinstance(whole, bool) and 0 <= whole <= MAX_INTEGER:
         return whole
-    raise InvalidQuery(f"{what}: {shown(value)} is not a number of jobs")
+    raise InvalidQuery(f"{what}: {short_repr(value)} is not a number of jobs")
 
 
 def _text(what: str, value: object) -> str:
     if not isinstance(value, str):
-        raise InvalidQuery(f"{what}: {shown(value)} is not a string")
+        raise InvalidQuery(f"{what}: {short_repr(value)} is not a string")
     return value
 
 
@@ -263,7 +243,7 @@ def _id(text: str) -> UUID:
     try:
         return UUID(text)
     except ValueError:
-        raise InvalidQuery(f"ids: {shown(text)} is not the ID of a job, which is a UUID") from None
+        raise InvalidQuery(f"ids: {short_repr(text)} is not the ID of a job, which is a UUID") from None
 
 
 def _pairs(query_string: bytes) -> list[tuple[str, str]]:

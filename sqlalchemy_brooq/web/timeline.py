@@ -1,5 +1,4 @@
-"""
-The history of a job, as far as its row tells it: what happened when, and how its time was spent.
+"""The history of a job, as far as its row tells it: what happened when, and how its time was spent.
 
 The row contains only the times of the latest attempt. Of earlier ones, it has only the number.
 """
@@ -11,9 +10,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from sqlalchemy_brooq.browse import JobView
-from sqlalchemy_brooq.durations import counted
-from sqlalchemy_brooq.vocabulary import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.admin.jobs import JobView
+from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.util.durations import pluralize
 from sqlalchemy_brooq.web import formatting
 
 WIDTH: Final = 1000
@@ -30,9 +29,7 @@ _ENDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """
-    Something that has happened or will happen.
-    """
+    """Something that has happened or will happen."""
 
     kind: str
     """Selects the symbol: a state, or ``enqueued``, ``ready``, ``claimed`` or ``lease``."""
@@ -45,9 +42,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """
-    A part of a job's time.
-    """
+    """A part of a job's time."""
 
     kind: str
     name: str
@@ -57,9 +52,7 @@ class Part:
 
 
 def steps(job: JobView) -> list[Step]:
-    """
-    Return what happened to a job, in that order.
-    """
+    """Return what happened to a job, in that order."""
     found = [Step("enqueued", "Enqueued", job.created_at)]
     if job.claimed_at is None:
         found += _before_any_attempt(job)
@@ -82,12 +75,12 @@ def _before_any_attempt(job: JobView) -> Iterator[Step]:
 
 
 def _attempts(job: JobView) -> Iterator[Step]:
-    """
-    Yield the steps that follow from the numbers of attempts, the lease and the latest claim.
-    """
+    """Yield the steps that follow from the numbers of attempts, the lease and the latest claim."""
     earlier = job.attempts - 1
     if earlier > 0:
-        yield Step("failed", counted(earlier, "earlier attempt"), None, "the row keeps the moments of the latest alone")
+        yield Step(
+            "failed", pluralize(earlier, "earlier attempt"), None, "the row keeps the moments of the latest alone"
+        )
     if job.requeues:
         yield Step(
             "failed", f"Lease ran out {_times(job.requeues)}", None, "counted apart from failures", is_alarm=True
@@ -133,9 +126,7 @@ def _next_attempt(job: JobView) -> Step:
 
 
 def parts(job: JobView) -> list[Part]:
-    """
-    Return how the job's time was spent, as the parts of a bar. Parts without a duration are omitted.
-    """
+    """Return how the job's time was spent, as the parts of a bar. Parts without a duration are omitted."""
     return _laid_out([one for one in _stretches(job) if one.duration > _NOTHING])
 
 
@@ -159,8 +150,7 @@ def _stretches(job: JobView) -> Iterator[Part]:
 
 
 def _laid_out(found: Sequence[Part]) -> list[Part]:
-    """
-    Return the parts with their positions and widths, which are proportional to their durations but at least
+    """Return the parts with their positions and widths, which are proportional to their durations but at least
     `NARROWEST`.
     """
     total = sum((one.duration for one in found), _NOTHING)

@@ -1,5 +1,5 @@
-"""
-The state of an attempt in this process, from its claim until its outcome is written, and the list of all attempts.
+"""The state of an attempt in this process, from its claim until its outcome is written, and the list of all
+attempts.
 
 The end of the handler, the watchdog and the heartbeat may each decide about the outcome of an attempt. Whoever calls
 `Attempt.conclude` or `Attempt.give_up` first decides.
@@ -18,18 +18,16 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy_brooq.claim import Claim, interrupt
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.errors import Interruption
-from sqlalchemy_brooq.locks import shared_lock
-from sqlalchemy_brooq.vocabulary import JobState, Outcome
+from sqlalchemy_brooq.states import JobState, Outcome
+from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 if TYPE_CHECKING:  # it imports OpenTelemetry
-    from sqlalchemy_brooq.spans import JobSpan
+    from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """
-    A registered handler.
-    """
+    """A registered handler."""
 
     topic: str
     function: Callable[..., Any]
@@ -38,9 +36,7 @@ class Handler:
 
 
 class Stage(Enum):
-    """
-    The progress of an attempt in this process.
-    """
+    """The progress of an attempt in this process."""
 
     WAITING = auto()
     """Claimed, and waits for a free slot."""
@@ -52,14 +48,12 @@ class Stage(Enum):
     """The outcome is written, or will never be."""
 
 
-_concluding: Final = shared_lock()
+_concluding: Final = fork_safe_lock()
 """Protects the state of all attempts. A lock for each would cost more."""
 
 
 class Attempt:
-    """
-    The state of an attempt. All times are those of this process's monotonic clock.
-    """
+    """The state of an attempt. All times are those of this process's monotonic clock."""
 
     __slots__ = (
         "_concluded",
@@ -112,15 +106,11 @@ class Attempt:
         self._concluded = False
 
     def may_have_written(self, outcome: Outcome) -> None:
-        """
-        Remember that *outcome* was sent to the database, and may have been written although no answer came.
-        """
+        """Remember that *outcome* was sent to the database, and may have been written although no answer came."""
         self.tried = {**(self.tried or {}), outcome.state: outcome}
 
     def start(self) -> bool:
-        """
-        Mark the attempt as running; return False if its outcome was decided while it waited.
-        """
+        """Mark the attempt as running; return False if its outcome was decided while it waited."""
         with _concluding:
             if self._concluded:
                 return False
@@ -129,9 +119,7 @@ class Attempt:
             return True
 
     def conclude(self) -> bool:
-        """
-        Return True if the caller may decide about the outcome: only the first call returns True.
-        """
+        """Return True if the caller may decide about the outcome: only the first call returns True."""
         with _concluding:
             if self._concluded:
                 return False
@@ -141,8 +129,7 @@ class Attempt:
             return True
 
     def await_server(self, break_off: Callable[[], object]) -> None:
-        """
-        Let the watchdog call *break_off* if the server doesn't answer for the length of a lease.
+        """Let the watchdog call *break_off* if the server doesn't answer for the length of a lease.
 
         The handler has ended, so its connection must not be broken by `disconnect` any more: the pool may soon give it
         to somebody else.
@@ -153,18 +140,14 @@ class Attempt:
             self.break_off = break_off
 
     def break_off_after(self, seconds: float) -> None:
-        """
-        Break the connection of a settling attempt if the server has not answered for so long.
-        """
+        """Break the connection of a settling attempt if the server has not answered for so long."""
         with _concluding:
             if self.break_off is not None and time.monotonic() >= self.settling_since + seconds:
                 self.break_off()
                 self.break_off = None
 
     def disconnect(self) -> bool:
-        """
-        Break the connection that the handler has been lent; return False if it has none, or has ended.
-        """
+        """Break the connection that the handler has been lent; return False if it has none, or has ended."""
         with _concluding:
             lent, self.lent = self.lent, None
             if lent is not None:
@@ -172,9 +155,7 @@ class Attempt:
             return lent is not None
 
     def interrupt(self, cause: Interruption) -> bool:
-        """
-        Interrupt the handler; do nothing and return False if the outcome is decided.
-        """
+        """Interrupt the handler; do nothing and return False if the outcome is decided."""
         with _concluding:
             if self._concluded:
                 return False
@@ -187,8 +168,7 @@ class Attempt:
         return True
 
     def give_up(self, cause: Interruption) -> bool:
-        """
-        Interrupt the handler, and conclude the attempt without waiting for its end.
+        """Interrupt the handler, and conclude the attempt without waiting for its end.
 
         Returns:
             Whether the caller may decide about the outcome, as for `conclude`.
@@ -209,9 +189,7 @@ class Attempt:
 
 
 class InFlight:
-    """
-    All attempts whose lease this process holds: those that wait, run, or have an outcome that is not written yet.
-    """
+    """All attempts whose lease this process holds: those that wait, run, or have an outcome that is not written yet."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -222,40 +200,30 @@ class InFlight:
         return len(self._attempts)
 
     def add(self, attempts: Iterable[Attempt]) -> None:
-        """
-        Add newly claimed attempts.
-        """
+        """Add newly claimed attempts."""
         with self._lock:
             self._attempts.update(dict.fromkeys(attempts))
 
     def remove(self, attempts: Collection[Attempt]) -> None:
-        """
-        Remove attempts whose outcome is written, or whose lease is lost.
-        """
+        """Remove attempts whose outcome is written, or whose lease is lost."""
         with self._lock:
             for attempt in attempts:
                 attempt.stage = Stage.OVER
                 self._attempts.pop(attempt, None)
 
     def all(self) -> list[Attempt]:
-        """
-        Return all attempts, as a new list.
-        """
+        """Return all attempts, as a new list."""
         with self._lock:
             return list(self._attempts)
 
 
 def outcome_of(attempt: Attempt) -> Outcome:
-    """
-    Return the outcome that was decided for *attempt*.
-    """
+    """Return the outcome that was decided for *attempt*."""
     if attempt.outcome is None:
         raise RuntimeError(f"{attempt.claim!r} reached the pump without an outcome")
     return attempt.outcome
 
 
 def by_job(attempt: Attempt) -> int:
-    """
-    Return the sort key for the order in which rows are locked. Integers are compared faster than UUIDs.
-    """
+    """Return the sort key for the order in which rows are locked. Integers are compared faster than UUIDs."""
     return attempt.claim.id.int

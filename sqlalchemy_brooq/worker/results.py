@@ -1,6 +1,4 @@
-"""
-Converts the return values of handlers to JSON text, if they are to be stored (``keep_result=True``).
-"""
+"""Converts the return values of handlers to JSON text, if they are to be stored (``keep_result=True``)."""
 
 from __future__ import annotations
 
@@ -8,21 +6,20 @@ import inspect
 from typing import Any, Final
 
 from sqlalchemy_brooq import payload as payloads
-from sqlalchemy_brooq import policy
+from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import PayloadError
 from sqlalchemy_brooq.payload import Serializer
-from sqlalchemy_brooq.vocabulary import Notice
+from sqlalchemy_brooq.states import LogEvent
+from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.journal import fields
-from sqlalchemy_brooq.worker.log import log
+from sqlalchemy_brooq.worker.events import fields_journal
 
 MAX_RESULT: Final = 2**23
 """The most characters of JSON that are stored. A huge result would delay the other outcomes of its batch."""
 
 
 class Results:
-    """
-    Converts return values to JSON text.
+    """Converts return values to JSON text.
 
     Args:
         serializer: The engine's ``json_serializer``; ``None`` means the standard library's.
@@ -32,8 +29,7 @@ class Results:
         self._serializer = serializer
 
     def text(self, attempt: Attempt, result: Any) -> str | None:
-        """
-        Return *result* as JSON text; ``None`` if it is not to be stored, or can't be stored, which is logged.
+        """Return *result* as JSON text; ``None`` if it is not to be stored, or can't be stored, which is logged.
 
         Raises:
             TypeError: *result* is a coroutine, since the handler is not ``async def``. It has done nothing yet.
@@ -48,8 +44,8 @@ class Results:
         except Exception as error:  # noqa: BLE001 - the value is the handler's, and may do anything when it is read
             said = "the result of %s %s can't be stored; the job is done without it: %s"
             claim = attempt.claim
-            extra = {"event": Notice.RESULT_LEFT_OUT.value, **fields(claim)}
-            log.error(said, claim.topic, claim.id, policy.error_text(error), extra=extra)
+            extra = {"event": LogEvent.RESULT_LEFT_OUT.value, **fields_journal(claim)}
+            log.error(said, claim.topic, claim.id, format_error(error), extra=extra)
             return None
 
 

@@ -1,5 +1,4 @@
-"""
-Retention: deletes old terminal jobs in batches, the oldest first.
+"""Retention: deletes old terminal jobs in batches, the oldest first.
 
 Jobs that a foreign key or a trigger of the consumer's protects are skipped, and a warning is logged once.
 """
@@ -17,13 +16,12 @@ from uuid import UUID
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.policy import error_text
-from sqlalchemy_brooq.sqlstates import LOCK_NOT_AVAILABLE, is_from_function, refuses_row, sqlstate
-from sqlalchemy_brooq.statements import retention
-from sqlalchemy_brooq.statements.locks import limit_lock_waits
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState, Notice
-from sqlalchemy_brooq.worker.connection import Transactions
-from sqlalchemy_brooq.worker.log import log
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.errors import LOCK_NOT_AVAILABLE, format_error, is_from_function, is_row_rejected, sqlstate
+from sqlalchemy_brooq.db.sql import retention
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
+from sqlalchemy_brooq.util.log import log
 
 BATCHES: Final = 100
 """The most batches in one round. If there is more to delete, the next round continues."""
@@ -39,12 +37,10 @@ Cursor = Mapping[str, object]
 
 
 class Held(Exception):  # noqa: N818 - names what was found
-    """
-    One of the rows is protected by a foreign key or a trigger, or locked. No row of the batch was deleted.
-    """
+    """One of the rows is protected by a foreign key or a trigger, or locked. No row of the batch was deleted."""
 
     def __init__(self, error: DBAPIError) -> None:
-        super().__init__(error_text(error))
+        super().__init__(format_error(error))
         diagnosis: Any = getattr(error.orig, "diag", None)
         self.constraint: str | None = getattr(diagnosis, "constraint_name", None)
         # The message of a trigger may be another one for each row.
@@ -54,9 +50,7 @@ class Held(Exception):  # noqa: N818 - names what was found
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """
-    The result of deleting a batch.
-    """
+    """The result of deleting a batch."""
 
     topics: Sequence[str]
     """The topic of each deleted row."""
@@ -67,28 +61,21 @@ class Batch:
 
 
 class RetentionPort(Protocol):
-    """
-    The database operations of retention.
-    """
+    """The database operations of retention."""
 
     def purge(self, after: Cursor) -> Batch:
-        """
-        Delete a batch of old rows after *after*.
+        """Delete a batch of old rows after *after*.
 
         Raises:
             Held: One of them can't be deleted.
         """
 
     def purge_one_by_one(self, after: Cursor) -> Batch:
-        """
-        Delete the rows of a batch that can be deleted.
-        """
+        """Delete the rows of a batch that can be deleted."""
 
 
 class RetentionStore:
-    """
-    The operations for the terminal states that are kept for the same time.
-    """
+    """The operations for the terminal states that are kept for the same time."""
 
     def __init__(self, transactions: Transactions, states: Collection[JobState], ttl: timedelta, batch: int) -> None:
         self._transactions = transactions
@@ -98,12 +85,10 @@ class RetentionStore:
         self._purge_one = retention.purge_one(states)
 
     def purge(self, after: Cursor) -> Batch:
-        """
-        Delete a batch of old rows.
-        """
+        """Delete a batch of old rows."""
         try:
             with self._transactions() as connection:
-                connection.execute(limit_lock_waits(), {"limit": LOCK_WAIT})
+                connection.execute(set_lock_timeout(), {"limit": LOCK_WAIT})
                 rows = connection.execute(self._purge, {**self._due, **after}).all()
         except DBAPIError as error:
             if not _is_held(error):
@@ -113,15 +98,13 @@ class RetentionStore:
         return Batch([row.topic for row in rows], last and _behind(*last))
 
     def purge_one_by_one(self, after: Cursor) -> Batch:
-        """
-        Delete the rows of a batch that can be deleted.
-        """
+        """Delete the rows of a batch that can be deleted."""
         topics: list[str] = []
         held: list[UUID] = []
         waits = 0
         cursor: Cursor | None = None
         with self._transactions() as connection:
-            connection.execute(limit_lock_waits(), {"limit": LOCK_WAIT})
+            connection.execute(set_lock_timeout(), {"limit": LOCK_WAIT})
             for job_id, updated_at in connection.execute(self._candidates, {**self._due, **after}).all():
                 cursor = _behind(updated_at, job_id)
                 try:
@@ -142,12 +125,11 @@ def _behind(updated_at: datetime, job_id: UUID) -> Cursor:
 
 
 def _is_held(error: DBAPIError) -> bool:
-    return refuses_row(error) or sqlstate(error) == LOCK_NOT_AVAILABLE
+    return is_row_rejected(error) or sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
 class Retention:
-    """
-    Deletes old terminal jobs, at most `BATCHES` batches in each round.
+    """Deletes old terminal jobs, at most `BATCHES` batches in each round.
 
     Args:
         ports: One for each time to live.
@@ -171,16 +153,14 @@ class Retention:
         self._told: set[str] = set()
 
     def round(self) -> float:
-        """
-        Delete old jobs, and return the seconds until the next round.
-        """
+        """Delete old jobs, and return the seconds until the next round."""
         counts: Counter[str] = Counter()
         self._said_at = self._clock()
         for port in self._ports:
             self._empty(port, counts)
         if counts:
             by_topic = ", ".join(f"{topic} {count}" for topic, count in sorted(counts.items()))
-            extra = {"event": Notice.JOBS_DELETED.value, "count": counts.total()}
+            extra = {"event": LogEvent.JOBS_DELETED.value, "count": counts.total()}
             log.info("retention: deleted %d: %s", counts.total(), by_topic, extra=extra)
         return self._period
 
@@ -201,22 +181,18 @@ class Retention:
         log.warning(text, BATCHES, self._period)
 
     def _tell(self, reason: Held, held: Sequence[UUID]) -> None:
-        """
-        Log that rows can't be deleted, once for each cause.
-        """
+        """Log that rows can't be deleted, once for each cause."""
         if held and reason.cause not in self._told:
             self._told.add(reason.cause)
-            extra = {"event": Notice.ROWS_HELD.value, "constraint": reason.constraint}
+            extra = {"event": LogEvent.ROWS_HELD.value, "constraint": reason.constraint}
             text = "retention: rows stay that are held by others, such as %s, %d in this batch (%s); this is said once"
             log.warning(text, held[0], len(held), reason, extra=extra)
 
     def _tell_progress(self, total: int) -> None:
-        """
-        Log the progress of a long round every `PROGRESS` seconds.
-        """
+        """Log the progress of a long round every `PROGRESS` seconds."""
         if self._clock() - self._said_at >= PROGRESS:
             self._said_at = self._clock()
-            extra = {"event": Notice.JOBS_DELETED.value, "count": total}
+            extra = {"event": LogEvent.JOBS_DELETED.value, "count": total}
             log.info("retention: deleted %d so far, and goes on", total, extra=extra)
 
     def _count(self, topics: Sequence[str], counts: Counter[str]) -> None:
@@ -227,8 +203,8 @@ class Retention:
 
 
 def lifetimes(config: Config) -> dict[timedelta, frozenset[JobState]]:
-    """
-    Return the terminal states by the time after which their jobs are deleted. States that are kept forever are missing.
+    """Return the terminal states by the time after which their jobs are deleted. States that are kept forever are
+    missing.
     """
     found: dict[timedelta, frozenset[JobState]] = {}
     for state in TERMINAL:

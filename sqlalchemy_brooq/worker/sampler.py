@@ -1,5 +1,4 @@
-"""
-The sampler: counts the jobs in the table for the metrics, as long as somebody reads the metrics.
+"""The sampler: counts the jobs in the table for the metrics, as long as somebody reads the metrics.
 
 It decides how often to count, and limits the time that counting may take. `gauges` shows the results.
 """
@@ -16,15 +15,15 @@ from typing import Any, Final, Protocol
 from sqlalchemy import Executable
 from sqlalchemy.exc import OperationalError
 
-from sqlalchemy_brooq.gauges import Kind, Sample, Watch
-from sqlalchemy_brooq.schema import translated_schema
-from sqlalchemy_brooq.sqlstates import QUERY_CANCELED, sqlstate
-from sqlalchemy_brooq.statements import watching
-from sqlalchemy_brooq.worker.connection import Transactions
-from sqlalchemy_brooq.worker.log import log
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
+from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
+from sqlalchemy_brooq.util.log import log
 
-PERIODS: Final[Mapping[Kind, float]] = MappingProxyType(
-    {Kind.READY_AGES: 15.0, Kind.ACTIVE_COUNTS: 15.0, Kind.TERMINAL_COUNTS: 60.0}
+PERIODS: Final[Mapping[SampleKind, float]] = MappingProxyType(
+    {SampleKind.READY_AGES: 15.0, SampleKind.ACTIVE_COUNTS: 15.0, SampleKind.TERMINAL_COUNTS: 60.0}
 )
 """Seconds between two samples of each kind."""
 NAP: Final = min(PERIODS.values())
@@ -36,41 +35,34 @@ BUDGET: Final = 1.0
 LONGEST_PERIOD: Final = 1_920.0
 """The longest time in seconds between two samples that take too long."""
 
-_TIME_LIMIT: Final = watching.time_limit()
-_STATEMENTS: Final[Mapping[Kind, Executable]] = MappingProxyType(
+_TIME_LIMIT: Final = stats_sql.time_limit()
+_STATEMENTS: Final[Mapping[SampleKind, Executable]] = MappingProxyType(
     {
-        Kind.READY_AGES: watching.ready_ages(),
-        Kind.ACTIVE_COUNTS: watching.active_counts(),
-        Kind.TERMINAL_COUNTS: watching.terminal_counts(),
+        SampleKind.READY_AGES: stats_sql.ready_ages(),
+        SampleKind.ACTIVE_COUNTS: stats_sql.active_counts(),
+        SampleKind.TERMINAL_COUNTS: stats_sql.terminal_counts(),
     }
 )
 
 
 class SamplerPort(Protocol):
-    """
-    The database operation of the sampler.
-    """
+    """The database operation of the sampler."""
 
-    def sample(self, kind: Kind) -> Sample | None:
-        """
-        Return a sample; ``None`` if it took longer than the budget.
-        """
+    def sample(self, kind: SampleKind) -> Sample | None:
+        """Return a sample; ``None`` if it took longer than the budget."""
 
 
 @dataclass(slots=True)
 class _Schedule:
-    """
-    The time of the next sample of one kind.
-    """
+    """The time of the next sample of one kind."""
 
-    kind: Kind
+    kind: SampleKind
     due: float
     period: float
 
 
 class Sampler:
-    """
-    Takes samples while the metrics are scraped: from the start, until 2 minutes have passed without a scrape.
+    """Takes samples while the metrics are scraped: from the start, until 2 minutes have passed without a scrape.
 
     If a kind of sample takes longer than the budget, the time until the next try is doubled.
 
@@ -80,27 +72,23 @@ class Sampler:
         clock: Returns the time in seconds; a monotonic clock.
     """
 
-    def __init__(self, port: SamplerPort, watch: Watch, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, port: SamplerPort, watch: SampleCache, clock: Callable[[], float] = time.monotonic) -> None:
         self._port = port
         self._watch = watch
         self._clock = clock
         self._scraped_at = clock()
-        self._schedules = [_Schedule(kind, self._scraped_at, PERIODS[kind]) for kind in Kind]
+        self._schedules = [_Schedule(kind, self._scraped_at, PERIODS[kind]) for kind in SampleKind]
         self.wake: Callable[[], None] = lambda: None
         """Begins the next round."""
         watch.on_scrape = self.scraped
 
     def scraped(self) -> None:
-        """
-        Note that the metrics were scraped. Called on any thread.
-        """
+        """Note that the metrics were scraped. Called on any thread."""
         self._scraped_at = self._clock()
         self.wake()
 
     def round(self) -> float:
-        """
-        Take the samples that are due, and return the seconds until the next round.
-        """
+        """Take the samples that are due, and return the seconds until the next round."""
         now = self._clock()
         if now - self._scraped_at >= INTEREST:
             return NAP
@@ -110,9 +98,7 @@ class Sampler:
         return max(min(schedule.due for schedule in self._schedules) - self._clock(), 0.0)
 
     def close(self) -> None:
-        """
-        Remove the samples from the metrics.
-        """
+        """Remove the samples from the metrics."""
         self._watch.on_scrape = lambda: None
         self._watch.clear()
 
@@ -134,22 +120,18 @@ class Sampler:
 
 
 class SamplerStore:
-    """
-    Takes samples, each in a transaction of its own.
-    """
+    """Takes samples, each in a transaction of its own."""
 
     def __init__(self, transactions: Transactions, budget: float = BUDGET) -> None:
         self._transactions = transactions
         self._budget = budget
 
-    def sample(self, kind: Kind) -> Sample | None:
-        """
-        Return a sample; ``None`` if it took longer than the budget.
-        """
+    def sample(self, kind: SampleKind) -> Sample | None:
+        """Return a sample; ``None`` if it took longer than the budget."""
         try:
             with self._transactions() as connection:
                 connection.execute(_TIME_LIMIT, {"milliseconds": round(self._budget * 1_000)})
-                table = connection.execute(watching.table_identity(translated_schema(connection))).one()
+                table = connection.execute(stats_sql.table_identity(translated_schema(connection))).one()
                 rows = connection.execute(_STATEMENTS[kind]).all()
         except OperationalError as error:
             if sqlstate(error) == QUERY_CANCELED:

@@ -1,5 +1,4 @@
-"""
-Runs the statements of the engine's loops, and converts their parameters and rows.
+"""Runs the statements of the engine's loops, and converts their parameters and rows.
 
 Each method runs one statement in a short READ COMMITTED transaction. The loops decide what the results mean.
 """
@@ -8,38 +7,157 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Protocol
 from uuid import UUID
 
-from sqlalchemy import Executable
+from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from sqlalchemy_brooq.claim import Claim, annotate
-from sqlalchemy_brooq.policy import error_text
-from sqlalchemy_brooq.sqlstates import is_from_function, refuses_row
-from sqlalchemy_brooq.statements import exchange, upkeep
-from sqlalchemy_brooq.vocabulary import PRIORITIES, SUCCESS, JobState
-from sqlalchemy_brooq.worker.connection import PrivateConnection, Rows, Transactions
-from sqlalchemy_brooq.worker.log import log
-from sqlalchemy_brooq.worker.port import BATCH, Exchanged, Fate, Reaped, Settlement, SpoiledBatch
-from sqlalchemy_brooq.worker.refusals import Refusals
+from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
+from sqlalchemy_brooq.db.errors import format_error, is_from_function, is_row_rejected
+from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql.enqueue import notify
+from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, JobState, LogEvent
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.port import BATCH, BatchRejected, ClaimStatus, Exchanged, Reaped, Settlement
 from sqlalchemy_brooq.worker.turns import Request
 
-SETTLE: Final = exchange.settle()
-CLAIM: Final = exchange.claim()
-CLAIM_ONE: Final = exchange.claim_one(ready=True)
-CANDIDATES: Final = exchange.picking()
-EXCHANGE: Final = exchange.exchange()
-FATES: Final = exchange.fates()
-RENEW: Final = upkeep.renew()
-STILL_HELD: Final = upkeep.still_held()
-REAP: Final = upkeep.reap()
-REAP_ONE: Final = upkeep.reap_one()
-EXPIRED: Final = upkeep.expired()
-RELEASE: Final = upkeep.release()
+# Changes jobs one by one if the database refuses to change one of them, so that this one doesn't stop all others.
+#
+# A constraint that was added as ``NOT VALID`` can refuse a job, or a trigger of the consumer's.
+
+
+AGAIN: Final = 60.0
+"""Seconds before a refused job is tried again."""
+
+
+class Refusals:
+    """Remembers which jobs the database refuses to change.
+
+    Args:
+        what: What can't be done with them, for the log, such as "claimed".
+    """
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+        self._until: dict[UUID, float] = {}
+
+    def __len__(self) -> int:
+        """Return how many jobs were refused lately: a search has to find so many more, to get past them."""
+        return len(self._until)
+
+    def one_by_one(self, ids: Iterable[UUID], change: Callable[[UUID], Sequence[Any]], enough: int) -> list[Any]:
+        """Call *change* for each job, until it has returned *enough* rows, and return these."""
+        now = time.monotonic()
+        self._until = {job_id: until for job_id, until in self._until.items() if until > now}
+        rows: list[Any] = []
+        for job_id in ids:
+            if len(rows) >= enough:
+                break
+            if job_id in self._until:
+                continue
+            try:
+                rows += change(job_id)
+            except Exception as error:
+                if not is_row_rejected(error):
+                    raise
+                self._until[job_id] = now + AGAIN
+                extra = {"event": LogEvent.JOB_REFUSED.value, "job_id": str(job_id)}
+                text = "job %s can't be %s, the others go on: %s"
+                log.error(text, job_id, self._what, format_error(error), extra=extra)
+        return rows
+
+
+# The private connections of a worker: which loop uses which, and how long a statement may take on each.
+
+
+STATEMENT: Final = (2.0, 30.0)
+"""The limits of `WorkerConnections.limit` in seconds."""
+UPKEEP: Final = 60.0
+"""Seconds that a statement of retention or the sampler may take. It may be slow, since no job waits for it."""
+
+
+class WorkerConnections:
+    """One connection for each pump, one each for heartbeat, reaper and listener, and one for retention and the
+    sampler.
+
+    Args:
+        engine: The engine whose pool is copied.
+        pumps: The number of pumps.
+        lease: The length of a lease in seconds.
+        plain: As for `PrivateConnection`.
+    """
+
+    def __init__(self, engine: Engine, *, pumps: int, lease: float, plain: bool) -> None:
+        self.pumps = [PrivateConnection(engine, plain=plain) for _ in range(pumps)]
+        self.heartbeat, self._reaper, self._upkeep, self.listener = (
+            PrivateConnection(engine, plain=plain) for _ in range(4)
+        )
+        self.all = (*self.pumps, self.heartbeat, self._reaper, self._upkeep, self.listener)
+        self.limit = min(max(lease / 3, STATEMENT[0]), STATEMENT[1])
+        """Seconds after which a statement of a pump or the reaper is broken off, because the server doesn't answer."""
+
+    @contextmanager
+    def reaping(self) -> Iterator[Connection]:
+        """Yield the reaper's connection in a transaction."""
+        with self._reaper.transaction(limit=self.limit) as connection:
+            yield connection
+
+    @contextmanager
+    def upkeep(self) -> Iterator[Connection]:
+        """Yield the connection of retention and the sampler in a transaction."""
+        with self._upkeep.transaction(limit=UPKEEP) as connection:
+            yield connection
+
+    def notify(self, payload: str) -> None:
+        """Send a notification with *payload*, on another connection than the listener's."""
+        with self.reaping() as connection:
+            connection.execute(notify(), {"wakeups": [payload]})
+
+    def own_sessions(self) -> None:
+        """Let the pumps use settings of their sessions: there is no pooler that shares them with other clients."""
+        for connection in self.pumps:
+            connection.plan_once()
+
+    def share_sessions(self) -> None:
+        """Don't rely on the state of sessions any more: there is a pooler that shares them with other clients."""
+        for connection in self.all:
+            connection.become_plain()
+
+    def wake(self) -> None:
+        """Break all connections on which a call is running, so that the loops that wait for the server can end."""
+        for connection in self.all:
+            connection.expire(float("inf"))
+
+    def detach_after_fork(self) -> None:
+        """Detach from the connections in a forked child process."""
+        for connection in self.all:
+            connection.cut_off()
+
+    def close(self) -> None:
+        """Close all connections."""
+        for connection in self.all:
+            connection.close()
+
+
+SETTLE: Final = claim_sql.settle()
+CLAIM: Final = claim_sql.claim()
+CLAIM_ONE: Final = claim_sql.claim_one(ready=True)
+CANDIDATES: Final = claim_sql.picking()
+EXCHANGE: Final = claim_sql.exchange()
+FATES: Final = claim_sql.fates()
+RENEW: Final = leases_sql.renew()
+STILL_HELD: Final = leases_sql.still_held()
+REAP: Final = leases_sql.reap()
+REAP_ONE: Final = leases_sql.reap_one()
+EXPIRED: Final = leases_sql.expired()
+RELEASE: Final = leases_sql.release()
 
 #: The exceptions with which the server or the driver refuses a value of an outcome.
 SPOILING: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
@@ -48,27 +166,22 @@ SPOILING: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowErr
 LEFT: Final = datetime(1, 1, 1, tzinfo=UTC)
 FIRST: Final = UUID(int=0)
 LEVELS: Final = tuple(reversed(PRIORITIES))
-GONE: Final = Fate(held=False, state=None)
+GONE: Final = ClaimStatus(held=False, state=None)
 
 Parameters = dict[str, Any]
 
 
 class Line(Protocol):
-    """
-    The part of `PrivateConnection` that `PumpStore` needs. The testing kit has another implementation.
-    """
+    """The part of `PrivateConnection` that `DispatcherStore` needs. The testing kit has another implementation."""
 
     sent_at: float | None
 
     def rows(self, statement: Executable, parameters: Mapping[str, Any], *, limit: float) -> Rows:
-        """
-        Run one statement in a transaction of its own.
-        """
+        """Run one statement in a transaction of its own."""
 
 
-class PumpStore:
-    """
-    The database operations of a pump.
+class DispatcherStore:
+    """The database operations of a pump.
 
     Args:
         connection: The pump's connection.
@@ -94,8 +207,7 @@ class PumpStore:
         self._refusals = Refusals("claimed")
 
     def exchange(self, settlements: Sequence[Settlement], request: Request | None) -> Exchanged:
-        """
-        Write outcomes and claim jobs in one statement. There may be no *settlements*, or no *request*.
+        """Write outcomes and claim jobs in one statement. There may be no *settlements*, or no *request*.
 
         Raises:
             SpoiledBatch: One of *settlements* can't be written; nothing was changed.
@@ -103,34 +215,31 @@ class PumpStore:
         try:
             return self._exchange(settlements, request)._replace(sent_at=self._connection.sent_at)
         except Exception as error:
-            if request is None or not refuses_row(error):
+            if request is None or not is_row_rejected(error):
                 if settlements and (isinstance(error, SPOILING) or is_from_function(error)):
-                    raise SpoiledBatch(error_text(error)) from error
+                    raise BatchRejected(format_error(error)) from error
                 raise
         # An outcome or a claim was refused. If the outcomes can be written, it was a claim.
         unwritten = self.exchange(settlements, None).unwritten if settlements else ()
         return self._claim_one_by_one(request)._replace(unwritten=unwritten)
 
-    def fates(self, claims: Sequence[Claim]) -> Sequence[Fate]:
-        """
-        Return the fates of *claims*, whose outcomes were not written.
-        """
+    def fates(self, claims: Sequence[Claim]) -> Sequence[ClaimStatus]:
+        """Return the fates of *claims*, whose outcomes were not written."""
         answer = self._connection.rows(FATES, claim_columns(self._worker, claims), limit=self._limit)
-        found = {n - 1: Fate(is_held, JobState(state)) for n, is_held, state in answer}
+        found = {n - 1: ClaimStatus(is_held, JobState(state)) for n, is_held, state in answer}
         return [found.get(place, GONE) for place in range(len(claims))]
 
     def release(self, known: Sequence[Claim]) -> Sequence[Reaped]:
-        """
-        Requeue the jobs that this worker has claimed, but for those of *known* claims.
+        """Requeue the jobs that this worker has claimed, but for those of *known* claims.
 
         If the database refuses that for one of them, all wait for the end of their leases.
         """
         try:
             answer = self._connection.rows(RELEASE, claim_columns(self._worker, known), limit=self._limit)
         except DBAPIError as error:
-            if not refuses_row(error):
+            if not is_row_rejected(error):
                 raise
-            log.error("a lost claim can't be given back, and its leases run out: %s", error_text(error))
+            log.error("a lost claim can't be given back, and its leases run out: %s", format_error(error))
             return ()
         return [Reaped(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in answer]
 
@@ -167,9 +276,7 @@ class PumpStore:
         return {"lease": self._lease, "want": request.want, **request_columns(request)}
 
     def _claimed(self, rows: Rows) -> tuple[list[Claim], dict[Claim, Exception]]:
-        """
-        Return the claims of *rows*, and the errors of those whose payload can't be decoded.
-        """
+        """Return the claims of *rows*, and the errors of those whose payload can't be decoded."""
         claims: list[Claim] = []
         broken: dict[Claim, Exception] = {}
         decode, worker = self._decode, self._worker
@@ -191,9 +298,7 @@ class PumpStore:
 
 
 class HeartbeatStore:
-    """
-    The database operations of the heartbeat.
-    """
+    """The database operations of the heartbeat."""
 
     def __init__(self, connection: PrivateConnection, worker: str, lease: timedelta, limit: float) -> None:
         self._connection = connection
@@ -203,13 +308,13 @@ class HeartbeatStore:
         self._refusals = Refusals("held any longer")
 
     def renew(self, claims: Sequence[Claim]) -> Sequence[datetime | None]:
-        """
-        Renew the leases of *claims*, which must be sorted by id, and return their new ends; ``None`` if not renewed.
+        """Renew the leases of *claims*, which must be sorted by id, and return their new ends; ``None`` if not
+        renewed.
         """
         try:
             renewed = self._renewed(claims)
         except DBAPIError as error:
-            if not refuses_row(error):
+            if not is_row_rejected(error):
                 raise
             latest = {claim.id: claim for claim in claims}  # of two claims of one job, only the later one can hold it
             renewed = self._refusals.one_by_one(latest, lambda job_id: self._renewed([latest[job_id]]), len(latest))
@@ -217,9 +322,7 @@ class HeartbeatStore:
         return [ends.get(claim) for claim in claims]
 
     def held(self, claims: Sequence[Claim]) -> Sequence[bool]:
-        """
-        Return for each of *claims* whether it still holds its job, as far as other transactions have committed.
-        """
+        """Return for each of *claims* whether it still holds its job, as far as other transactions have committed."""
         held = {
             n - 1 for (n,) in self._connection.rows(STILL_HELD, claim_columns(self._worker, claims), limit=self._limit)
         }
@@ -231,23 +334,19 @@ class HeartbeatStore:
 
 
 class ReaperStore:
-    """
-    The database operation of the reaper.
-    """
+    """The database operation of the reaper."""
 
     def __init__(self, transactions: Transactions) -> None:
         self._transactions = transactions
         self._refusals = Refusals("requeued")
 
     def reap(self, guards: dict[str, int], batch: int) -> Sequence[Reaped]:
-        """
-        Requeue up to *batch* jobs whose lease has expired.
-        """
+        """Requeue up to *batch* jobs whose lease has expired."""
         parameters = {"batch": batch, "guard_topic": list(guards), "guard_limit": list(guards.values())}
         try:
             answer = self._rows(REAP, parameters)
         except DBAPIError as error:
-            if not refuses_row(error):
+            if not is_row_rejected(error):
                 raise
             ids = [row.id for row in self._rows(EXPIRED, {**parameters, "batch": batch + len(self._refusals)})]
             answer = self._refusals.one_by_one(
@@ -263,8 +362,7 @@ class ReaperStore:
 
 
 def settlement_columns(settlements: Sequence[Settlement]) -> Parameters:
-    """
-    Return *settlements* as the parameters of `exchange.settle`.
+    """Return *settlements* as the parameters of `exchange.settle`.
 
     Plain successes at the end are left out of most arrays, so they should come last.
     """
@@ -284,9 +382,7 @@ def settlement_columns(settlements: Sequence[Settlement]) -> Parameters:
 
 
 def request_columns(request: Request) -> Parameters:
-    """
-    Return *request* as the parameters of `exchange.claim`.
-    """
+    """Return *request* as the parameters of `exchange.claim`."""
     priorities, topics, limits, skips, afters = zip(*request.branches, strict=True)
     marked = any(afters)
     return {
@@ -302,9 +398,7 @@ def request_columns(request: Request) -> Parameters:
 
 
 def claim_columns(worker: str, claims: Sequence[Claim]) -> Parameters:
-    """
-    Return *claims* as the parameters that identify them in statements.
-    """
+    """Return *claims* as the parameters that identify them in statements."""
     return {
         "worker": worker,
         "claim_id": [claim.id for claim in claims],

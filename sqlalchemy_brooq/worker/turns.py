@@ -1,5 +1,4 @@
-"""
-Decides in which order a claim searches topics and priorities, and where in the index it begins.
+"""Decides in which order a claim searches topics and priorities, and where in the index it begins.
 
 This is the state of a single worker. The caller has to prevent calls from several threads at the same time.
 """
@@ -14,7 +13,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import PRIORITIES
+from sqlalchemy_brooq.states import PRIORITIES
 
 FEW: Final = 4
 """With up to this many topics all priorities are searched, without a test if any job is ready there."""
@@ -24,9 +23,7 @@ Mark = tuple[datetime, UUID]
 
 
 class Branch(NamedTuple):
-    """
-    A part of a request: up to `limit` jobs of one topic and priority.
-    """
+    """A part of a request: up to `limit` jobs of one topic and priority."""
 
     priority: int
     topic: str
@@ -39,21 +36,18 @@ class Branch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """
-    The arguments of a claim: up to ``want`` jobs, from the branches in their order.
-    """
+    """The arguments of a claim: up to ``want`` jobs, from the branches in their order."""
 
     want: int
     branches: Sequence[Branch]
     sure: Sequence[bool]
     """For each priority, from the highest: whether to search it without a test if any job is ready there."""
     from_left: bool
-    """Whether all branches begin at the left end of the index: see `Turns`."""
+    """Whether all branches begin at the left end of the index: see `RoundRobin`."""
 
 
-class Turns:
-    """
-    Lets the topics of a priority take turns.
+class RoundRobin:
+    """Lets the topics of a priority take turns.
 
     The topics form a circle, and a claim begins after the topic that was served last. Each topic first gets its share
     of the free slots. Slots that are left then go to topics with more jobs, and after that to the next lower priority.
@@ -73,9 +67,7 @@ class Turns:
         """The starting topics of the latest request."""
 
     def request(self, want: int, *, from_left: bool = True) -> Request:
-        """
-        Return the request for *want* jobs.
-        """
+        """Return the request for *want* jobs."""
         branches = [one for priority in reversed(PRIORITIES) for one in self._branches(priority, want, from_left)]
         request = Request(want, branches, [self._is_sure(one, from_left) for one in reversed(PRIORITIES)], from_left)
         self._latest, self._before = request, dict(self._starts)
@@ -83,9 +75,7 @@ class Turns:
         return request
 
     def learn(self, request: Request, claims: Iterable[Claim]) -> None:
-        """
-        Learn from the answer of *request*: its claims, in the order in which they run.
-        """
+        """Learn from the answer of *request*: its claims, in the order in which they run."""
         last = {(claim.priority, claim.topic): claim for claim in claims}
         for kind, claim in last.items():
             mark = (claim.available_at, claim.id)
@@ -95,9 +85,7 @@ class Turns:
             self._move_on(last)
 
     def forget(self) -> None:
-        """
-        Forget where claims have ended.
-        """
+        """Forget where claims have ended."""
         self._marks.clear()
 
     def _branches(self, priority: int, want: int, from_left: bool) -> Iterator[Branch]:
@@ -115,17 +103,13 @@ class Turns:
         return len(self._topics) <= FEW or (not from_left and any(marked == priority for marked, _ in self._marks))
 
     def _expect(self, want: int) -> None:
-        """
-        Move the starts to where this request will end if all topics have jobs, for a request before its answer.
-        """
+        """Move the starts to where this request will end if all topics have jobs, for a request before its answer."""
         served = math.ceil(want / max(1, math.ceil(want / len(self._topics))))
         for priority in PRIORITIES:
             self._starts[priority] = (self._starts[priority] + served) % len(self._topics)
 
     def _move_on(self, kinds: Collection[tuple[int, str]]) -> None:
-        """
-        Move the start of each priority behind the last topic that was served. Without jobs the start stays.
-        """
+        """Move the start of each priority behind the last topic that was served. Without jobs the start stays."""
         self._starts = dict(self._before)
         for priority in {priority for priority, _ in kinds}:
             last = [topic for topic in self._circle(priority) if (priority, topic) in kinds][-1]

@@ -1,5 +1,4 @@
-"""
-Make a run and print its tables: ``python -m tests.benchmark --help``.
+"""Make a run and print its tables: ``python -m tests.benchmark --help``.
 
 ``publish`` makes the series that the documentation shows, and ``page`` writes it into the documentation.
 """
@@ -31,9 +30,7 @@ MEASURE: Final = "measure"
 
 
 class Default(click.Group):
-    """
-    Commands, of which `measure` need not be named.
-    """
+    """Commands, of which `measure` need not be named."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         named = args[:1] and args[0] in {*self.commands, "--help"}
@@ -42,9 +39,7 @@ class Default(click.Group):
 
 @click.group(cls=Default)
 def main() -> None:
-    """
-    Measure how fast it is. Without the name of a command: measure, whose options `measure --help` tells.
-    """
+    """Measure how fast it is. Without the name of a command: measure, whose options `measure --help` tells."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
@@ -71,9 +66,7 @@ def measure(
     file: Path | None,
     earlier: tuple[Path, ...],
 ) -> None:
-    """
-    Measure ours beside bare SQL, in turns, and print tables.
-    """
+    """Measure ours beside bare SQL, in turns, and print tables."""
     if earlier:
         for path in earlier:
             show(json.loads(path.read_text()))
@@ -97,8 +90,8 @@ def measure(
     "--json", "file", type=click.Path(dir_okay=False, path_type=Path), default=pages.FIGURES, help="Where figures go."
 )
 def publish(url: str | None, only: tuple[str, ...], scale: float, repeat: int | None, file: Path) -> None:
-    """
-    Measure the series that the documentation shows. It takes a quarter of an hour of a machine that does nothing else.
+    """Measure the series that the documentation shows. It takes a quarter of an hour of a machine that does nothing
+    else.
     """
     plans = [series.PARTS[name].plan(scale, repeat) for name in only or series.PARTS]
     show(carry_out(plans, list(series.contestants()), url, file))
@@ -107,9 +100,7 @@ def publish(url: str | None, only: tuple[str, ...], scale: float, repeat: int | 
 @main.command()
 @click.option("--check", is_flag=True, help="Write nothing; end with exit code 1 if the page isn't what it would be.")
 def page(check: bool) -> None:
-    """
-    Write the published figures into docs/performance.md, and draw the charts beside it.
-    """
+    """Write the published figures into docs/performance.md, and draw the charts beside it."""
     document = json.loads(pages.FIGURES.read_text())
     text = pages.PAGE.read_text()
     rendered = pages.rendered(text, document)
@@ -125,8 +116,7 @@ def page(check: bool) -> None:
 def carry_out(
     plans: Sequence[Plan], contestants: Sequence[Contestant], url: str | None, file: Path | None
 ) -> dict[str, Any]:
-    """
-    Make all measurements of *plans*, one after the other, and return what came of them.
+    """Make all measurements of *plans*, one after the other, and return what came of them.
 
     Args:
         plans: What is measured.
@@ -146,9 +136,7 @@ def carry_out(
 
 @contextmanager
 def _kept(document: dict[str, Any], file: Path | None) -> Iterator[None]:
-    """
-    Let Ctrl-C end the block only; write *document* at its end, if anything was measured.
-    """
+    """Let Ctrl-C end the block only; write *document* at its end, if anything was measured."""
     try:
         yield
     except KeyboardInterrupt:
@@ -160,17 +148,13 @@ def _kept(document: dict[str, Any], file: Path | None) -> Iterator[None]:
 
 
 def progress(result: Result) -> None:
-    """
-    Tell of a measurement on stderr.
-    """
+    """Tell of a measurement on stderr."""
     figures = result.error or ", ".join(f"{value:,.2f} {name}" for name, value in result.figures.items())
     click.echo(f"{result.scenario} | {result.case} | {result.contestant} | {result.seconds} s | {figures}", err=True)
 
 
 def show(document: dict[str, Any]) -> None:
-    """
-    Print the tables of a run.
-    """
+    """Print the tables of a run."""
     results = [Result.read(values) for values in document["results"]]
     click.echo("\n".join(report.tables(document["about"], results, SCENARIOS)))
 

@@ -1,5 +1,4 @@
-"""
-The published figures as charts, SVG for the documentation and PNG for wherever SVG isn't shown.
+"""The published figures as charts, SVG for the documentation and PNG for wherever SVG isn't shown.
 
 Drawn in colours that can be read on white and on black, on no ground of their own. The same figures give the same SVG,
 byte for byte. Needs matplotlib, from the dependency group ``charts``; measures nothing.
@@ -43,9 +42,7 @@ STYLE: Final[Any] = {  # whose keys matplotlib has a type of
 
 @dataclass(frozen=True)
 class Bar:
-    """
-    A value with what lies around it.
-    """
+    """A value with what lies around it."""
 
     label: str
     value: float
@@ -57,10 +54,8 @@ class Bar:
         return cls(label, median(values), min(values), max(values))
 
 
-def draw(document: Mapping[str, Any], folder: Path) -> Iterator[Path]:
-    """
-    Draw all charts into *folder*, and yield their files.
-    """
+def draw(document: Mapping[str, Any], directory: Path) -> Iterator[Path]:
+    """Draw all charts into *folder*, and yield their files."""
     import matplotlib as mpl
 
     mpl.use("agg")
@@ -72,16 +67,14 @@ def draw(document: Mapping[str, Any], folder: Path) -> Iterator[Path]:
             figure, axes = plt.subplots(figsize=(9, height), layout="constrained")
             paint(axes, results)
             for suffix, extra in ((".svg", {"metadata": {"Date": None}}), (".png", {"dpi": 130})):
-                path = folder / f"{name}{suffix}"
+                path = directory / f"{name}{suffix}"
                 figure.savefig(path, transparent=True, **extra)
                 yield path
             plt.close(figure)
 
 
 def drains(results: Sequence[Result]) -> Mapping[str, Sequence[Bar]]:
-    """
-    Return the bars of each queue's drains, by how many processes: the fastest of one process first.
-    """
+    """Return the bars of each queue's drains, by how many processes: the fastest of one process first."""
     own = [one for one in results if one.scenario == "queues"]
     names = dict.fromkeys(one.contestant for one in own)
     found = {case: [*_bars(own, case, names)] for case in ("1 process", "2 processes")}
@@ -96,9 +89,7 @@ def _bars(own: Sequence[Result], case: str, names: Mapping[str, None]) -> Iterat
 
 
 def latencies(results: Sequence[Result]) -> Mapping[str, Sequence[tuple[str, float, float]]]:
-    """
-    Return name, p50 and p99 in milliseconds of each queue, by how many jobs arrive: the fastest first.
-    """
+    """Return name, p50 and p99 in milliseconds of each queue, by how many jobs arrive: the fastest first."""
     found: dict[str, list[tuple[str, float, float]]] = {}
     for scenario, case in (("pickup", "10 jobs/s"), ("flow", "1,000 jobs/s")):
         own = [one for one in results if one.scenario == scenario and one.figures]
@@ -112,9 +103,7 @@ def latencies(results: Sequence[Result]) -> Mapping[str, Sequence[tuple[str, flo
 
 
 def flat(results: Sequence[Result]) -> Sequence[Bar]:
-    """
-    Return what a drain keeps of its rate, among other rows and under a held snapshot.
-    """
+    """Return what a drain keeps of its rate, among other rows and under a held snapshot."""
     bars = []
     for label, scenario, case, base in (
         ("a million terminal rows", "history", "1,000,000 terminal rows", "an empty table"),

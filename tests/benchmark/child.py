@@ -1,5 +1,5 @@
-"""
-A process of a measurement: ``python -m tests.benchmark.child CONTESTANT ORDER``, with the order's values on stdin.
+"""A process of a measurement: ``python -m tests.benchmark.child CONTESTANT ORDER``, with the order's values on
+stdin.
 
 It says ``ready``, waits for ``go``, does what it is told, and prints what came of it, as a line of JSON. It ends when
 the parent closes the pipe, and so also when the parent dies. Imports nothing but the standard library and the
@@ -23,8 +23,7 @@ from tests.benchmark.orders import ORDERS, Bulk, Order, Prepare, Single
 
 
 class Pipe:
-    """
-    The parent, on the other end of stdin and stdout.
+    """The parent, on the other end of stdin and stdout.
 
     Whatever else is printed goes to stderr: a library that prints would be taken for our answer.
     """
@@ -35,18 +34,14 @@ class Pipe:
         os.dup2(2, 1)
 
     def wait(self) -> None:
-        """
-        Say that everything is ready, and wait for the start.
-        """
+        """Say that everything is ready, and wait for the start."""
         self.say("ready")
         if not sys.stdin.readline():
             sys.exit(1)
         threading.Thread(target=self._await_end, daemon=True).start()
 
     def say(self, line: str) -> None:
-        """
-        Send a line.
-        """
+        """Send a line."""
         self._out.write(f"{line}\n")
         self._out.flush()
 
@@ -67,9 +62,7 @@ def main() -> None:
 
 
 def carry_out(contestant: Contestant, order: Order, pipe: Pipe) -> None:
-    """
-    Do what *order* says, and tell what came of it.
-    """
+    """Do what *order* says, and tell what came of it."""
     if isinstance(order, Prepare):
         pipe.wait()
         contestant.prepare(order.url)

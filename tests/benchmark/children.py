@@ -1,6 +1,4 @@
-"""
-The processes of a measurement, as their parent sees them.
-"""
+"""The processes of a measurement, as their parent sees them."""
 
 from __future__ import annotations
 
@@ -27,9 +25,7 @@ LONGEST: Final = 240.0
 
 
 class Child:
-    """
-    A process that carries out an order.
-    """
+    """A process that carries out an order."""
 
     def __init__(self, contestant: Contestant, order: Order) -> None:
         self._name = f"{contestant.spec} {type(order).__name__}"
@@ -71,28 +67,20 @@ class Child:
         return self._process.pid
 
     def await_ready(self) -> None:
-        """
-        Return when it is ready to start.
-        """
+        """Return when it is ready to start."""
         self._hear()
 
     def go(self) -> None:
-        """
-        Let it start.
-        """
+        """Let it start."""
         self._say("go")
 
     def result(self) -> dict[str, float]:
-        """
-        Return what came of its order, once it is done.
-        """
+        """Return what came of its order, once it is done."""
         answer: dict[str, float] = json.loads(self._hear())
         return answer
 
     def check(self) -> None:
-        """
-        Raise if it has ended.
-        """
+        """Raise if it has ended."""
         if (code := self._process.poll()) is not None:
             raise RuntimeError(f"{self._name} ended too early, with exit code {code}: {self._last_words()}")
 
@@ -124,9 +112,7 @@ class Child:
 
 @contextmanager
 def running(contestant: Contestant, *orders: Order) -> Iterator[list[Child]]:
-    """
-    Start a process for each order; all are ready, and none has been told to go.
-    """
+    """Start a process for each order; all are ready, and none has been told to go."""
     with ExitStack() as stack:
         children = [stack.enter_context(Child(contestant, order)) for order in orders]
         for child in children:
@@ -135,9 +121,7 @@ def running(contestant: Contestant, *orders: Order) -> Iterator[list[Child]]:
 
 
 def carry_out(contestant: Contestant, order: Prepare | Single | Bulk) -> dict[str, float]:
-    """
-    Carry out *order* in a process, and return what came of it.
-    """
+    """Carry out *order* in a process, and return what came of it."""
     with running(contestant, order) as (child,):
         child.go()
         return child.result()

@@ -1,5 +1,4 @@
-"""
-Virtual environments of the peers: made when they are first needed, and kept in a folder outside the repository.
+"""Virtual environments of the peers: made when they are first needed, and kept in a folder outside the repository.
 
 Which packages go in is decided by whoever asks. Uses the standard library alone, and knows nothing of queues.
 """
@@ -33,15 +32,12 @@ _ASK_VERSION: Final = "import sys; print(*sys.version_info[:3], sep='.')"
 
 
 class CannotBeMade(RuntimeError):
-    """
-    An environment can't be made here.
-    """
+    """An environment can't be made here."""
 
 
 @dataclass(frozen=True)
 class Environment:
-    """
-    An environment of a Python and what is installed.
+    """An environment of a Python and what is installed.
 
     Args:
         name: What its folder is called first.
@@ -54,60 +50,53 @@ class Environment:
     least: tuple[int, int] = (3, 11)
 
     def python(self) -> str:
-        """
-        Return its interpreter; make it, if that hasn't been done.
+        """Return its interpreter; make it, if that hasn't been done.
 
         Raises:
             CannotBeMade: There is no Python for it, or pip couldn't install what belongs into it.
         """
-        folder = self.folder
-        if folder in _REFUSED:
-            raise CannotBeMade(_REFUSED[folder])
+        directory = self.directory
+        if directory in _REFUSED:
+            raise CannotBeMade(_REFUSED[directory])
         try:
-            with _locked(folder):
-                if not (folder / COMPLETE).exists():
+            with _locked(directory):
+                if not (directory / COMPLETE).exists():
                     self._make()
         except CannotBeMade as trouble:
-            _REFUSED[folder] = str(trouble)
+            _REFUSED[directory] = str(trouble)
             raise
         return str(self._interpreter)
 
     def versions(self) -> Mapping[str, str]:
-        """
-        Return the version of Python and of everything that was installed, once it is made.
-        """
-        found: dict[str, str] = json.loads((self.folder / COMPLETE).read_text())
+        """Return the version of Python and of everything that was installed, once it is made."""
+        found: dict[str, str] = json.loads((self.directory / COMPLETE).read_text())
         return found
 
     @property
-    def folder(self) -> Path:
-        """
-        Where it is: another one for other requirements, or another Python of our own.
-        """
+    def directory(self) -> Path:
+        """Where it is: another one for other requirements, or another Python of our own."""
         key = json.dumps([self.requirements, self.least, platform.python_version(), platform.machine()])
         return home() / f"{self.name}-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
 
     @property
     def _interpreter(self) -> Path:
-        return self.folder / "bin" / "python"
+        return self.directory / "bin" / "python"
 
     def _make(self) -> None:
-        shutil.rmtree(self.folder, ignore_errors=True)
-        _run(find_python(self.least), "-m", "venv", str(self.folder))
+        shutil.rmtree(self.directory, ignore_errors=True)
+        _run(find_python(self.least), "-m", "venv", str(self.directory))
         pip = (str(self._interpreter), "-m", "pip", "--disable-pip-version-check")
         _run(*pip, "install", "--quiet", *self.requirements)
         installed = json.loads(_run(*pip, "list", "--format", "json"))
         versions = {package["name"].lower(): package["version"] for package in installed}
         versions["python"] = _run(str(self._interpreter), "-c", _ASK_VERSION).strip()
-        draft = self.folder / f"{COMPLETE}.new"
+        draft = self.directory / f"{COMPLETE}.new"
         draft.write_text(json.dumps(versions, indent=1) + "\n")
-        draft.rename(self.folder / COMPLETE)
+        draft.rename(self.directory / COMPLETE)
 
 
 def home() -> Path:
-    """
-    Return the folder of the environments: ``BROOQ_BENCH_HOME``, or one in the platform's cache.
-    """
+    """Return the folder of the environments: ``BROOQ_BENCH_HOME``, or one in the platform's cache."""
     if given := os.environ.get(HOME_VARIABLE):
         return Path(given)
     if sys.platform == "darwin":
@@ -116,8 +105,7 @@ def home() -> Path:
 
 
 def find_python(least: tuple[int, int]) -> str:
-    """
-    Return a Python that is new enough: ours, ``BROOQ_BENCH_PYTHON``, or one on the path or of pyenv.
+    """Return a Python that is new enough: ours, ``BROOQ_BENCH_PYTHON``, or one on the path or of pyenv.
 
     Raises:
         CannotBeMade: There is none.
@@ -141,9 +129,7 @@ def _candidates() -> Iterator[str]:
 
 
 def _version(python: str) -> tuple[int, ...]:
-    """
-    Return what *python* says of itself; nothing, if it doesn't run.
-    """
+    """Return what *python* says of itself; nothing, if it doesn't run."""
     try:
         return tuple(map(int, _run(python, "-c", _ASK_VERSION).split(".")))
     except CannotBeMade:
@@ -162,11 +148,9 @@ def _run(*command: str) -> str:
 
 
 @contextmanager
-def _locked(folder: Path) -> Iterator[None]:
-    """
-    Let one run at a time make *folder*.
-    """
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with folder.with_suffix(".lock").open("w") as lock:
+def _locked(directory: Path) -> Iterator[None]:
+    """Let one run at a time make *folder*."""
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

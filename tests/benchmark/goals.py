@@ -1,5 +1,4 @@
-"""
-What the library set out to reach, and what the published series says of it.
+"""What the library set out to reach, and what the published series says of it.
 
 A goal is a figure, or the quotient of two that were measured in the same repetition, and two limits: one that must
 hold, and one that was aimed at. Measures nothing.
@@ -23,9 +22,7 @@ PGQUEUER: Final = "pgqueuer, asyncpg"
 
 @dataclass(frozen=True)
 class Point:
-    """
-    A figure of the series.
-    """
+    """A figure of the series."""
 
     scenario: str
     case: str
@@ -35,8 +32,7 @@ class Point:
 
 @dataclass(frozen=True)
 class Goal:
-    """
-    What a figure is to be.
+    """What a figure is to be.
 
     Args:
         text: What it is about.
@@ -59,9 +55,7 @@ class Goal:
     reason: str = "[where the time goes](#where-the-time-goes)"
 
     def measured(self, results: Sequence[Result]) -> float | None:
-        """
-        Return what was measured; ``None`` if it wasn't.
-        """
+        """Return what was measured; ``None`` if it wasn't."""
         own = _figures(results, self.own)
         if self.base is None:
             values: Sequence[float] = [
@@ -72,9 +66,7 @@ class Goal:
         return median(values) if values else None
 
     def holds(self, value: float, limit: float | None) -> bool:
-        """
-        Whether *value*, as it is shown, keeps to *limit*.
-        """
+        """Whether *value*, as it is shown, keeps to *limit*."""
         if limit is None:
             return True
         shown = round(value, self.digits)
@@ -82,24 +74,18 @@ class Goal:
 
     @property
     def digits(self) -> int:
-        """
-        How many are shown behind the point.
-        """
+        """How many are shown behind the point."""
         largest = max(limit for limit in (self.must, self.goal, 0.0) if limit is not None)
         return 2 if largest < 2.5 else 1 if largest < 200 else 0
 
     def verdict(self, value: float) -> str:
-        """
-        Return what is to be said of *value*, with the place that explains what is missed.
-        """
+        """Return what is to be said of *value*, with the place that explains what is missed."""
         if not self.holds(value, self.must):
             return f"**the must is missed**: {self.reason}"
         return "reached" if self.holds(value, self.goal) else f"goal missed: {self.reason}"
 
     def limit(self, value: float | None) -> str:
-        """
-        Return a limit as text.
-        """
+        """Return a limit as text."""
         if value is None:
             return ""
         return f"{'≤' if self.less else '≥'} {value:,g}{self.unit}"
@@ -194,9 +180,7 @@ GOALS: Final[Sequence[Goal]] = (*_drains(), *_enqueues(), *_pickups(), *_surroun
 
 
 def rows(results: Sequence[Result]) -> Iterator[Sequence[str]]:
-    """
-    Yield the cells of the table of goals.
-    """
+    """Yield the cells of the table of goals."""
     for goal in GOALS:
         value = goal.measured(results)
         if value is None:

@@ -1,6 +1,4 @@
-"""
-What a process of a measurement is told to do. Plain values, sent as JSON.
-"""
+"""What a process of a measurement is told to do. Plain values, sent as JSON."""
 
 from __future__ import annotations
 
@@ -17,8 +15,7 @@ TOPIC = "bench"
 
 @dataclass(frozen=True)
 class Prepare:
-    """
-    Make the tables in an empty database.
+    """Make the tables in an empty database.
 
     Args:
         url: The database.
@@ -29,8 +26,7 @@ class Prepare:
 
 @dataclass(frozen=True)
 class Work:
-    """
-    Run jobs until the measurement is over.
+    """Run jobs until the measurement is over.
 
     Args:
         url: The database.
@@ -57,8 +53,7 @@ class Work:
 
 @dataclass(frozen=True)
 class Single:
-    """
-    Enqueue jobs one by one, each in a transaction of its own.
+    """Enqueue jobs one by one, each in a transaction of its own.
 
     Args:
         url: The database.
@@ -70,15 +65,14 @@ class Single:
 
     url: str
     count: int
-    door: Door = "enqueue"
+    entry_point: Door = "enqueue"
     pause: float = 0.0
     marks: str | None = None
 
 
 @dataclass(frozen=True)
 class Bulk:
-    """
-    Enqueue jobs many at a time, in the fastest way that the contestant has.
+    """Enqueue jobs many at a time, in the fastest way that the contestant has.
 
     Args:
         url: The database.

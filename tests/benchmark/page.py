@@ -1,5 +1,4 @@
-"""
-The published figures as parts of docs/performance.md.
+"""The published figures as parts of docs/performance.md.
 
 Between ``<!-- figures: NAME -->`` and ``<!-- end of figures -->`` stands what `rendered` puts there, from the
 results in docs/performance/figures.json; the rest of the page is written by hand. Measures nothing.
@@ -30,9 +29,7 @@ _BLOCK: Final = re.compile(
 
 @dataclass(frozen=True)
 class Column:
-    """
-    A column of the table of all queues: its head, and which figures stand below it.
-    """
+    """A column of the table of all queues: its head, and which figures stand below it."""
 
     head: str
     scenario: str
@@ -65,8 +62,7 @@ OVERVIEW_PARTS: Final = ("queues", "bulk", "single", "pickup")
 
 
 def rendered(text: str, document: Mapping[str, Any]) -> str:
-    """
-    Return the page *text* with all its figures as they are in *document*.
+    """Return the page *text* with all its figures as they are in *document*.
 
     Raises:
         ValueError: The page asks for figures that nobody knows.
@@ -79,9 +75,7 @@ def rendered(text: str, document: Mapping[str, Any]) -> str:
 
 
 def section(name: str, document: Mapping[str, Any]) -> str:
-    """
-    Return the figures called *name*: those of a scenario, or one of `SECTIONS`.
-    """
+    """Return the figures called *name*: those of a scenario, or one of `SECTIONS`."""
     results = [Result.read(values) for values in document["results"]]
     if name in SECTIONS:
         return "\n".join(SECTIONS[name](document["about"], results))
@@ -99,9 +93,7 @@ def _scenario(name: str, results: Sequence[Result]) -> Iterator[str]:
 
 
 def _command(command: str) -> Iterator[str]:
-    """
-    Yield what tells how to see a table of one's own.
-    """
+    """Yield what tells how to see a table of one's own."""
     yield from ("<!-- not run: it measures -->", "```shell", command, "```")
 
 

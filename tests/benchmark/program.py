@@ -1,6 +1,4 @@
-"""
-The program that ``brooq-worker run`` is given in a measurement: ``tests.benchmark.program:queue``.
-"""
+"""The program that ``brooq-worker run`` is given in a measurement: ``tests.benchmark.program:queue``."""
 
 from __future__ import annotations
 
@@ -15,8 +13,6 @@ from tests.benchmark.orders import Work
 
 
 def queue() -> brooq.Queue:
-    """
-    Return the queue of the order that the environment holds.
-    """
+    """Return the queue of the order that the environment holds."""
     order = Work(**json.loads(os.environ[ORDER_VARIABLE]))
     return make_queue(order, Marks(Path(order.marks), order.count))

@@ -1,5 +1,4 @@
-"""
-The series that the documentation shows: which parts of the benchmark it has, with whom, and how often.
+"""The series that the documentation shows: which parts of the benchmark it has, with whom, and how often.
 
 It fits into a quarter of an hour of a quiet machine. `page` makes text of what it yields.
 """
@@ -28,8 +27,7 @@ FASTEST: Final = "peers:pgqueuer-asyncpg"
 
 @dataclass(frozen=True)
 class Part:
-    """
-    A scenario of the series.
+    """A scenario of the series.
 
     Args:
         scenario: Its name.
@@ -46,9 +44,7 @@ class Part:
     scale: float = 1.0
 
     def command(self) -> str:
-        """
-        Return the command that measures this part alone.
-        """
+        """Return the command that measures this part alone."""
         words = ["python", "-m", "tests.benchmark", "--only", self.scenario, "--repeat", str(self.repeat)]
         words += [word for case in self.cases for word in ("--case", case)]
         words += ["--scale", f"{self.scale:g}"] * (self.scale != 1)
@@ -56,9 +52,7 @@ class Part:
         return shlex.join(words)
 
     def plan(self, scale: float = 1.0, most: int | None = None) -> Plan:
-        """
-        Return the plan of this part, with all sizes multiplied once more, and *most* repetitions at most.
-        """
+        """Return the plan of this part, with all sizes multiplied once more, and *most* repetitions at most."""
 
         def wanted(case: Case) -> bool:
             return not self.cases or any(text in case.name for text in self.cases)
@@ -95,8 +89,6 @@ PARTS: Final[Mapping[str, Part]] = {
 
 
 def contestants() -> Iterator[Contestant]:
-    """
-    Yield everybody who takes part, once.
-    """
+    """Yield everybody who takes part, once."""
     for spec in dict.fromkeys(spec for part in PARTS.values() for spec in part.contestants):
         yield find(spec)

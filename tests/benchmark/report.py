@@ -1,5 +1,4 @@
-"""
-Figures as text: what a run was made with, and a table for each scenario, in Markdown.
+"""Figures as text: what a run was made with, and a table for each scenario, in Markdown.
 
 Knows results and what the scenarios are called; measures nothing.
 """
@@ -24,9 +23,7 @@ YARDSTICKS: Final = ("bare SQL", "pgqueuer, asyncpg")
 
 
 def about(contestants: Iterable[Contestant], plans: Sequence[Plan], lab: Lab) -> dict[str, str]:
-    """
-    Return what a reader has to know to judge the figures.
-    """
+    """Return what a reader has to know to judge the figures."""
     return {
         "date": datetime.now(UTC).strftime("%Y-%m-%d"),
         "machine": f"{os.cpu_count()} cores, {platform.system()} {platform.machine()}",
@@ -55,9 +52,7 @@ def _distinct(values: Iterable[str]) -> str:
 
 
 def tables(facts: Mapping[str, str], results: Sequence[Result], scenarios: Mapping[str, Scenario]) -> Iterator[str]:
-    """
-    Yield the lines of the report.
-    """
+    """Yield the lines of the report."""
     yield ", ".join(f"{name} {value}" for name, value in facts.items())
     for name, scenario in scenarios.items():
         own = [result for result in results if result.scenario == name]
@@ -68,16 +63,12 @@ def tables(facts: Mapping[str, str], results: Sequence[Result], scenarios: Mappi
 
 
 def errors(results: Sequence[Result]) -> Iterator[str]:
-    """
-    Yield a line for each measurement that failed, once.
-    """
+    """Yield a line for each measurement that failed, once."""
     yield from dict.fromkeys(f"- {one.contestant}, {one.case}: {one.error}" for one in results if one.error)
 
 
 def table(scenario: Scenario, results: Sequence[Result]) -> Iterator[str]:
-    """
-    Yield the lines of a scenario's table.
-    """
+    """Yield the lines of a scenario's table."""
     against = {case.name: case.against for case in scenario.cases()}
     measured = {one.case for one in results}
     yardsticks = [name for name in YARDSTICKS if any(one.contestant == name for one in results)]
@@ -101,9 +92,7 @@ def _in_order(results: Sequence[Result], cases: Sequence[str]) -> Sequence[Resul
 
 
 def pick(results: Sequence[Result], case: str, contestant: str) -> dict[int, Mapping[str, float]]:
-    """
-    Return the figures of a contestant's case, by the repetition.
-    """
+    """Return the figures of a contestant's case, by the repetition."""
     return {
         one.repetition: one.figures
         for one in results
@@ -112,34 +101,26 @@ def pick(results: Sequence[Result], case: str, contestant: str) -> dict[int, Map
 
 
 def spread(own: Mapping[int, Mapping[str, float]], figure: Figure) -> str:
-    """
-    Return the median of a figure, and what lies around it.
-    """
+    """Return the median of a figure, and what lies around it."""
     values = [figures[figure.name] for figures in own.values() if figure.name in figures]
     return _summary(values, lambda value: f"{value:,.{figure.digits}f}")
 
 
 def _ratio(own: Mapping[int, Mapping[str, float]], other: Mapping[int, Mapping[str, float]], figure: Figure) -> str:
-    """
-    Return the quotient, and what lies around it.
-    """
+    """Return the quotient, and what lies around it."""
     return _summary(quotients(own, other, figure.name, figure.name), lambda value: f"{value:.2f}")
 
 
 def quotients(
     own: Mapping[int, Mapping[str, float]], other: Mapping[int, Mapping[str, float]], figure: str, base: str
 ) -> list[float]:
-    """
-    Return the quotients of two figures, each of what was measured in the same repetition.
-    """
+    """Return the quotients of two figures, each of what was measured in the same repetition."""
     pairs = [(own[turn].get(figure), other[turn].get(base)) for turn in own if turn in other]
     return [upper / lower for upper, lower in pairs if upper is not None and lower]
 
 
 def _summary(values: Sequence[float], shown: Callable[[float], str]) -> str:
-    """
-    Return the median, and what lies around it.
-    """
+    """Return the median, and what lies around it."""
     if not values:
         return "-"
     middle = shown(median(values))

@@ -1,5 +1,5 @@
-"""
-The order of a run: scenario by scenario, and within a scenario all cases and contestants in turns, again and again.
+"""The order of a run: scenario by scenario, and within a scenario all cases and contestants in turns, again and
+again.
 
 What disturbs a machine for a while thus disturbs all of them alike: figures of one run can be compared, figures of two
 runs can't.
@@ -22,8 +22,7 @@ PEERS: Final[frozenset[Kind]] = frozenset({"peer", "producer"})
 
 @dataclass(frozen=True)
 class Plan:
-    """
-    What is to be measured.
+    """What is to be measured.
 
     Args:
         scenarios: In their order.
@@ -42,9 +41,7 @@ class Plan:
 
 @dataclass(frozen=True)
 class Result:
-    """
-    What was measured once; ``error`` says why there are no figures.
-    """
+    """What was measured once; ``error`` says why there are no figures."""
 
     scenario: str
     case: str
@@ -56,16 +53,12 @@ class Result:
 
     @classmethod
     def read(cls, values: dict[str, Any]) -> Result:
-        """
-        Return a result that was written as JSON.
-        """
+        """Return a result that was written as JSON."""
         return cls(**values)
 
 
 def measurements(plan: Plan) -> Iterator[tuple[Scenario, Case, Contestant, int]]:
-    """
-    Yield what is to be measured, in turns.
-    """
+    """Yield what is to be measured, in turns."""
     for scenario in plan.scenarios:
         for repetition in range(plan.repeat):
             for case in filter(plan.wanted, scenario.cases()):
@@ -75,9 +68,7 @@ def measurements(plan: Plan) -> Iterator[tuple[Scenario, Case, Contestant, int]]
 
 
 def run(plan: Plan, lab: Lab) -> Iterator[Result]:
-    """
-    Make all measurements, and yield what came of each. One that fails doesn't end the run.
-    """
+    """Make all measurements, and yield what came of each. One that fails doesn't end the run."""
     for scenario, case, contestant, repetition in measurements(plan):
         began = time.monotonic()
         error = None

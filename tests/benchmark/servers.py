@@ -1,5 +1,4 @@
-"""
-The server of a run: one of its own, durable, or one that is given; and a fresh database for each measurement.
+"""The server of a run: one of its own, durable, or one that is given; and a fresh database for each measurement.
 
 Asks the server for what it counts: statements, sessions, the write-ahead log. Knows contestants only by the tables
 that they make and the jobs that they put in.
@@ -19,7 +18,7 @@ import psycopg
 from psycopg import sql
 from sqlalchemy import URL, make_url
 
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from tests.benchmark.contestants import Contestant, Stock
 
 SERVER_SETTINGS: Final = {"shared_buffers": "1GB", "max_connections": "200"}
@@ -43,16 +42,12 @@ Connection = psycopg.Connection[tuple[Any, ...]]
 
 
 def conninfo(url: str | URL) -> str:
-    """
-    Return the URL as psycopg reads it.
-    """
+    """Return the URL as psycopg reads it."""
     return make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
 
 
 class Database:
-    """
-    A database of a measurement's own, looked at from outside.
-    """
+    """A database of a measurement's own, looked at from outside."""
 
     def __init__(self, url: URL, connection: Connection, log: LocalPostgres | None) -> None:
         self.url: Final = url.render_as_string(hide_password=False)
@@ -60,57 +55,42 @@ class Database:
         self._own_server = log
 
     def put(self, statement: str) -> None:
-        """
-        Run *statement*, which fills tables.
-        """
+        """Run *statement*, which fills tables."""
         self.connection.execute(statement)
 
     def settle_down(self) -> None:
-        """
-        Give the planner its statistics, and let a measurement begin with everything written.
-        """
+        """Give the planner its statistics, and let a measurement begin with everything written."""
         self.connection.execute("VACUUM ANALYZE")
         self.connection.execute("CHECKPOINT")
 
     def connected(self) -> Connection:
-        """
-        Return a connection of one's own, which commits each statement by itself.
-        """
+        """Return a connection of one's own, which commits each statement by itself."""
         return psycopg.connect(conninfo(self.url), autocommit=True)
 
     def set(self, name: str, value: str) -> None:
-        """
-        Give a setting of the server to all that connect from now on.
-        """
+        """Give a setting of the server to all that connect from now on."""
         database = sql.Identifier(self.connection.info.dbname)
         self.connection.execute(
             sql.SQL("ALTER DATABASE {} SET {} = {}").format(database, sql.Identifier(name), sql.Literal(value))
         )
 
     def is_true(self, statement: str) -> bool:
-        """
-        Whether *statement* returns a row.
-        """
+        """Whether *statement* returns a row."""
         return self.connection.execute(statement).fetchone() is not None
 
     def wal(self) -> int:
-        """
-        The write-ahead log so far, in bytes.
-        """
+        """The write-ahead log so far, in bytes."""
         return self._number("SELECT pg_wal_lsn_diff(pg_current_wal_insert_lsn(), '0/0')")
 
     def sessions(self) -> int:
-        """
-        How many others are connected.
-        """
+        """How many others are connected."""
         return self._number(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
             " AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
         )
 
     def count_statements(self) -> None:
-        """
-        Let the server count what clients ask from now on, those that connect from now on.
+        """Let the server count what clients ask from now on, those that connect from now on.
 
         Our own server writes it into its log; another one needs ``pg_stat_statements``.
         """
@@ -121,9 +101,7 @@ class Database:
             self.set("log_statement", "all")
 
     def statements(self) -> float:
-        """
-        How many statements were counted, our own left out; NaN where the server doesn't count.
-        """
+        """How many statements were counted, our own left out; NaN where the server doesn't count."""
         if self._own_server is not None:
             return len(_LOGGED.findall(self._own_server.log.read_text(errors="replace")))
         try:
@@ -137,8 +115,7 @@ class Database:
 
 
 class Lab:
-    """
-    A server, and the databases on it. What is made is dropped.
+    """A server, and the databases on it. What is made is dropped.
 
     Args:
         url: A superuser's URL of the server; ``None`` starts one.
@@ -169,16 +146,13 @@ class Lab:
         self._stack.close()
 
     def settings(self) -> Mapping[str, str]:
-        """
-        Return what a reader of the figures has to know of the server.
-        """
+        """Return what a reader of the figures has to know of the server."""
         shown = {name: self._admin.execute(f"SHOW {name}").fetchone() for name in SHOWN}
         return {name: str(row[0]) for name, row in shown.items() if row}
 
     @contextmanager
     def database(self, contestant: Contestant, stock: Mapping[Stock, int] | None = None) -> Iterator[Database]:
-        """
-        Open a database with the contestant's tables, and so many jobs in them.
+        """Open a database with the contestant's tables, and so many jobs in them.
 
         Args:
             contestant: Whose tables.

@@ -1,6 +1,4 @@
-"""
-The benchmark still runs: tiny sizes, whose figures mean nothing.
-"""
+"""The benchmark still runs: tiny sizes, whose figures mean nothing."""
 
 from __future__ import annotations
 
@@ -19,9 +17,7 @@ BARE = "bare SQL"
 
 @pytest.fixture
 def measured(server_url: URL, tmp_path: Path) -> tuple[str, dict[str, list[dict[str, object]]]]:
-    """
-    A run's tables, and its results by their scenario.
-    """
+    """A run's tables, and its results by their scenario."""
     file = tmp_path / "figures.json"
     url = server_url.render_as_string(hide_password=False)
     scenarios = [word for name in ("drain", "single") for word in ("--only", name)]

@@ -1,6 +1,4 @@
-"""
-The published figures: the page says what its results say, and so do the charts.
-"""
+"""The published figures: the page says what its results say, and so do the charts."""
 
 from __future__ import annotations
 
@@ -25,9 +23,7 @@ def published() -> dict[str, Any]:
 
 
 def results(*rates: tuple[str, str, float]) -> list[Result]:
-    """
-    Return drains, each by its contestant, its number of processes, and its rate; each as its own repetition.
-    """
+    """Return drains, each by its contestant, its number of processes, and its rate; each as its own repetition."""
     counts: dict[tuple[str, str], int] = {}
     made = []
     for contestant, case, rate in rates:
@@ -133,15 +129,15 @@ def test_bars_have_the_spread_of_their_repetitions() -> None:
 
 def test_the_same_figures_are_the_same_drawing(tmp_path: Path) -> None:
     folders = [tmp_path / "one", tmp_path / "two"]
-    for folder in folders:
-        folder.mkdir()
-        drawn = [*charts.draw(PUBLISHED, folder)]
+    for directory in folders:
+        directory.mkdir()
+        drawn = [*charts.draw(PUBLISHED, directory)]
         assert sorted(path.name for path in drawn) == sorted(
             f"{name}{suffix}" for name in charts.CHARTS for suffix in (".svg", ".png")
         )
 
     for name in charts.CHARTS:
-        one, two = ((folder / f"{name}.svg").read_text() for folder in folders)
+        one, two = ((directory / f"{name}.svg").read_text() for directory in folders)
         assert one == two
     assert ">ours, async<" in (tmp_path / "one" / "drains.svg").read_text()
 

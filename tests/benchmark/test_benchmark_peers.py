@@ -1,6 +1,4 @@
-"""
-The benchmark's environments and its peers' processes: nothing is installed here, and no network is used.
-"""
+"""The benchmark's environments and its peers' processes: nothing is installed here, and no network is used."""
 
 from __future__ import annotations
 
@@ -24,16 +22,14 @@ from tests.benchmark.publish import PARTS, PEERS
 from tests.benchmark.report import about
 from tests.benchmark.runner import measurements
 from tests.benchmark.servers import Lab
-from tests.servers import ROOT
+from tests.support.processes import ROOT
 
 HALVES = ROOT / "tests/benchmark/peers"
 
 
 @pytest.fixture
 def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
-    """
-    The commands that would be run; a ``venv`` leaves a folder behind, and pip says what it has installed.
-    """
+    """The commands that would be run; a ``venv`` leaves a folder behind, and pip says what it has installed."""
     monkeypatch.setenv(HOME_VARIABLE, str(tmp_path / "home"))
     monkeypatch.setattr(environments, "_REFUSED", {})
     ran: list[tuple[str, ...]] = []
@@ -56,8 +52,8 @@ def test_an_environment_is_made_once(commands: list[tuple[str, ...]], tmp_path: 
     first, made = environment.python(), len(commands)
     again = environment.python()
 
-    assert first == again == str(environment.folder / "bin" / "python")
-    assert environment.folder.is_relative_to(tmp_path / "home")
+    assert first == again == str(environment.directory / "bin" / "python")
+    assert environment.directory.is_relative_to(tmp_path / "home")
     assert len(commands) == made
     assert next(command for command in commands if "install" in command)[-1] == "queue==1.0"
     assert environment.versions() == {"queue": "1.0", "python": "3.11.7"}
@@ -65,18 +61,18 @@ def test_an_environment_is_made_once(commands: list[tuple[str, ...]], tmp_path: 
 
 def test_a_half_made_environment_is_made_again(commands: list[tuple[str, ...]]) -> None:
     environment = Environment("queue", ("queue==1.0",))
-    left = environment.folder / "lib" / "left over"
+    left = environment.directory / "lib" / "left over"
     left.mkdir(parents=True)
 
     environment.python()
 
     assert not left.exists()
-    assert (environment.folder / COMPLETE).exists()
+    assert (environment.directory / COMPLETE).exists()
 
 
 @pytest.mark.usefixtures("commands")
 def test_other_requirements_are_another_environment() -> None:
-    assert Environment("queue", ("queue==1.0",)).folder != Environment("queue", ("queue==1.1",)).folder
+    assert Environment("queue", ("queue==1.0",)).directory != Environment("queue", ("queue==1.1",)).directory
 
 
 def test_what_cannot_be_installed_is_tried_once_a_run_and_told(commands: list[tuple[str, ...]]) -> None:
@@ -87,7 +83,7 @@ def test_what_cannot_be_installed_is_tried_once_a_run_and_told(commands: list[tu
             environment.python()
 
     assert len([command for command in commands if "install" in command]) == 1
-    assert not (environment.folder / COMPLETE).exists()
+    assert not (environment.directory / COMPLETE).exists()
 
 
 @pytest.mark.usefixtures("commands")
@@ -112,9 +108,7 @@ def test_a_peer_that_cannot_take_part_stands_in_the_report_with_the_reason(
 
 
 class NoLab:
-    """
-    A server of which nothing is known.
-    """
+    """A server of which nothing is known."""
 
     def settings(self) -> Mapping[str, str]:
         return {}
@@ -130,9 +124,7 @@ def test_a_process_that_dies_is_reported_with_its_last_words() -> None:
 
 
 class Here(Peer):
-    """
-    A peer whose processes run in this environment.
-    """
+    """A peer whose processes run in this environment."""
 
     @property
     def python(self) -> str:
@@ -146,9 +138,7 @@ def test_every_setup_is_pinned_and_has_a_reason() -> None:
 
 
 def test_a_peer_s_half_imports_nothing_of_ours_but_plain_modules() -> None:
-    """
-    Its environment has neither SQLAlchemy nor this library.
-    """
+    """Its environment has neither SQLAlchemy nor this library."""
     plain = ("contestants", "contestants.peers", "environments", "marks", "orders", "peers")
     files = [*HALVES.glob("*.py"), *(HALVES.parent / f"{name}.py" for name in ("contestants/peers", "marks", "orders"))]
 

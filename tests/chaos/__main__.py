@@ -1,6 +1,4 @@
-"""
-Make a chaos run and print its figures: ``python -m tests.chaos [--jobs N] [--kills N] [--logs FOLDER]``.
-"""
+"""Make a chaos run and print its figures: ``python -m tests.chaos [--jobs N] [--kills N] [--logs FOLDER]``."""
 
 from __future__ import annotations
 
@@ -17,9 +15,7 @@ from tests.chaos.workload import LEASE, SLOTS
 
 
 def main() -> int:
-    """
-    Print the figures; 1 if a promise was broken.
-    """
+    """Print the figures; 1 if a promise was broken."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description="Count what survives the faults.")
     parser.add_argument("--jobs", type=int)
     parser.add_argument("--seconds", type=float, help="how long a handler takes on average")
@@ -29,18 +25,16 @@ def main() -> int:
     parser.set_defaults(**asdict(Plan()))
     given = parser.parse_args()
     plan = Plan(**{field.name: getattr(given, field.name) for field in fields(Plan)})
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         if given.logs:
             given.logs.mkdir(parents=True, exist_ok=True)
-        figures = run(plan, given.logs or Path(folder))
+        figures = run(plan, given.logs or Path(directory))
     sys.stdout.write("\n".join(lines(figures)) + "\n")
     return 1 if figures.broken_promises else 0
 
 
 def lines(figures: Figures) -> Iterator[str]:
-    """
-    Return the figures as text, one fact a line.
-    """
+    """Return the figures as text, one fact a line."""
     plan, faults, outcome = figures.plan, figures.faults, figures.outcome
     yield f"load     {outcome.jobs} jobs and {outcome.follow_ups} follow-ups in {figures.took:.0f} s"
     yield f"         {len(KINDS)} workers x {SLOTS} slots, a lease of {LEASE:g} s, {plan.seconds:g} s a job"

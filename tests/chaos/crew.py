@@ -1,5 +1,4 @@
-"""
-The worker processes as their supervisor sees them: started, killed, frozen, continued, stopped, replaced.
+"""The worker processes as their supervisor sees them: started, killed, frozen, continued, stopped, replaced.
 
 Knows processes and signals. What a worker does is `tests.chaos.worker`'s business, whom to hit `tests.chaos.faults`'.
 """
@@ -17,7 +16,7 @@ from sqlalchemy import URL
 
 from tests.chaos.worker import work
 from tests.chaos.workload import Kind
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 KINDS: Final[tuple[Kind, ...]] = ("plain", "async", "plain")
 """What the workers are: as many as there are kinds."""
@@ -29,9 +28,7 @@ _starting.set_forkserver_preload(["tests.chaos.worker", "sqlalchemy.dialects.pos
 
 
 class WorkerProcess:
-    """
-    One worker process, from its start on.
-    """
+    """One worker process, from its start on."""
 
     def __init__(self, kind: Kind, url: URL, seconds: float, log: Path) -> None:
         self.kind: Final = kind
@@ -43,9 +40,7 @@ class WorkerProcess:
 
     @property
     def identity(self) -> str:
-        """
-        What it writes into ``locked_by``; empty until it works.
-        """
+        """What it writes into ``locked_by``; empty until it works."""
         with suppress(FileNotFoundError):
             text = self._identity.read_text()
             return text.strip() if text.endswith("\n") else ""
@@ -53,51 +48,37 @@ class WorkerProcess:
 
     @property
     def code(self) -> int | None:
-        """
-        Its exit code; ``None`` while it runs.
-        """
+        """Its exit code; ``None`` while it runs."""
         return self._process.exitcode
 
     def kill(self) -> None:
-        """
-        Kill it as ``kill -9`` does.
-        """
+        """Kill it as ``kill -9`` does."""
         self._process.kill()
         self._process.join()
 
     def freeze(self) -> None:
-        """
-        Stop all of its threads where they are.
-        """
+        """Stop all of its threads where they are."""
         self.frozen = True
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """
-        Let it go on.
-        """
+        """Let it go on."""
         self.frozen = False
         self._signal(signal.SIGCONT)
 
     def ask_to_stop(self) -> None:
-        """
-        Send it SIGTERM.
-        """
+        """Send it SIGTERM."""
         self._signal(signal.SIGTERM)
 
     def await_end(self, timeout: float) -> int:
-        """
-        Return its exit code once it has ended; kill it after *timeout* seconds.
-        """
+        """Return its exit code once it has ended; kill it after *timeout* seconds."""
         self._process.join(timeout)
         if self.code is None:
             self.kill()
         return self.code if self.code is not None else -signal.SIGKILL
 
     def last_words(self) -> str:
-        """
-        Return the end of its log; what all of its threads did, if the interpreter crashed.
-        """
+        """Return the end of its log; what all of its threads did, if the interpreter crashed."""
         with suppress(FileNotFoundError):
             text = self._errors.read_text(errors="replace")
             _, crash, threads = text.partition("Fatal Python error")
@@ -110,8 +91,7 @@ class WorkerProcess:
 
 
 class Crew:
-    """
-    As many workers as there are `KINDS`; each that ends is replaced by one of its kind. None outlives the block.
+    """As many workers as there are `KINDS`; each that ends is replaced by one of its kind. None outlives the block.
 
     Args:
         url: The database.
@@ -119,10 +99,10 @@ class Crew:
         folder: Where the workers' logs go.
     """
 
-    def __init__(self, url: URL, seconds: float, folder: Path) -> None:
+    def __init__(self, url: URL, seconds: float, directory: Path) -> None:
         self._url = url
         self._seconds = seconds
-        self._folder = folder
+        self._folder = directory
         self._started = 0
         self.workers: list[WorkerProcess] = []
         self.refused = 0
@@ -139,21 +119,15 @@ class Crew:
             worker.kill()
 
     def start(self) -> None:
-        """
-        Start all workers.
-        """
+        """Start all workers."""
         self.workers = [self._start(kind) for kind in KINDS]
 
     def ready(self) -> list[WorkerProcess]:
-        """
-        Return the workers that work: started, alive and not frozen.
-        """
+        """Return the workers that work: started, alive and not frozen."""
         return [worker for worker in self.workers if worker.identity and worker.code is None and not worker.frozen]
 
     def await_ready(self) -> None:
-        """
-        Return when all of them work.
-        """
+        """Return when all of them work."""
 
         def all_ready() -> bool:
             self.replace_ended()
@@ -163,16 +137,12 @@ class Crew:
         eventually(all_ready, message="a worker never started")
 
     def kill(self, worker: WorkerProcess) -> None:
-        """
-        Kill *worker* and start another one in its place.
-        """
+        """Kill *worker* and start another one in its place."""
         worker.kill()
         self._replace(worker)
 
     def replace_ended(self) -> None:
-        """
-        Start another one for each that has ended by itself.
-        """
+        """Start another one for each that has ended by itself."""
         for worker in self.workers:
             if worker.code is None:
                 continue
@@ -183,9 +153,7 @@ class Crew:
             self._replace(worker)
 
     def stop(self, timeout: float = 30.0) -> list[int]:
-        """
-        Ask all of them to stop, as a deployment does, and return their exit codes.
-        """
+        """Ask all of them to stop, as a deployment does, and return their exit codes."""
         for worker in self.workers:
             worker.ask_to_stop()
         return [worker.await_end(timeout) for worker in self.workers]

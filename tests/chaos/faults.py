@@ -1,5 +1,4 @@
-"""
-The faults: workers killed and frozen, leases taken away, the server crashed while all are at work.
+"""The faults: workers killed and frozen, leases taken away, the server crashed while all are at work.
 
 Owns whom to hit and when, and a count of what hit work in hand. It goes on for as long as there is work to hit: a
 kill that hits nobody's work proves nothing.
@@ -18,7 +17,7 @@ from typing import Final, Literal
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
 
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from tests.chaos.crew import Crew, WorkerProcess
 from tests.chaos.ledger import Ledger
 from tests.chaos.workload import LEASE
@@ -46,9 +45,7 @@ AWAY: Final = 1.5
 
 @dataclass(slots=True)
 class Count:
-    """
-    How many faults there were.
-    """
+    """How many faults there were."""
 
     kills: int = 0
     kills_in_hand: int = 0
@@ -63,9 +60,7 @@ class Count:
 
 
 class Freeze:
-    """
-    A worker that is frozen, and what it held when it was.
-    """
+    """A worker that is frozen, and what it held when it was."""
 
     def __init__(self, worker: WorkerProcess, ledger: Ledger) -> None:
         self.worker = worker
@@ -76,33 +71,25 @@ class Freeze:
 
     @property
     def outlived(self) -> bool:
-        """
-        Whether it held leases, and has lost them all.
-        """
+        """Whether it held leases, and has lost them all."""
         return bool(self._held) and self._holds() == 0
 
     @property
     def is_over(self) -> bool:
-        """
-        Whether it is time to go on.
-        """
+        """Whether it is time to go on."""
         least, most = FROZEN
         age = time.monotonic() - self._since
         return age > most or (age > least and self.outlived)
 
     def _holds(self) -> int | None:
-        """
-        Return how many jobs are pinned to it; ``None`` while the server can't tell.
-        """
+        """Return how many jobs are pinned to it; ``None`` while the server can't tell."""
         with suppress(OperationalError):
             return self._ledger.held_by(self.worker.identity)
         return None
 
 
 class ServerCrash:
-    """
-    A crash of the server on a thread of its own, so that the workers are hit while it is away.
-    """
+    """A crash of the server on a thread of its own, so that the workers are hit while it is away."""
 
     def __init__(self, server: LocalPostgres, how: Literal["kill", "stop"]) -> None:
         self._server = server
@@ -111,9 +98,7 @@ class ServerCrash:
         self._thread.start()
 
     def join(self) -> None:
-        """
-        Wait until the server is back.
-        """
+        """Wait until the server is back."""
         self._thread.join()
 
     def _run(self) -> None:
@@ -126,8 +111,7 @@ class ServerCrash:
 
 
 class Faults:
-    """
-    Hits workers and server, on the caller's thread.
+    """Hits workers and server, on the caller's thread.
 
     Args:
         crew: The workers.
@@ -147,8 +131,7 @@ class Faults:
         self._crashes: list[ServerCrash] = []
 
     def run(self, is_over: Callable[[], bool], crashes: Sequence[Callable[[], bool]]) -> None:
-        """
-        Go on until *is_over*, and then leave a server and workers that work.
+        """Go on until *is_over*, and then leave a server and workers that work.
 
         Args:
             is_over: Whether there is too little work left to go on; asked before each kill.
@@ -174,9 +157,7 @@ class Faults:
             self._thaw()
 
     def _look_after(self, until: float) -> None:
-        """
-        Supervise the workers until the next hit is due.
-        """
+        """Supervise the workers until the next hit is due."""
         while True:
             self._crew.replace_ended()
             if self._freeze is not None and self._freeze.is_over:
@@ -219,9 +200,7 @@ class Faults:
 
 
 def _is_true(condition: Callable[[], bool]) -> bool:
-    """
-    Ask a condition of the database's; false while it can't tell.
-    """
+    """Ask a condition of the database's; false while it can't tell."""
     with suppress(OperationalError):
         return condition()
     return False

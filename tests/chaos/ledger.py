@@ -1,5 +1,4 @@
-"""
-What the database says: how far the load is, and what came of it in the end.
+"""What the database says: how far the load is, and what came of it in the end.
 
 Owns every query about the run, and the figures. It reads only, on a connection of its own.
 """
@@ -11,7 +10,7 @@ from typing import Any, Final
 
 from sqlalchemy import Engine, text
 
-from sqlalchemy_brooq.vocabulary import MOVES, TERMINAL
+from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
 from tests.chaos.workload import FOLLOW, INSIDE, OUTSIDE
 
 #: Jobs of the *topics* with the number of their effects in *place*.
@@ -40,9 +39,7 @@ TWICE: Final = "SELECT count(*) FROM (SELECT FROM move WHERE new = 'done' GROUP 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """
-    What came of the load.
-    """
+    """What came of the load."""
 
     jobs: int
     """That the producer enqueued, as the table has them."""
@@ -75,31 +72,23 @@ class Outcome:
 
     @property
     def lost(self) -> int:
-        """
-        What should be there and isn't.
-        """
+        """What should be there and isn't."""
         return self.not_done + self.lost_outside + self.lost_inside + self.lost_follow_ups
 
     @property
     def doubled(self) -> int:
-        """
-        What should be there once, and is there more often.
-        """
+        """What should be there once, and is there more often."""
         return self.doubled_inside + self.doubled_follow_ups + self.strays + self.done_twice
 
 
 class Ledger:
-    """
-    Asks the database.
-    """
+    """Asks the database."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def outcome(self) -> Outcome:
-        """
-        Count what came of the load.
-        """
+        """Count what came of the load."""
         outside = self._column(EFFECTS, place="outside", topics=list(OUTSIDE))
         inside = self._column(EFFECTS, place="inside", topics=list(INSIDE))
         follow_ups = self._column(FOLLOWERS, follow=FOLLOW)
@@ -125,29 +114,21 @@ class Ledger:
         )
 
     def unfinished(self) -> int:
-        """
-        Return how many jobs are not over.
-        """
+        """Return how many jobs are not over."""
         return self._one("SELECT count(*) FROM job WHERE state IN ('pending', 'processing', 'failed')")
 
     def done(self) -> int:
-        """
-        Return how many jobs are done, follow-ups included.
-        """
+        """Return how many jobs are done, follow-ups included."""
         return self._one("SELECT count(*) FROM job WHERE state = 'done'")
 
     def held_by(self, *workers: str) -> int:
-        """
-        Return how many jobs are pinned to one of *workers*.
-        """
+        """Return how many jobs are pinned to one of *workers*."""
         return self._one(
             "SELECT count(*) FROM job WHERE state = 'processing' AND locked_by = ANY(:workers)", workers=list(workers)
         )
 
     def processing(self) -> int:
-        """
-        Return how many jobs are pinned to anyone.
-        """
+        """Return how many jobs are pinned to anyone."""
         return self._one("SELECT count(*) FROM job WHERE state = 'processing'")
 
     def _one(self, query: str, **parameters: Any) -> int:
@@ -163,4 +144,4 @@ class Ledger:
 
 
 def _is_allowed(old: str, new: str) -> bool:
-    return any(old in leaves and new == enters for leaves, enters in MOVES.values())
+    return any(old in leaves and new == enters for leaves, enters in TRANSITIONS.values())

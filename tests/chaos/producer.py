@@ -1,6 +1,4 @@
-"""
-The producer: keeps the workers supplied until all jobs are in, whatever the server does meanwhile.
-"""
+"""The producer: keeps the workers supplied until all jobs are in, whatever the server does meanwhile."""
 
 from __future__ import annotations
 
@@ -21,8 +19,7 @@ BACKLOG: Final = 600
 
 
 class Producer:
-    """
-    Enqueues jobs on a thread of its own.
+    """Enqueues jobs on a thread of its own.
 
     Args:
         engine: The database's engine.
@@ -42,21 +39,15 @@ class Producer:
 
     @property
     def finished(self) -> bool:
-        """
-        Whether all jobs are in.
-        """
+        """Whether all jobs are in."""
         return self.enqueued == self._total
 
     def start(self) -> None:
-        """
-        Begin.
-        """
+        """Begin."""
         self._thread.start()
 
     def end(self) -> None:
-        """
-        Stop, also half-way.
-        """
+        """Stop, also half-way."""
         self._halt.set()
         self._thread.join()
 

@@ -1,6 +1,4 @@
-"""
-One run from end to end: a server, workers, a load, faults, a deployment half-way, and the figures.
-"""
+"""One run from end to end: a server, workers, a load, faults, a deployment half-way, and the figures."""
 
 from __future__ import annotations
 
@@ -14,14 +12,14 @@ from typing import Final
 
 from sqlalchemy import Engine, create_engine
 
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from tests.chaos.crew import KINDS, Crew
 from tests.chaos.faults import Count, Faults
 from tests.chaos.ledger import Ledger, Outcome
 from tests.chaos.producer import Producer
 from tests.chaos.workload import SLOTS, make_tables
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 LEFT_OVER: Final = 200
 """So many jobs are left when the faults end, for the deployment to interrupt."""
@@ -29,9 +27,7 @@ LEFT_OVER: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """
-    How large a run is.
-    """
+    """How large a run is."""
 
     jobs: int = 3_000
     seconds: float = 0.15
@@ -43,17 +39,13 @@ class Plan:
 
     @property
     def slots(self) -> int:
-        """
-        How many handlers run at once.
-        """
+        """How many handlers run at once."""
         return len(KINDS) * SLOTS
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """
-    What a run came to.
-    """
+    """What a run came to."""
 
     plan: Plan
     took: float
@@ -81,16 +73,12 @@ class Figures:
 
     @property
     def lost(self) -> int:
-        """
-        What should be there and isn't.
-        """
+        """What should be there and isn't."""
         return self.outcome.lost + self.enqueued - self.outcome.jobs
 
     @property
     def broken_promises(self) -> dict[str, int]:
-        """
-        What must be 0 and isn't.
-        """
+        """What must be 0 and isn't."""
         outcome = self.outcome
         counts = {
             "lost": self.lost,
@@ -108,9 +96,8 @@ class Figures:
         return {name: count for name, count in counts.items() if count}
 
 
-def run(plan: Plan, folder: Path) -> Figures:
-    """
-    Make a run, and return what it came to.
+def run(plan: Plan, directory: Path) -> Figures:
+    """Make a run, and return what it came to.
 
     Args:
         plan: How large it is.
@@ -122,22 +109,20 @@ def run(plan: Plan, folder: Path) -> Figures:
         try:
             with engine.connect() as connection:
                 make_tables(connection)
-            return _Run(plan, folder, server, engine).figures()
+            return _Run(plan, directory, server, engine).figures()
         finally:
             engine.dispose()
 
 
 class _Run:
-    """
-    The parts of a run, and its chapters.
-    """
+    """The parts of a run, and its chapters."""
 
-    def __init__(self, plan: Plan, folder: Path, server: LocalPostgres, engine: Engine) -> None:
+    def __init__(self, plan: Plan, directory: Path, server: LocalPostgres, engine: Engine) -> None:
         self._plan = plan
         self._server = server
         self._ledger = Ledger(engine)
         self._producer = Producer(engine.execution_options(isolation_level="READ COMMITTED"), plan.jobs)
-        self._crew = Crew(server.url(), plan.seconds, folder)
+        self._crew = Crew(server.url(), plan.seconds, directory)
         self._faults = Faults(self._crew, server, engine, random.Random(plan.seed))
 
     def figures(self) -> Figures:
@@ -174,9 +159,7 @@ class _Run:
         return enough or (self._producer.finished and self._ledger.unfinished() <= LEFT_OVER)
 
     def _is_past(self, part: float) -> Callable[[], bool]:
-        """
-        Return whether this part of the jobs is done or, on a slow machine, of all kills that there may be.
-        """
+        """Return whether this part of the jobs is done or, on a slow machine, of all kills that there may be."""
         jobs, kills = self._plan.jobs * part, self._plan.kills * part
         return lambda: self._faults.count.kills >= kills or self._ledger.done() >= jobs
 
@@ -184,9 +167,7 @@ class _Run:
         return self._producer.finished and not self._ledger.unfinished()
 
     def _deploy(self) -> tuple[int, int, list[int]]:
-        """
-        Stop all workers while there is work, look at what they leave behind, and start others.
-        """
+        """Stop all workers while there is work, look at what they leave behind, and start others."""
         self._crew.await_ready()
         workers = [worker.identity for worker in self._crew.workers]
         in_hand = self._ledger.held_by(*workers)

@@ -1,6 +1,4 @@
-"""
-One chaos run, held against the promises: what is done, once or at least once, and what is left behind.
-"""
+"""One chaos run, held against the promises: what is done, once or at least once, and what is left behind."""
 
 from __future__ import annotations
 
@@ -18,9 +16,7 @@ def figures(tmp_path_factory: pytest.TempPathFactory) -> Figures:
 
 
 def test_there_was_work_in_hand_for_as_long_as_workers_were_killed(figures: Figures) -> None:
-    """
-    Otherwise the other tests would tell nothing.
-    """
+    """Otherwise the other tests would tell nothing."""
     faults = figures.faults
 
     assert figures.plan.slots == 24

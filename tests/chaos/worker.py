@@ -1,5 +1,4 @@
-"""
-One worker process of the chaos run.
+"""One worker process of the chaos run.
 
 It writes its identity to a file once it works. Its sessions on the server bear its process id, so that the log of moves
 can tell who wrote an outcome. It ends with 0 after a clean stop, and with 75 (``EX_TEMPFAIL``) where it found no server
@@ -22,7 +21,7 @@ from sqlalchemy import make_url
 from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.errors import LifecycleError
-from sqlalchemy_brooq.worker import assembly
+from sqlalchemy_brooq.worker import worker
 from tests.chaos.workload import Kind, build_queue
 
 PAUSE: Final = 0.2
@@ -32,8 +31,7 @@ log = logging.getLogger("tests.chaos")
 
 
 def work(url: str, kind: Kind, seconds: float, identity: Path, errors: Path) -> None:
-    """
-    Work until a signal comes, and end the process.
+    """Work until a signal comes, and end the process.
 
     Args:
         url: The database.
@@ -48,7 +46,7 @@ def work(url: str, kind: Kind, seconds: float, identity: Path, errors: Path) -> 
     faulthandler.enable(sys.stderr.fileno())  # what every thread did, should the interpreter itself crash
     logging.basicConfig(format="%(asctime)s %(levelname)s %(threadName)s %(message)s", level=logging.INFO)
     logging.getLogger("sqlalchemy_brooq.worker").addFilter(lambda record: not record.getMessage().startswith("JobDone"))
-    assembly.OVERLAP = 2  # type: ignore[misc] # final in the product; here two pumps, as a worker with many slots has them
+    worker.OVERLAP = 2  # type: ignore[misc] # final in the product; here two pumps, as a worker with many slots has them
     queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds)
 
     def announce() -> None:
@@ -68,9 +66,7 @@ def work(url: str, kind: Kind, seconds: float, identity: Path, errors: Path) -> 
 
 
 def _end_with_parent() -> None:
-    """
-    Don't outlive the run, however it ends.
-    """
+    """Don't outlive the run, however it ends."""
 
     def wait() -> None:
         if (parent := multiprocessing.parent_process()) is not None:

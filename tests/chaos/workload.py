@@ -1,5 +1,4 @@
-"""
-The load: jobs of every kind of handler, each of which leaves a trace that can be counted.
+"""The load: jobs of every kind of handler, each of which leaves a trace that can be counted.
 
 Owns the handlers, the tables of their effects, and the log of every job's moves. Knows nothing of faults.
 """
@@ -57,23 +56,18 @@ EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :place, :worker)")
 
 
 def make_tables(connection: Connection) -> None:
-    """
-    Make the tables of effects and of moves.
-    """
+    """Make the tables of effects and of moves."""
     connection.execute(text(TABLES))
 
 
 def jobs(first: int, last: int) -> list[brooq.Job]:
-    """
-    Return the jobs with the numbers from *first* up to *last*, keyed by them: a producer may send them again.
-    """
+    """Return the jobs with the numbers from *first* up to *last*, keyed by them: a producer may send them again."""
     turns = [topic for topic, share in SHARES.items() for _ in range(share)]
     return [brooq.Job(turns[n % len(turns)], {"n": n}, idempotency_key=str(n)) for n in range(first, last)]
 
 
 def build_queue(url: URL, kind: Kind, seconds: float) -> brooq.Queue:
-    """
-    Return a queue with all handlers.
+    """Return a queue with all handlers.
 
     Args:
         url: The database, for psycopg.
@@ -102,9 +96,7 @@ def build_queue(url: URL, kind: Kind, seconds: float) -> brooq.Queue:
 
 
 class Outside:
-    """
-    The world outside of the queue's transactions, where an effect is there as soon as it is made.
-    """
+    """The world outside of the queue's transactions, where an effect is there as soon as it is made."""
 
     def __init__(self, url: URL) -> None:
         self._plain: Engine = create_engine(url, isolation_level="AUTOCOMMIT", pool_size=SLOTS)
@@ -113,24 +105,18 @@ class Outside:
         )
 
     def write(self, claim: brooq.Claim) -> None:
-        """
-        Make the effect of *claim*.
-        """
+        """Make the effect of *claim*."""
         with self._plain.connect() as connection:
             connection.execute(EFFECT, effect(claim, "outside"))
 
     async def awrite(self, claim: brooq.Claim) -> None:
-        """
-        Make the effect of *claim*.
-        """
+        """Make the effect of *claim*."""
         async with self._async.connect() as connection:
             await connection.execute(EFFECT, effect(claim, "outside"))
 
 
 def effect(claim: brooq.Claim, place: str) -> dict[str, Any]:
-    """
-    Return the row of an effect of *claim*.
-    """
+    """Return the row of an effect of *claim*."""
     return {"job_id": claim.id, "place": place, "worker": claim.lease.worker}
 
 
@@ -177,9 +163,7 @@ def _register_async(queue: brooq.Queue, outside: Outside, seconds: float) -> Non
 
 
 def _register_outside(queue: brooq.Queue, outside: Outside, seconds: float) -> None:
-    """
-    Register what is the same with both kinds of engine: one function of each kind.
-    """
+    """Register what is the same with both kinds of engine: one function of each kind."""
 
     @queue.handler("plain")
     def plain(claim: brooq.Claim) -> None:
@@ -195,15 +179,11 @@ def _register_outside(queue: brooq.Queue, outside: Outside, seconds: float) -> N
 
 
 def fail_first(claim: brooq.Claim) -> None:
-    """
-    Fail on the first attempt at some of the jobs.
-    """
+    """Fail on the first attempt at some of the jobs."""
     if claim.attempt == 1 and claim.payload.get("n", 1) % FAILING == 0:
         raise RuntimeError("the first attempt fails")
 
 
 def some(seconds: float) -> float:
-    """
-    Return a time around *seconds*.
-    """
+    """Return a time around *seconds*."""
     return random.uniform(0.5, 1.5) * seconds

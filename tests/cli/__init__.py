@@ -1,3 +1,0 @@
-"""
-The command line, its processes and their supervisor.
-"""

@@ -1,6 +1,4 @@
-"""
-``brooq-worker run --processes N``, as a user starts it: real workers under a supervisor.
-"""
+"""``brooq-worker run --processes N``, as a user starts it: real workers under a supervisor."""
 
 from __future__ import annotations
 
@@ -20,10 +18,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import URL, Engine, text
 
 from sqlalchemy_brooq.cli import main
-from tests.commands import RunningWorker, brooq_worker, command_after, get, shown
-from tests.queues import all_settled, states
-from tests.servers import lives
-from tests.waiting import PATIENCE, eventually
+from tests.support.commands import RunningWorker, brooq_worker, command_after, http_get, render_url
+from tests.support.processes import is_alive
+from tests.support.queues import all_settled, count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 SHOP = """
 import os
@@ -65,16 +63,14 @@ def look(claim):
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Path:
-    """
-    A folder with a program in it.
-    """
+    """A folder with a program in it."""
     (tmp_path / "shop.py").write_text(SHOP)
     return tmp_path
 
 
 def running(shop: Path, engine: Engine, *options: str, processes: int = 2, **environ: Any) -> RunningWorker:
     return RunningWorker(
-        "shop:queue", "--processes", str(processes), *options, cwd=shop, SHOP_URL=shown(engine.url), **environ
+        "shop:queue", "--processes", str(processes), *options, cwd=shop, SHOP_URL=render_url(engine.url), **environ
     )
 
 
@@ -90,16 +86,14 @@ def results(engine: Engine, topic: str) -> list[Any]:
 
 
 def holders(engine: Engine) -> list[int]:
-    """
-    Return the pids of the workers that hold jobs.
-    """
+    """Return the pids of the workers that hold jobs."""
     with engine.connect() as connection:
         held = connection.scalars(text("SELECT locked_by FROM job WHERE state = 'processing'"))
         return [int(holder.split(":")[1]) for holder in held]
 
 
 def health(worker: RunningWorker) -> tuple[int, dict[str, Any]]:
-    code, body = get(worker.url("/healthz"))
+    code, body = http_get(worker.url("/healthz"))
     return code, json.loads(body)
 
 
@@ -108,10 +102,8 @@ def pids(worker: RunningWorker) -> list[int]:
 
 
 def metrics(worker: RunningWorker) -> dict[str, float]:
-    """
-    Return what a scrape shows, by name and label values, in the order of the labels' names.
-    """
-    code, body = get(worker.url("/metrics"))
+    """Return what a scrape shows, by name and label values, in the order of the labels' names."""
+    code, body = http_get(worker.url("/metrics"))
     assert code == 200, body
     return {
         " ".join([sample.name, *(sample.labels[label] for label in sorted(sample.labels))]): sample.value
@@ -121,8 +113,8 @@ def metrics(worker: RunningWorker) -> dict[str, float]:
 
 
 def await_metrics(worker: RunningWorker, expected: dict[str, float]) -> None:
-    """
-    Wait until a scrape shows what is *expected*: workers count an outcome a moment after it can be seen in the table.
+    """Wait until a scrape shows what is *expected*: workers count an outcome a moment after it can be seen in the
+    table.
     """
 
     def differ() -> dict[str, float | None]:
@@ -142,7 +134,7 @@ def test_all_processes_work_and_all_are_served_for_at_one_address(shop: Path, en
         eventually(lambda: sorted(holders(engine)) == sorted(workers * 2))
         (shop / "woken").touch()
         insert(engine, "sell", 300)
-        eventually(lambda: states(engine) == {"done": 306, "pending": 7})
+        eventually(lambda: count_by_state(engine) == {"done": 306, "pending": 7})
 
         code, report = health(worker)
         assert (code, report["healthy"], report["database"], report["slots"]) == (200, True, True, 6)
@@ -160,15 +152,15 @@ def test_all_processes_work_and_all_are_served_for_at_one_address(shop: Path, en
             },
         )
         assert metrics(worker)["brooq_http_requests_total 200 /healthz"] >= 2
-        assert get(worker.url("/elsewhere"))[0] == 401
+        assert http_get(worker.url("/elsewhere"))[0] == 401
         insert(engine, "look")
-        eventually(lambda: states(engine) == {"done": 307, "pending": 7})
+        eventually(lambda: count_by_state(engine) == {"done": 307, "pending": 7})
         assert [found for _, found in results(engine, "look")] == [False], "its own processes would take it for theirs"
         command_line = Path(f"/proc/{worker.process.pid}/cmdline").read_text()
         assert worker.end(signal.SIGTERM) == 0
         assert len(worker.out.splitlines()) == 1
         assert "s3cr3t" not in command_line + worker.out + worker.err
-    assert not any(map(lives, workers))
+    assert not any(map(is_alive, workers))
 
 
 def test_a_killed_process_is_replaced_its_counts_stay_and_its_jobs_run_again(shop: Path, engine: Engine) -> None:
@@ -204,7 +196,7 @@ def test_no_process_outlives_a_killed_supervisor_but_to_finish_its_work(
     elsewhere = "import sqlalchemy_brooq.cli.processes as module; module._end_with_parent = lambda _: None"
     command = command_after("" if kernel_tells else elsewhere)
     with RunningWorker(
-        *("run", "shop:queue", "--processes", "2"), cwd=shop, command=command, SHOP_URL=shown(engine.url)
+        *("run", "shop:queue", "--processes", "2"), cwd=shop, command=command, SHOP_URL=render_url(engine.url)
     ) as worker:
         worker.announcement()
         insert(engine, "nap", 2)
@@ -216,8 +208,8 @@ def test_no_process_outlives_a_killed_supervisor_but_to_finish_its_work(
         insert(engine, "sell")
         (shop / "woken").touch()
 
-        eventually(lambda: not any(map(lives, workers)), message=worker.err)
-    assert states(engine) == {"done": 2, "pending": 1}
+        eventually(lambda: not any(map(is_alive, workers)), message=worker.err)
+    assert count_by_state(engine) == {"done": 2, "pending": 1}
 
 
 def test_a_stop_that_reaches_the_workers_twice_leaves_them_their_grace(shop: Path, engine: Engine) -> None:
@@ -234,8 +226,8 @@ def test_a_stop_that_reaches_the_workers_twice_leaves_them_their_grace(shop: Pat
         assert not (shop / "interrupted").exists()
         (shop / "woken").touch()
 
-        assert worker.process.wait(PATIENCE) == 0
-    assert states(engine) == {"done": 2}
+        assert worker.process.wait(WAIT_TIMEOUT) == 0
+    assert count_by_state(engine) == {"done": 2}
 
 
 def test_a_second_signal_ends_their_grace(shop: Path, engine: Engine) -> None:
@@ -262,7 +254,7 @@ def test_sighup_brings_in_a_new_edition_without_a_moment_of_bad_health(shop: Pat
             code, report = health(worker)
             if code != 200:
                 ill.append(report)
-            return not any(map(lives, old))
+            return not any(map(is_alive, old))
 
         eventually(replaced)
         eventually(lambda: "the rolling restart has reached all processes" in worker.err)
@@ -277,7 +269,9 @@ def test_sighup_brings_in_a_new_edition_without_a_moment_of_bad_health(shop: Pat
 def test_it_works_with_every_standard_stream_closed_but_stderr(shop: Path, engine: Engine) -> None:
     (shop / "shop.py").write_text(SHOP + "\nprint('what goes nowhere')\n")
     script = 'exec "$0" -m sqlalchemy_brooq run shop:queue --processes 2 <&- >&-'
-    with RunningWorker(cwd=shop, command=("bash", "-c", script, sys.executable), SHOP_URL=shown(engine.url)) as worker:
+    with RunningWorker(
+        cwd=shop, command=("bash", "-c", script, sys.executable), SHOP_URL=render_url(engine.url)
+    ) as worker:
         eventually(lambda: worker.err.count(" serves ") == 2)
         insert(engine, "sell", 10)
         eventually(all_settled(engine))
@@ -338,15 +332,15 @@ def test_a_busy_port_is_one_error_before_any_job_is_claimed(shop: Path, engine: 
     with socket.create_server(("127.0.0.1", 0)) as busy:
         address = f"127.0.0.1:{busy.getsockname()[1]}"
         arguments = ("run", "shop:queue", "--processes", "2", "--listen", address)
-        answer = brooq_worker(*arguments, cwd=shop, SHOP_URL=shown(engine.url))
+        answer = brooq_worker(*arguments, cwd=shop, SHOP_URL=render_url(engine.url))
 
     assert answer.code == 2
     assert answer.error.startswith(f"can't listen on {address}: ")
-    assert states(engine) == {"pending": 1}
+    assert count_by_state(engine) == {"pending": 1}
 
 
 def test_a_missing_table_is_told_once(shop: Path, empty_database_url: URL) -> None:
-    answer = brooq_worker("run", "shop:queue", "--processes", "2", cwd=shop, SHOP_URL=shown(empty_database_url))
+    answer = brooq_worker("run", "shop:queue", "--processes", "2", cwd=shop, SHOP_URL=render_url(empty_database_url))
 
     assert answer.code == 1
     assert answer.error.startswith("the table job is missing; ")
@@ -360,10 +354,10 @@ def test_a_table_that_is_migrated_under_the_workers_ends_the_last_of_them(shop: 
         killed, other = pids(worker)
         os.kill(killed, signal.SIGKILL)
         eventually(lambda: "is of revision brooq9999" in worker.err)
-        assert lives(other)
+        assert is_alive(other)
         os.kill(other, signal.SIGKILL)
 
-        assert worker.process.wait(PATIENCE) == 1
+        assert worker.process.wait(WAIT_TIMEOUT) == 1
 
 
 def test_a_program_can_not_become_a_supervisor_by_calling_the_command() -> None:

@@ -1,6 +1,4 @@
-"""
-The supervisor alone: its workers are small programs that behave as badly as a test wants.
-"""
+"""The supervisor alone: its workers are small programs that behave as badly as a test wants."""
 
 from __future__ import annotations
 
@@ -11,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from sqlalchemy_brooq.supervisor.crew import FIRST_PAUSE, LONGEST_PAUSE, backoff, ending
-from tests.commands import get
-from tests.crews import TELLS, WORKS, RunningCrew, ended
-from tests.servers import lives
-from tests.waiting import PATIENCE, eventually
+from sqlalchemy_brooq.cli.supervisor.pool import FIRST_PAUSE, LONGEST_PAUSE, backoff, ending
+from tests.support.commands import http_get
+from tests.support.processes import is_alive
+from tests.support.supervisors import TELLS, WORKS, RunningCrew, ended
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 # -- starting and stopping
 
@@ -148,7 +146,7 @@ def test_a_crash_before_the_first_start_is_retried(tmp_path: Path) -> None:
 @pytest.mark.parametrize("code", [1, 2])
 def test_a_first_worker_that_ends_with_its_error_is_the_end_and_nobody_says_more(tmp_path: Path, code: int) -> None:
     with RunningCrew(tmp_path, f"sys.exit(print('Error: mine', file=sys.stderr) or {code})", 3) as crew:
-        assert crew.process.wait(PATIENCE) == code
+        assert crew.process.wait(WAIT_TIMEOUT) == code
         assert crew.err == "Error: mine\n"
         assert len(crew.told("started")) == 1
 
@@ -163,10 +161,10 @@ def test_an_error_that_each_new_worker_would_have_is_the_end_once_nobody_works(t
         killed, other = crew.pids()
         os.kill(killed, signal.SIGKILL)
         eventually(lambda: f"ended with exit code {code}: another one is started in " in crew.err)
-        assert lives(other)
+        assert is_alive(other)
         os.kill(other, signal.SIGKILL)
 
-        assert crew.process.wait(PATIENCE) == code
+        assert crew.process.wait(WAIT_TIMEOUT) == code
         assert "and so would any other: all are to stop" in crew.err
 
 
@@ -180,7 +178,7 @@ def test_a_program_that_is_mended_gets_its_workers_back(tmp_path: Path) -> None:
         crew.change(WORKS)
 
         assert crew.pids(number=3)[1] == other
-        assert lives(other)
+        assert is_alive(other)
         assert crew.end() == 0
 
 
@@ -252,8 +250,8 @@ def test_it_imports_nothing_that_a_worker_needs_and_it_does_not(tmp_path: Path) 
     changes = "import atexit; atexit.register(lambda: open('modules', 'w').write('\\n'.join(sys.modules)))"
     code = WORKS.replace("()", "(listen=['127.0.0.1', 0])")
     with RunningCrew(tmp_path, code, changes=changes) as crew:
-        get(crew.url("/metrics"))
-        get(crew.url("/healthz"))
+        http_get(crew.url("/metrics"))
+        http_get(crew.url("/healthz"))
         assert crew.end() == 0
 
     imported = {name.partition(".")[0] for name in (tmp_path / "modules").read_text().split()}

@@ -1,6 +1,4 @@
-"""
-SIGHUP to the supervisor: its workers are replaced one after the other.
-"""
+"""SIGHUP to the supervisor: its workers are replaced one after the other."""
 
 from __future__ import annotations
 
@@ -9,9 +7,9 @@ import signal
 import time
 from pathlib import Path
 
-from tests.crews import IN_A_TERMINAL, TELLS, WAITS, WORKS, RunningCrew, ended
-from tests.servers import lives
-from tests.waiting import eventually
+from tests.support.processes import is_alive
+from tests.support.supervisors import IN_A_TERMINAL, TELLS, WAITS, WORKS, RunningCrew, ended
+from tests.support.waiting import eventually
 
 
 def test_sighup_replaces_one_after_the_other_each_by_one_that_is_ready(tmp_path: Path) -> None:
@@ -40,7 +38,7 @@ def test_a_rolling_restart_whose_new_process_fails_leaves_the_old_ones_at_work(t
 
         eventually(lambda: "the rolling restart is given up, and who ran goes on: process 0 (pid " in crew.err)
         assert "ended with exit code 2 before it had started" in crew.err
-        assert all(map(lives, old))
+        assert all(map(is_alive, old))
         assert len(crew.told("started")) == 3
         crew.change(WORKS)
         crew.process.send_signal(signal.SIGHUP)
@@ -61,7 +59,7 @@ def test_a_second_sighup_replaces_all_again_also_one_that_hangs(tmp_path: Path) 
         new = crew.pids(number=4)[2:]
         eventually(lambda: "the rolling restart has reached all processes" in crew.err)
         eventually(lambda: ended(hanging, *crew.pids()[:2]))
-        assert all(map(lives, new))
+        assert all(map(is_alive, new))
         assert crew.end() == 0
 
 
@@ -87,7 +85,7 @@ def test_one_that_is_ready_although_it_is_to_stop_takes_over_from_nobody(tmp_pat
         crew.process.send_signal(signal.SIGHUP)
 
         eventually(lambda: "the rolling restart is given up" in crew.err)
-        assert all(map(lives, old))
+        assert all(map(is_alive, old))
         assert crew.end() == 0
 
 
@@ -99,7 +97,7 @@ def test_many_sighups_at_once_end_in_one_working_crew(tmp_path: Path) -> None:
             time.sleep(0.02)
 
         eventually(lambda: "has reached all processes" in crew.err)
-        eventually(lambda: sum(map(lives, crew.pids("started"))) == 3)
+        eventually(lambda: sum(map(is_alive, crew.pids("started"))) == 3)
         assert crew.end() == 0
 
 

@@ -1,6 +1,4 @@
-"""
-The service surface of the supervisor: its health is that of all workers.
-"""
+"""The service surface of the supervisor: its health is that of all workers."""
 
 from __future__ import annotations
 
@@ -9,9 +7,9 @@ import signal
 import socket
 from pathlib import Path
 
-from tests.commands import get
-from tests.crews import WAITS, WORKS, RunningCrew, ended
-from tests.waiting import PATIENCE, eventually
+from tests.support.commands import http_get
+from tests.support.supervisors import WAITS, WORKS, RunningCrew, ended
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 
 def listening(code: str = WORKS) -> str:
@@ -20,7 +18,7 @@ def listening(code: str = WORKS) -> str:
 
 def test_health_is_that_of_all(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, listening()) as crew:
-        code, body = get(crew.url("/healthz"))
+        code, body = http_get(crew.url("/healthz"))
 
         assert code == 200
         assert '"leases": 4,\n  "slots": 2,' in body
@@ -30,13 +28,13 @@ def test_health_is_that_of_all(tmp_path: Path) -> None:
 def test_health_is_bad_while_one_is_missing(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, listening()) as crew:
         url = crew.url("/healthz")
-        assert get(url)[0] == 200
+        assert http_get(url)[0] == 200
         os.kill(crew.pids()[0], signal.SIGKILL)
 
         reason = '"reason": "it ended; another one is started in '
-        eventually(lambda: (answer := get(url))[0] == 503 and reason in answer[1])
+        eventually(lambda: (answer := http_get(url))[0] == 503 and reason in answer[1])
         crew.pids(number=3)
-        eventually(lambda: get(url)[0] == 200)
+        eventually(lambda: http_get(url)[0] == 200)
 
 
 def test_one_that_its_successor_replaced_early_has_ended_by_itself(tmp_path: Path) -> None:
@@ -49,8 +47,8 @@ def test_one_that_its_successor_replaced_early_has_ended_by_itself(tmp_path: Pat
         eventually(lambda: "the one that was to replace it does so at once" in crew.err)
         (tmp_path / "open").touch()
 
-        eventually(lambda: get(url)[0] == 200)
-        assert '"restarts": 1' in get(url)[1]
+        eventually(lambda: http_get(url)[0] == 200)
+        assert '"restarts": 1' in http_get(url)[1]
 
 
 def test_health_is_bad_while_one_is_not_well(tmp_path: Path) -> None:
@@ -60,7 +58,7 @@ def test_health_is_bad_while_one_is_not_well(tmp_path: Path) -> None:
     answers(healthy=len(open("told").readlines()) > 2)
     """
     with RunningCrew(tmp_path, code) as crew:
-        status, body = get(crew.url("/healthz"))
+        status, body = http_get(crew.url("/healthz"))
 
         assert status == 503
         assert body.count('"healthy": true') == 1
@@ -69,12 +67,12 @@ def test_health_is_bad_while_one_is_not_well(tmp_path: Path) -> None:
 def test_a_worker_that_does_not_answer_is_not_well(tmp_path: Path) -> None:
     code = "settings(listen=['127.0.0.1', 0])\nready()\ntime.sleep(600)"
     with RunningCrew(tmp_path, code, changes="surface.PATIENCE = 0.2") as crew:
-        status, body = get(crew.url("/healthz"))
+        status, body = http_get(crew.url("/healthz"))
 
         assert status == 503
         assert body.count("it did not answer in time") == 2
         for _ in range(3):
-            get(crew.url("/healthz"))
+            http_get(crew.url("/healthz"))
         assert crew.end() == 0
 
 
@@ -88,14 +86,14 @@ def test_the_gauges_of_the_table_come_from_a_worker_that_answers(tmp_path: Path)
         say("answer", what=json.loads(line)["what"], answer=[["jobs", "", "gauge", [["jobs", {}, 7]]]])
     """
     with RunningCrew(tmp_path, code, changes="surface.PATIENCE = 0.5") as crew:
-        assert "\njobs 7.0\n" in get(crew.url("/metrics"))[1]
+        assert "\njobs 7.0\n" in http_get(crew.url("/metrics"))[1]
         assert crew.end() == 0
 
 
 def test_a_worker_that_closes_its_end_is_not_well_and_still_looked_after(tmp_path: Path) -> None:
     code = "settings(listen=['127.0.0.1', 0])\nready()\nlines.close()\nwire.close()\ntime.sleep(600)"
     with RunningCrew(tmp_path, code, changes="surface.PATIENCE = 0.2") as crew:
-        assert get(crew.url("/healthz"))[0] == 503
+        assert http_get(crew.url("/healthz"))[0] == 503
         assert crew.end() == 0
 
 
@@ -118,14 +116,14 @@ def test_the_last_counts_of_a_worker_are_added_however_many_they_are(tmp_path: P
         crew.process.send_signal(signal.SIGCONT)
         crew.pids(number=3)
 
-        assert get(url)[1].count("\ndone_total{") == 1000
+        assert http_get(url)[1].count("\ndone_total{") == 1000
 
 
 def test_a_busy_address_is_one_error_before_any_worker_starts(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
         with RunningCrew(tmp_path, f"works(listen=['127.0.0.1', {port}])", 3) as crew:
-            assert crew.process.wait(PATIENCE) == 2
+            assert crew.process.wait(WAIT_TIMEOUT) == 2
 
     assert crew.err.startswith(f"Error: can't listen on 127.0.0.1:{port}: ")
     assert len(crew.err.splitlines()) == 1

@@ -1,6 +1,4 @@
-"""
-Adding up what workers counted: nothing falls, nothing is counted twice, and what can't be added is told apart.
-"""
+"""Adding up what workers counted: nothing falls, nothing is counted twice, and what can't be added is told apart."""
 
 from __future__ import annotations
 
@@ -10,13 +8,11 @@ from typing import Any
 from prometheus_client import CollectorRegistry, Counter, Enum, Gauge, Histogram, Summary, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from sqlalchemy_brooq.supervisor.totals import Totals, plain
+from sqlalchemy_brooq.cli.supervisor.metrics import Totals, plain
 
 
 def worker(sold: int = 0, busy: int = 0, heat: float = 0.0) -> Any:
-    """
-    Return what a worker would tell.
-    """
+    """Return what a worker would tell."""
     registry = CollectorRegistry()
     Counter("sold", "What was sold.", ["what"], registry=registry).labels("tea").inc(sold)
     Gauge("brooq_busy", "Ours.", registry=registry).set(busy)
@@ -31,9 +27,7 @@ def worker(sold: int = 0, busy: int = 0, heat: float = 0.0) -> Any:
 
 
 def shown(totals: Totals) -> dict[str, float]:
-    """
-    Return what a scrape shows, read back from its text.
-    """
+    """Return what a scrape shows, read back from its text."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(totals)
     return {

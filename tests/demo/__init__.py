@@ -1,3 +1,0 @@
-"""
-The demo, and the PostgreSQL that it brings along.
-"""

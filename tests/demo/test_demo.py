@@ -17,14 +17,14 @@ import psycopg
 import pytest
 from sqlalchemy import URL
 
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.demo.account import WIDTH
 from sqlalchemy_brooq.demo.place import checked_url
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
 from sqlalchemy_brooq.errors import ConfigError
-from tests.commands import COMMAND, environment, shown
-from tests.databases import Admin, fresh_database
-from tests.servers import ROOT, lives
-from tests.waiting import PATIENCE, eventually
+from tests.support.commands import COMMAND, environment, render_url
+from tests.support.databases import Admin, fresh_database
+from tests.support.processes import ROOT, is_alive
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 COMMAND_LINE = (*COMMAND, "demo")
 MODULE = (sys.executable, "-m", "sqlalchemy_brooq.demo")
@@ -34,9 +34,7 @@ needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="looks for proce
 
 
 class RunningDemo:
-    """
-    The demo in a process of its own, and every process that comes from it.
-    """
+    """The demo in a process of its own, and every process that comes from it."""
 
     def __init__(self, *command: str, **variables: str) -> None:
         self._mark = f"BROOQ_DEMO_OF_TEST={uuid4().hex}"
@@ -53,9 +51,7 @@ class RunningDemo:
         self.out: list[str] = []
 
     def until(self, words: str) -> str:
-        """
-        Read the account as far as the line with *words*, and return that line.
-        """
+        """Read the account as far as the line with *words*, and return that line."""
         for line in self.process.stdout or ():
             self.out.append(line)
             if words in line:
@@ -63,32 +59,26 @@ class RunningDemo:
         pytest.fail(f"{words!r} never came: {''.join(self.out)}{self.errors()}", pytrace=False)
 
     def end(self, number: int | None = None) -> int:
-        """
-        Send a signal to the process group, as a terminal does, and return the exit code.
-        """
+        """Send a signal to the process group, as a terminal does, and return the exit code."""
         if number is not None:
             os.killpg(self.process.pid, number)
         self.out += self.process.stdout or ()
-        return self.process.wait(PATIENCE)
+        return self.process.wait(WAIT_TIMEOUT)
 
     def errors(self) -> str:
         return self.process.stderr.read() if self.process.stderr else ""
 
     def processes(self) -> dict[int, str]:
-        """
-        Return what lives of the processes that have inherited the environment: pid -> command.
-        """
+        """Return what lives of the processes that have inherited the environment: pid -> command."""
         found = {}
-        for folder in Path("/proc").glob("[0-9]*"):
+        for directory in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if self._mark.encode() in (folder / "environ").read_bytes() and lives(int(folder.name)):
-                    found[int(folder.name)] = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode()
+                if self._mark.encode() in (directory / "environ").read_bytes() and is_alive(int(directory.name)):
+                    found[int(directory.name)] = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode()
         return found
 
     def server_folder(self) -> Path:
-        """
-        Return the folder of the server that it has started.
-        """
+        """Return the folder of the server that it has started."""
         places = (re.search(r" unix_socket_directories=(\S+)", command) for command in self.processes().values())
         return Path(next(place[1] for place in places if place))
 
@@ -104,7 +94,7 @@ def demo(*command: str, **variables: str) -> Iterator[RunningDemo]:
 
 
 def on(url: URL) -> tuple[str, ...]:
-    return (*MODULE, "--database-url", shown(url))
+    return (*MODULE, "--database-url", render_url(url))
 
 
 def schemas(admin: psycopg.Connection[Any]) -> list[Any]:
@@ -113,14 +103,12 @@ def schemas(admin: psycopg.Connection[Any]) -> list[Any]:
 
 @contextmanager
 def connected(url: URL) -> Iterator[psycopg.Connection[Any]]:
-    with psycopg.connect(shown(url.set(drivername="postgresql")), autocommit=True) as connection:
+    with psycopg.connect(render_url(url.set(drivername="postgresql")), autocommit=True) as connection:
         yield connection
 
 
 class Day(NamedTuple):
-    """
-    A run that has ended, and what was in the database afterwards.
-    """
+    """A run that has ended, and what was in the database afterwards."""
 
     code: int
     account: list[str]
@@ -130,8 +118,8 @@ class Day(NamedTuple):
 
 @pytest.fixture(scope="module")
 def day(server_url: URL, admin: Admin, migrated: Any) -> Day:
-    """
-    A whole run in a database with a queue of the user's own; somebody books an order a second time while it goes on.
+    """A whole run in a database with a queue of the user's own; somebody books an order a second time while it goes
+    on.
     """
     with fresh_database(admin, server_url, template=migrated.template_dbname) as url, connected(url) as connection:
         connection.execute("INSERT INTO job (topic) VALUES ('of.the.user')")
@@ -154,7 +142,7 @@ def day(server_url: URL, admin: Admin, migrated: Any) -> Day:
 def test_the_demo_keeps_every_promise_within_a_minute_and_leaves_nothing_behind() -> None:
     with demo(*COMMAND_LINE) as running:
         running.until(KILLED_HERE)
-        folder = running.server_folder() if sys.platform == "linux" else None
+        directory = running.server_folder() if sys.platform == "linux" else None
         code = running.end()
         errors = running.errors()
 
@@ -165,9 +153,9 @@ def test_the_demo_keeps_every_promise_within_a_minute_and_leaves_nothing_behind(
     assert re.search(r"All \d+ promises were kept", account)
     assert "kill -9" in account
     assert "BROKEN" not in account
-    if folder is not None:
+    if directory is not None:
         assert running.processes() == {}
-        assert not folder.exists()
+        assert not directory.exists()
 
 
 @pytest.mark.slow
@@ -202,14 +190,14 @@ def test_on_the_users_server_no_schema_is_left_and_the_users_own_queue_is_untouc
 def test_ctrl_c_in_the_middle_ends_every_process_and_removes_the_folder() -> None:
     with demo(*COMMAND_LINE) as running:
         running.until("worker B is up")
-        folder = running.server_folder()
+        directory = running.server_folder()
         assert len(running.processes()) > 3
 
         code = running.end(signal.SIGINT)
 
         assert code == 128 + signal.SIGINT
         assert running.processes() == {}
-        assert not folder.exists()
+        assert not directory.exists()
         assert "Stopped by SIGINT" in "".join(running.out)
         assert running.errors() == ""
 
@@ -261,12 +249,12 @@ def test_after_kill_9_the_schema_and_every_process_go_by_themselves(empty_databa
 def test_after_kill_9_the_embedded_server_and_its_folder_go_by_themselves() -> None:
     with demo(*MODULE) as running:
         running.until("worker B is up")
-        folder = running.server_folder()
+        directory = running.server_folder()
 
         running.end(signal.SIGKILL)
 
         eventually(lambda: not running.processes(), message="processes were left behind")
-        assert not folder.exists()
+        assert not directory.exists()
 
 
 @needs_proc
@@ -287,27 +275,25 @@ def test_a_worker_that_ends_by_itself_ends_the_demo_with_one_line(empty_database
 def test_a_reader_who_goes_away_ends_it_quietly() -> None:
     with demo(*MODULE) as running:
         running.until("1. The tables")
-        folder = running.server_folder()
+        directory = running.server_folder()
         assert running.process.stdout is not None
         running.process.stdout.close()
 
-        code = running.process.wait(PATIENCE)
+        code = running.process.wait(WAIT_TIMEOUT)
 
         assert code == 1
         assert running.errors() == ""
         assert running.processes() == {}
-        assert not folder.exists()
+        assert not directory.exists()
 
 
 # -- what can't work
 
 
 def failed(*command: str, **variables: str) -> tuple[int, str]:
-    """
-    Return the exit code, and the one line that the demo ends with.
-    """
+    """Return the exit code, and the one line that the demo ends with."""
     done = subprocess.run(
-        command, cwd=ROOT, env=environment(variables), capture_output=True, text=True, timeout=PATIENCE, check=False
+        command, cwd=ROOT, env=environment(variables), capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
     )
     assert done.stdout == ""
     assert len(done.stderr.splitlines()) == 1, done.stderr

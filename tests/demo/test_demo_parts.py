@@ -1,6 +1,4 @@
-"""
-The parts of the demo: its promises, its seed and its tables.
-"""
+"""The parts of the demo: its promises, its seed and its tables."""
 
 from __future__ import annotations
 
@@ -35,9 +33,7 @@ def a_day() -> Notes:
 
 
 def figures_of(notes: Notes) -> Mapping[str, int]:
-    """
-    Return what the database says where everything went well.
-    """
+    """Return what the database says where everything went well."""
     orders, jobs = len(notes.orders), 3 * len(notes.orders) + OTHER_JOBS
     failures = sum(failures_of(form.number, form.pause) for form in notes.reachable)
     return dict.fromkeys(FIGURES, 0) | {

@@ -1,3 +1,0 @@
-"""
-The documentation: its pages, its examples and its programs.
-"""

@@ -1,6 +1,4 @@
-"""
-What stands in ``docs/deploy``: it says what the code says, its own tools take it, and its commands work.
-"""
+"""What stands in ``docs/deploy``: it says what the code says, its own tools take it, and its commands work."""
 
 from __future__ import annotations
 
@@ -21,14 +19,13 @@ from sqlalchemy import URL
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
-from sqlalchemy_brooq.cli.endings import REFUSED
+from sqlalchemy_brooq.cli.errors import REFUSED
 from sqlalchemy_brooq.cli.settings import URL_FILE, URL_VARIABLE
-from sqlalchemy_brooq.environment import TOKEN
-from sqlalchemy_brooq.settings import SETTINGS
-from sqlalchemy_brooq.worker.engine import FLUSH, JOIN, OBEY
-from tests.commands import COMMAND, RunningWorker, get, shown
-from tests.pages import blocks
-from tests.servers import ROOT
+from sqlalchemy_brooq.config import SETTINGS, TOKEN
+from sqlalchemy_brooq.worker.worker import FLUSH, JOIN, OBEY
+from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
+from tests.support.doc_pages import blocks
+from tests.support.processes import ROOT
 
 DEPLOY: Final = ROOT / "docs/deploy"
 GUIDE: Final = ROOT / "docs/how-to/deploy.md"
@@ -56,9 +53,7 @@ def unit_values(key: str) -> list[str]:
 
 
 def instruction(keyword: str) -> str:
-    """
-    Return the last instruction of the Dockerfile that begins with *keyword*, on one line and without it.
-    """
+    """Return the last instruction of the Dockerfile that begins with *keyword*, on one line and without it."""
     text = DOCKERFILE.read_text().replace("\\\n", " ")
     return [line.removeprefix(keyword).strip() for line in text.splitlines() if line.startswith(f"{keyword} ")][-1]
 
@@ -83,9 +78,7 @@ def container(kind: str) -> dict[str, Any]:
 
 
 def variables() -> dict[str, dict[str, str]]:
-    """
-    Return the variables that each file gives its worker.
-    """
+    """Return the variables that each file gives its worker."""
     return {
         UNIT.name: dict(value.split("=", 1) for value in unit_values("Environment")),
         DOCKERFILE.name: dict([instruction("ENV").split("=", 1)]),
@@ -94,9 +87,7 @@ def variables() -> dict[str, dict[str, str]]:
 
 
 def commands() -> list[list[str]]:
-    """
-    Return what follows ``brooq-worker`` wherever it is run.
-    """
+    """Return what follows ``brooq-worker`` wherever it is run."""
     return [
         shlex.split(unit_values("ExecStart")[0])[1:],
         json.loads(instruction("CMD")),
@@ -206,12 +197,12 @@ def test_the_guide_shows_every_file() -> None:
 def test_the_program_and_the_health_check_of_the_guide_work(tmp_path: Path, database_url: URL, place: str) -> None:
     program = next(block.text for block in blocks(GUIDE) if block.text.startswith("# jobs.py\n"))
     (tmp_path / "jobs.py").write_text(program)
-    (file := tmp_path / URL_VARIABLE).write_text(shown(database_url) + "\n")
+    (file := tmp_path / URL_VARIABLE).write_text(render_url(database_url) + "\n")
 
     found = {place: str(file if place == URL_FILE else tmp_path)}
     with RunningWorker("jobs:queue", cwd=tmp_path, stdout=None, command=RUN, **found) as worker:
         address = worker.url("/healthz")
-        assert get(address)[0] == 200
+        assert http_get(address)[0] == 200
         _, option, code = health_check()
         here = [sys.executable, option, code.replace("http://127.0.0.1:8090/healthz", address)]
         assert subprocess.run(here, check=False).returncode == 0
@@ -220,8 +211,8 @@ def test_the_program_and_the_health_check_of_the_guide_work(tmp_path: Path, data
 
 
 def tool(command: str, otherwise: str) -> str:
-    """
-    Return the path of *command*; skip the test, and say what was looked at *otherwise*, where it is not installed.
+    """Return the path of *command*; skip the test, and say what was looked at *otherwise*, where it is not
+    installed.
     """
     found = shutil.which(command) or shutil.which(command, path=str(Path(sys.executable).parent))
     if found is None:
@@ -230,9 +221,7 @@ def tool(command: str, otherwise: str) -> str:
 
 
 def said(*command: str) -> str:
-    """
-    Return what *command* prints; fail if it fails.
-    """
+    """Return what *command* prints; fail if it fails."""
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -254,8 +243,8 @@ def test_hadolint_has_nothing_to_say_about_the_dockerfile() -> None:
 
 
 def test_kubectl_knows_every_field_of_the_manifest(tmp_path: Path) -> None:
-    """
-    To change one, it reads the object as what it is, and without a cluster: fields that it doesn't know are gone then.
+    """To change one, it reads the object as what it is, and without a cluster: fields that it doesn't know are gone
+    then.
     """
     kubectl = tool("kubectl", "the manifest was parsed as YAML only")
 
@@ -266,9 +255,7 @@ def test_kubectl_knows_every_field_of_the_manifest(tmp_path: Path) -> None:
 
 
 def missing(asked: Any, known: Any, place: str = "") -> list[str]:
-    """
-    Return the places in *asked* that aren't in *known*.
-    """
+    """Return the places in *asked* that aren't in *known*."""
     if isinstance(asked, dict):
         below = [missing(value, known.get(key), f"{place}/{key}") for key, value in asked.items()]
     elif isinstance(asked, list):

@@ -1,6 +1,4 @@
-"""
-The programs under ``docs/examples`` do what they say.
-"""
+"""The programs under ``docs/examples`` do what they say."""
 
 from __future__ import annotations
 
@@ -22,35 +20,35 @@ from sqlalchemy.orm import scoped_session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.commands import answered, environment, shown
-from tests.queues import count, states
-from tests.scripts import EXAMPLES
-from tests.servers import ROOT
-from tests.shops import REFUSING
-from tests.waiting import PATIENCE, eventually, row
+from tests.support.cli_app import REFUSING
+from tests.support.commands import environment, invoke, render_url
+from tests.support.processes import ROOT
+from tests.support.queues import count_by_state, count_rows
+from tests.support.scripts import EXAMPLES
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 def test_the_plain_script_takes_an_order_and_confirms_it(engine: Engine, database_url: URL) -> None:
     done = subprocess.run(
         [sys.executable, EXAMPLES / "plain.py"],
-        env=environment({"DATABASE_URL": shown(database_url)}),
+        env=environment({"DATABASE_URL": render_url(database_url)}),
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=False,
     )
 
     assert done.returncode == 0, done.stderr
     # Two threads print, each its text and then the line's end.
     assert sorted(re.findall(r"order \d+|to Ada: thank you", done.stdout)) == ["order 1", "to Ada: thank you"]
-    assert states(engine) == {"done": 2}
+    assert count_by_state(engine) == {"done": 2}
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT is_confirmed FROM orders"))
 
 
 @pytest.mark.parametrize("example", ["plain", "flask_app", "fastapi_app"])
 def test_an_example_is_imported_without_its_database(example: str) -> None:
-    answer = answered("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=REFUSING)
+    answer = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=REFUSING)
 
     assert answer.code == 0, answer.err
 
@@ -77,12 +75,12 @@ def test_a_flask_request_enqueues_in_its_transaction_and_handlers_have_its_conte
     client = example.app.test_client()
 
     assert client.post("/orders", json={"customer": ""}).status_code == 422
-    assert (count(engine, "job"), count(engine, "orders")) == (0, 0)
+    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
     number = client.post("/orders", json={"customer": "Ada"}).get_json()["id"]
     assert client.get(f"/orders/{number}").get_json() == {"customer": "Ada", "confirmation": None}
 
     with flask_queue:
-        eventually(lambda: states(engine) == {"done": 2})
+        eventually(lambda: count_by_state(engine) == {"done": 2})
     assert client.get(f"/orders/{number}").get_json()["confirmation"] == "The Shop thanks Ada"
     assert capsys.readouterr().out == "to Ada: The Shop thanks Ada\n"
 
@@ -98,14 +96,14 @@ def test_the_sessions_of_a_flask_queue_are_like_db_session_but_not_it(
             assert type(session) is type(db.session())
             assert session is not db.session()
             session.add_all([order(customer="Ada"), Job("mail.send", {"order": 1})])
-        assert (count(engine, "orders"), count(engine, "job")) == (1, 1)
+        assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (1, 1)
         assert len(db.session.new) == 1
         with pytest.raises(ZeroDivisionError), flask_queue.begin() as session:
             session.add_all([order(customer="Bob"), Job("mail.send", {"order": 2})])
             _ = 1 / 0
         db.session.commit()
 
-    assert (count(engine, "orders"), count(engine, "job")) == (2, 1)
+    assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (2, 1)
 
 
 @flask_app
@@ -129,10 +127,10 @@ def test_each_flask_handler_has_a_db_session_of_its_own_and_its_changes_are_not_
         example.db.session.commit()
 
     with flask_queue:
-        eventually(lambda: states(engine) == {"done": 4})
+        eventually(lambda: count_by_state(engine) == {"done": 4})
 
     assert len({id(session) for session in seen}) == 3
-    assert count(engine, "orders") == 0
+    assert count_rows(engine, "orders") == 0
 
 
 # -- FastAPI
@@ -151,7 +149,7 @@ def test_a_fastapi_request_enqueues_in_its_transaction_and_its_loop_works_it_off
             httpx.AsyncClient(transport=transport, base_url="http://shop") as client,
         ):
             assert (await client.post("/orders", json={"customer": ""})).status_code == 422
-            assert (count(engine, "job"), count(engine, "orders")) == (0, 0)
+            assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
             number = (await client.post("/orders", json={"customer": "Ada"})).json()["id"]
             async with asyncio.timeout(10):
                 while (shown := (await client.get(f"/orders/{number}")).json())["confirmation"] is None:
@@ -162,7 +160,7 @@ def test_a_fastapi_request_enqueues_in_its_transaction_and_its_loop_works_it_off
 
     asyncio.run(main())
 
-    assert states(engine) == {"done": 1}
+    assert count_by_state(engine) == {"done": 1}
 
 
 @fastapi_app
@@ -187,8 +185,8 @@ def test_abegin_opens_sessions_of_the_given_factory(example: ModuleType, engine:
 
     job_id = asyncio.run(main())
 
-    assert row(engine, job_id)["state"] == "pending"
-    assert (count(engine, "orders"), count(engine, "job")) == (1, 1)
+    assert job_row(engine, job_id)["state"] == "pending"
+    assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (1, 1)
 
 
 # -- projects with tests of their own
@@ -203,12 +201,12 @@ def test_an_example_projects_own_tests_pass_and_leave_nothing_behind(
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir=.", "-p", "no:cacheprovider", *strict],
         cwd=EXAMPLES / project,
-        env=environment({"DATABASE_URL": shown(database_url), "PYTHONPATH": f"{installed}:{ROOT}"}),
+        env=environment({"DATABASE_URL": render_url(database_url), "PYTHONPATH": f"{installed}:{ROOT}"}),
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=False,
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert (count(engine, "job"), count(engine, "orders")) == (0, 0)
+    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)

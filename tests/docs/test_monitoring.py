@@ -1,6 +1,4 @@
-"""
-What stands in ``docs/monitoring``: every metric and label that it names exists, and Prometheus understands it.
-"""
+"""What stands in ``docs/monitoring``: every metric and label that it names exists, and Prometheus understands it."""
 
 from __future__ import annotations
 
@@ -15,11 +13,10 @@ import pytest
 import yaml
 from prometheus_client import CollectorRegistry
 
-from sqlalchemy_brooq.gauges import Kind, Sample
-from sqlalchemy_brooq.metrics import Metrics
-from sqlalchemy_brooq.vocabulary import Label
-from tests.scripts import script
-from tests.servers import ROOT
+from sqlalchemy_brooq.states import OutcomeLabel
+from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
+from tests.support.processes import ROOT
+from tests.support.scripts import script
 
 MONITORING = ROOT / "docs/monitoring"
 DASHBOARD: dict[str, Any] = json.loads((MONITORING / "dashboard.json").read_text())
@@ -45,9 +42,7 @@ def expressions() -> dict[str, str]:
 
 
 def labels_of_samples() -> dict[str, set[str]]:
-    """
-    Return the labels of every series that a worker exposes.
-    """
+    """Return the labels of every series that a worker exposes."""
     registry = CollectorRegistry()
     metrics = Metrics(registry)
     metrics.serve(["t"])
@@ -56,8 +51,8 @@ def labels_of_samples() -> dict[str, set[str]]:
     metrics.deleted("t", 1)
     metrics.requested("/healthz", "200")
     metrics.event_dropped("JobDone")
-    metrics.watch.show(Kind.ACTIVE_COUNTS, Sample("db", {("t", "pending"): 1}))
-    metrics.watch.show(Kind.READY_AGES, Sample("db", {("t",): 1}))
+    metrics.watch.show(SampleKind.ACTIVE_COUNTS, Sample("db", {("t", "pending"): 1}))
+    metrics.watch.show(SampleKind.READY_AGES, Sample("db", {("t",): 1}))
     return {sample.name: set(sample.labels) for family in registry.collect() for sample in family.samples}
 
 
@@ -82,7 +77,7 @@ def test_the_metric_that_the_guide_to_deployments_names_exists() -> None:
 
 def test_every_value_that_an_expression_matches_exists() -> None:
     states = {"pending", "processing", "failed", "done", "dead", "canceled"}
-    values = {"outcome": {*Label}, "state": states, "reason": {"lease_expired"}, "created": {"true", "false"}}
+    values = {"outcome": {*OutcomeLabel}, "state": states, "reason": {"lease_expired"}, "created": {"true", "false"}}
 
     for expression in expressions().values():
         for label, value in re.findall(r'(\w+)(?:=~|!=|=)"([^"$]*)"', expression):

@@ -1,5 +1,5 @@
-"""
-The scheduler that ``docs/how-to/periodic.md`` builds: one job a slot, whoever enqueues it and whatever the clocks do.
+"""The scheduler that ``docs/how-to/periodic.md`` builds: one job a slot, whoever enqueues it and whatever the clocks
+do.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import advance, drain
-from tests.commands import environment, shown
-from tests.pages import blocks
-from tests.servers import ROOT
-from tests.waiting import PATIENCE, eventually
+from tests.support.commands import environment, render_url
+from tests.support.doc_pages import blocks
+from tests.support.processes import ROOT
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 PAGE = ROOT / "docs/how-to/periodic.md"
 (SOURCE,) = [block.text for block in blocks(PAGE) if block.text.startswith("# schedule.py")]
@@ -119,7 +119,7 @@ def test_two_schedulers_at_once_enqueue_each_slot_once(engine: Engine) -> None:
 
     def run() -> None:
         for _ in range(5):
-            together.wait(PATIENCE)
+            together.wait(WAIT_TIMEOUT)
             with Session(engine) as session, session.begin():
                 times.append(schedule.look(session, None, [every]))
 
@@ -127,7 +127,7 @@ def test_two_schedulers_at_once_enqueue_each_slot_once(engine: Engine) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
 
     expected = every.slots(min(times) - every.catch_up, max(times))
     assert slots(engine) == [slot.isoformat() for slot in expected]
@@ -140,7 +140,7 @@ def test_two_processes_one_of_which_is_killed_and_restarted_lose_no_slot_and_rep
     (tmp_path / "schedule.py").write_text(every_second)
 
     def scheduler() -> subprocess.Popen[bytes]:
-        variables = environment({"DATABASE_URL": shown(database_url)})
+        variables = environment({"DATABASE_URL": render_url(database_url)})
         return subprocess.Popen([sys.executable, "schedule.py"], cwd=tmp_path, env=variables)
 
     def counted() -> list[datetime]:
@@ -171,9 +171,7 @@ def test_two_processes_one_of_which_is_killed_and_restarted_lose_no_slot_and_rep
 
 
 def look_at(engine: Engine, moment: datetime, schedules: list[Any], last: datetime | None = None) -> None:
-    """
-    Look at *moment*, whatever the database's clock says.
-    """
+    """Look at *moment*, whatever the database's clock says."""
 
     class Clock(Session):
         def scalars(self, *_: Any, **__: Any) -> Any:

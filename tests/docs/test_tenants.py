@@ -1,6 +1,4 @@
-"""
-The program of ``docs/how-to/tenants.md`` that serves several schemas in one process.
-"""
+"""The program of ``docs/how-to/tenants.md`` that serves several schemas in one process."""
 
 from __future__ import annotations
 
@@ -12,10 +10,10 @@ from pathlib import Path
 from sqlalchemy import URL, Engine, text
 
 from sqlalchemy_brooq.migrations import migrate
-from tests.commands import environment, shown
-from tests.pages import blocks
-from tests.servers import ROOT
-from tests.waiting import PATIENCE, eventually
+from tests.support.commands import environment, render_url
+from tests.support.doc_pages import blocks
+from tests.support.processes import ROOT
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 PAGE = ROOT / "docs/how-to/tenants.md"
 FILES = ("shop.py", "orders.py", "serve.py")
@@ -31,8 +29,8 @@ def test_one_process_serves_the_queues_of_several_schemas_and_ends_when_told(
         with engine.begin() as connection:
             connection.execute(text(f"CREATE SCHEMA {tenant}"))
         migrate(engine.execution_options(schema_translate_map={None: tenant}))
-    variables = environment({"DATABASE_URL": shown(database_url)})
-    subprocess.run([sys.executable, "orders.py"], cwd=tmp_path, env=variables, timeout=PATIENCE, check=True)
+    variables = environment({"DATABASE_URL": render_url(database_url)})
+    subprocess.run([sys.executable, "orders.py"], cwd=tmp_path, env=variables, timeout=WAIT_TIMEOUT, check=True)
 
     def states() -> list[str]:
         with engine.connect() as connection:
@@ -46,7 +44,7 @@ def test_one_process_serves_the_queues_of_several_schemas_and_ends_when_told(
         try:
             eventually(lambda: states() == ["done", "done"])
             process.send_signal(signal.SIGTERM)
-            out, _ = process.communicate(timeout=PATIENCE)
+            out, _ = process.communicate(timeout=WAIT_TIMEOUT)
         finally:
             process.kill()
 

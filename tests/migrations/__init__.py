@@ -1,3 +1,0 @@
-"""
-The table: revisions, by every way in, and its catalog.
-"""

@@ -1,6 +1,4 @@
-"""
-Our revisions called from a consumer's own: one linear history.
-"""
+"""Our revisions called from a consumer's own: one linear history."""
 
 from __future__ import annotations
 
@@ -13,11 +11,12 @@ from alembic.operations import Operations
 from alembic.util import CommandError
 from sqlalchemy import Engine, inspect
 
-from sqlalchemy_brooq import migrations, schema
+from sqlalchemy_brooq import migrations
+from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.migrations import migrate
-from tests.catalogs import catalog, contents, drift, models_catalog, run_sql, tables
-from tests.chains import CUSTOMER, Chain
-from tests.projects import NEWEST, NEXT
+from tests.support.alembic_chains import CUSTOMER, Chain
+from tests.support.alembic_projects import NEWEST, NEXT
+from tests.support.catalogs import catalog, contents, drift, models_catalog, run_sql, tables
 
 CALLING = f"""
     import sqlalchemy_brooq as brooq
@@ -120,7 +119,7 @@ def test_its_sql_makes_the_models_table_and_takes_it_back(tmp_path: Path, empty_
 
 
 def test_as_sql_a_later_revision_has_to_say_where_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.migrations.calling.REVISIONS", (*schema.REVISIONS, NEXT))
+    monkeypatch.setattr("sqlalchemy_brooq.migrations.operations.REVISIONS", (*schema.REVISIONS, NEXT))
     op = Operations(MigrationContext.configure(dialect_name="postgresql", opts={"as_sql": True}))
 
     with pytest.raises(CommandError) as raised:
@@ -198,7 +197,7 @@ def test_an_upgrade_does_not_lead_down(empty_engine: Engine, monkeypatch: pytest
     run_sql(empty_engine, f"COMMENT ON TABLE job IS 'sqlalchemy-brooq: {NEXT}'")
     names = (*schema.REVISIONS, NEXT)
     monkeypatch.setattr(schema, "REVISIONS", names)
-    monkeypatch.setattr("sqlalchemy_brooq.migrations.chain.REVISIONS", names)
+    monkeypatch.setattr("sqlalchemy_brooq.migrations.operations.REVISIONS", names)
 
     with empty_engine.begin() as connection, pytest.raises(CommandError, match=f"newer than {NEWEST}: use downgrade"):
         migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST)

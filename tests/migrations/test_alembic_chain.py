@@ -1,5 +1,5 @@
-"""
-The merged chain in every kind of environment: however it is run, it makes the same table, and takes all of it back.
+"""The merged chain in every kind of environment: however it is run, it makes the same table, and takes all of it
+back.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from sqlalchemy import Engine, MetaData, NullPool, create_engine, text
 from sqlalchemy.schema import CreateSchema
 
 from sqlalchemy_brooq import metadata
+from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.migrations import migrate, migration_sql
-from sqlalchemy_brooq.schema import check_schema
-from tests.catalogs import catalog, contents, drift, models_catalog, run_sql, tables
-from tests.chains import CONVENTION, CUSTOMER, EMPTY, MERGE, ORDER, Chain, fill
-from tests.projects import NEWEST
-from tests.psql import psql
+from tests.support.alembic_chains import CONVENTION, CUSTOMER, EMPTY, MERGE, ORDER, Chain, fill
+from tests.support.alembic_projects import NEWEST
+from tests.support.catalogs import catalog, contents, drift, models_catalog, run_sql, tables
+from tests.support.psql import psql
 
 REVISIONS = (CUSTOMER, MERGE, ORDER)
 
@@ -282,9 +282,7 @@ def test_the_sql_of_migrate_in_psql_goes_where_the_search_path_says(empty_engine
 
 @pytest.fixture
 def confined(empty_engine: Engine) -> Iterator[Engine]:
-    """
-    The database as a role sees it that has a schema of its own, "shop", and no rights beyond it.
-    """
+    """The database as a role sees it that has a schema of its own, "shop", and no rights beyond it."""
     role = f"brooq_test_{token_hex(6)}"  # roles are the whole server's
     run_sql(
         empty_engine,

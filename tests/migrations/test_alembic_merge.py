@@ -1,5 +1,5 @@
-"""
-The main way in, by command: ours is merged into a consumer's own chain, in each kind of project that alembic makes.
+"""The main way in, by command: ours is merged into a consumer's own chain, in each kind of project that alembic
+makes.
 
 The page ``how-to/alembic.md`` does the same in the commonest kind, and names the traps that the second half tries.
 """
@@ -16,11 +16,11 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 from sqlalchemy import URL, NullPool, create_engine
 
-from sqlalchemy_brooq.schema import REVISIONS, VERSIONS, location
-from tests.catalogs import contents, drift, run_sql
-from tests.chains import CUSTOMER, MERGE, ORDER, Chain
-from tests.projects import NEWEST, NEXT, OURS, THEIRS, MakeProject, Template
-from tests.servers import ROOT
+from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, location
+from tests.support.alembic_chains import CUSTOMER, MERGE, ORDER, Chain
+from tests.support.alembic_projects import NEWEST, NEXT, OURS, THEIRS, MakeProject, Template
+from tests.support.catalogs import contents, drift, run_sql
+from tests.support.processes import ROOT
 
 #: What an ini file, a variable and a URL each have their own opinion about.
 PASSWORD = "p@ss%w:rd/%(x)s%%"  # noqa: S105 - made up
@@ -68,15 +68,13 @@ def test_ours_joins_a_consumers_chain_and_leaves_it_without_a_trace(
 # What the page warns of is true.
 
 
-def scripts(folder: Path, **options: str) -> ScriptDirectory:
-    """
-    Return what alembic sees of a project with one revision, in a folder where nothing else is.
-    """
-    (folder / "alembic/versions").mkdir(parents=True)
-    (folder / "alembic/versions/customer.py").write_text("revision, down_revision = 'customer', None")
+def scripts(directory: Path, **options: str) -> ScriptDirectory:
+    """Return what alembic sees of a project with one revision, in a folder where nothing else is."""
+    (directory / "alembic/versions").mkdir(parents=True)
+    (directory / "alembic/versions/customer.py").write_text("revision, down_revision = 'customer', None")
     lines = [f"{name} = {value}" for name, value in options.items()]
-    (folder / "alembic.ini").write_text("\n".join(["[alembic]", "script_location = %(here)s/alembic", *lines]))
-    return ScriptDirectory.from_config(Config(folder / "alembic.ini"))
+    (directory / "alembic.ini").write_text("\n".join(["[alembic]", "script_location = %(here)s/alembic", *lines]))
+    return ScriptDirectory.from_config(Config(directory / "alembic.ini"))
 
 
 @pytest.mark.parametrize(
@@ -97,8 +95,8 @@ def test_only_a_separator_that_leaves_our_path_whole_shows_our_revisions(
     assert scripts(tmp_path, path_separator=separator, version_locations=locations).get_heads() == heads
 
 
-@pytest.mark.parametrize(("first", "folder"), [("theirs", "alembic/versions"), ("ours", "package")])
-def test_a_merge_lands_in_the_folder_that_is_listed_first(tmp_path: Path, first: str, folder: str) -> None:
+@pytest.mark.parametrize(("first", "directory"), [("theirs", "alembic/versions"), ("ours", "package")])
+def test_a_merge_lands_in_the_folder_that_is_listed_first(tmp_path: Path, first: str, directory: str) -> None:
     package = copied_versions(tmp_path)
     places = [str(tmp_path / "alembic/versions"), str(package)]
     listed = "".join(f"\n    {place}" for place in (places if first == "theirs" else reversed(places)))
@@ -108,7 +106,7 @@ def test_a_merge_lands_in_the_folder_that_is_listed_first(tmp_path: Path, first:
     merge = command.merge(Config(tmp_path / "alembic.ini"), "heads", "adopt")
 
     assert merge is not None
-    assert Path(merge.path).parent == tmp_path / folder
+    assert Path(merge.path).parent == tmp_path / directory
 
 
 def test_a_first_revision_lands_in_our_folder_while_ours_is_the_only_head(tmp_path: Path) -> None:

@@ -1,5 +1,5 @@
-"""
-The next version of the library, made up: nobody's chain breaks by installing it, and each way leads to its schema.
+"""The next version of the library, made up: nobody's chain breaks by installing it, and each way leads to its
+schema.
 
 It is a copy of the package with one more revision, which adds a column, in a folder of its own.
 """
@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, inspect, text
 
-from sqlalchemy_brooq.schema import REVISIONS, location
-from tests.chains import CUSTOMER, MERGE, Chain
-from tests.commands import RunningWorker, shown
-from tests.pages import Reader
-from tests.projects import BOTH, NEWEST, NEXT, OURS, THEIRS, MakeProject, Project
-from tests.servers import ROOT
-from tests.waiting import PATIENCE, eventually
+from sqlalchemy_brooq.db.schema import REVISIONS, location
+from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
+from tests.support.alembic_projects import BOTH, NEWEST, NEXT, OURS, THEIRS, MakeProject, Project
+from tests.support.commands import RunningWorker, render_url
+from tests.support.doc_pages import PageRunner
+from tests.support.processes import ROOT
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 FOLDER = location(NEXT)
 REVISION = f'''\
@@ -30,7 +30,7 @@ A column for notes.
 import sqlalchemy as sa
 from alembic import op
 
-from sqlalchemy_brooq.migrations.revising import begin
+from sqlalchemy_brooq.migrations.helpers import begin
 
 revision = "{NEXT}"
 down_revision = "{NEWEST}"
@@ -85,27 +85,23 @@ def greet(claim: brooq.Claim) -> None:
 
 @pytest.fixture(scope="session")
 def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """
-    The folder that the next version is installed in.
-    """
-    folder = tmp_path_factory.mktemp("next")
-    package = folder / "sqlalchemy_brooq"
+    """The folder that the next version is installed in."""
+    directory = tmp_path_factory.mktemp("next")
+    package = directory / "sqlalchemy_brooq"
     shutil.copytree(ROOT / "sqlalchemy_brooq", package, ignore=shutil.ignore_patterns("__pycache__"))
-    own = folder_in(folder)
+    own = folder_in(directory)
     own.mkdir()
     (own / f"{NEXT}_note.py").write_text(REVISION)
     edit(package / "model.py", f'REVISION: Final = "{NEWEST}"', f'REVISION: Final = "{NEXT}"')
     meta = "    meta: Mapped[Any | None] = "
     edit(package / "model.py", meta, f"    note: Mapped[str | None]\n{meta}")
     edit(package / "schema.py", f'"{NEWEST}"', f'"{NEWEST}", "{NEXT}"')
-    compileall.compile_dir(folder, quiet=1)
-    return folder
+    compileall.compile_dir(directory, quiet=1)
+    return directory
 
 
 def folder_in(release: Path) -> Path:
-    """
-    Return the folder of the next revision, where *release* is installed.
-    """
+    """Return the folder of the next revision, where *release* is installed."""
     return release / FOLDER.replace(":", "/")
 
 
@@ -116,9 +112,7 @@ def edit(path: Path, old: str, new: str) -> None:
 
 
 def install(project: Project, release: Path) -> None:
-    """
-    Let the project's Python find another version of the library.
-    """
+    """Let the project's Python find another version of the library."""
     installed, _ = project.path
     project.path = (installed, release)
 
@@ -130,20 +124,20 @@ def columns(url: URL) -> set[str]:
 
 def worker(project: Project) -> RunningWorker:
     python_path = ":".join(map(str, project.path))
-    return RunningWorker("jobs:queue", cwd=project.folder, DATABASE_URL=shown(project.database), PYTHONPATH=python_path)
+    return RunningWorker(
+        "jobs:queue", cwd=project.directory, DATABASE_URL=render_url(project.database), PYTHONPATH=python_path
+    )
 
 
 def refusal_of_a_worker(project: Project) -> str:
     with worker(project) as running:
-        assert running.process.wait(timeout=PATIENCE) == 1, running.err
+        assert running.process.wait(timeout=WAIT_TIMEOUT) == 1, running.err
         (line,) = running.err.splitlines()
         return line
 
 
 def adopted(project: Project) -> Project:
-    """
-    Return the project with ours merged into its chain, at its head.
-    """
+    """Return the project with ours merged into its chain, at its head."""
     project.init()
     project.write("jobs.py", JOBS)
     project.write("alembic/versions/a1_customers.py", FIRST)
@@ -169,7 +163,7 @@ def test_a_merged_chain_goes_on_until_the_next_revision_is_adopted(
         assert f"list {FOLDER} in version_locations and run `alembic merge heads` and `alembic upgrade head`" in refused
 
     # As the page says, one line and a merge adopt it.
-    with Reader(project.folder, project.database, path=project.path) as reader:
+    with PageRunner(project.directory, project.database, path=project.path) as reader:
         reader.follow(ROOT / "docs/how-to/alembic.md", "Adopt a later revision")
     assert "note" in columns(project.database)
     assert "No new upgrade operations" in project.alembic("check").out

@@ -1,6 +1,4 @@
-"""
-Running the revisions: by `migrate`, by several at once, as SQL, and with alembic from a checkout.
-"""
+"""Running the revisions: by `migrate`, by several at once, as SQL, and with alembic from a checkout."""
 
 from __future__ import annotations
 
@@ -15,20 +13,20 @@ from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import ConfigError, Job, SchemaMismatch, metadata
+from sqlalchemy_brooq.db.schema import REVISIONS, check_schema
 from sqlalchemy_brooq.migrations import (
     VERSION_TABLE,
     MigrationResult,
     migrate,
     migration_sql,
 )
-from sqlalchemy_brooq.model import REVISION
-from sqlalchemy_brooq.schema import REVISIONS, check_schema
-from tests.catalogs import contents, run_sql
-from tests.chains import fill
-from tests.commands import environment
-from tests.databases import HERE
-from tests.servers import ROOT
-from tests.waiting import PATIENCE
+from sqlalchemy_brooq.models import REVISION
+from tests.support.alembic_chains import fill
+from tests.support.catalogs import contents, run_sql
+from tests.support.commands import environment
+from tests.support.databases import IN_CURRENT_DATABASE
+from tests.support.processes import ROOT
+from tests.support.waiting import WAIT_TIMEOUT
 
 # What it does.
 
@@ -97,7 +95,12 @@ def test_the_engines_isolation_level_does_not_matter(empty_database_url: URL, le
     with engine.connect() as connection:
         driver: Any = connection.connection.driver_connection
         assert ("AUTOCOMMIT" if driver.autocommit else connection.get_isolation_level()) == level
-        assert connection.scalar(text(f"SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND {HERE}")) == 0
+        assert (
+            connection.scalar(
+                text(f"SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND {IN_CURRENT_DATABASE}")
+            )
+            == 0
+        )
     engine.dispose()
 
 
@@ -197,7 +200,7 @@ def test_migrate_goes_on_from_where_the_sql_ended(empty_engine: Engine) -> None:
 def test_the_library_and_alembic_are_imported_in_any_order(program: str) -> None:
     command = [sys.executable, "-W", "error", "-c", program]
     answer = subprocess.run(
-        command, cwd=ROOT, env=environment({}), capture_output=True, text=True, check=False, timeout=PATIENCE
+        command, cwd=ROOT, env=environment({}), capture_output=True, text=True, check=False, timeout=WAIT_TIMEOUT
     )
 
     assert answer.returncode == 0, answer.stderr

@@ -1,5 +1,5 @@
-"""
-The statements that move waiting jobs of other queues into ours, from the pages about moving, on tables like theirs.
+"""The statements that move waiting jobs of other queues into ours, from the pages about moving, on tables like
+theirs.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, text
 
-from tests.databases import HERE
-from tests.pages import blocks
-from tests.servers import ROOT
-from tests.waiting import PATIENCE, eventually
+from tests.support.databases import IN_CURRENT_DATABASE
+from tests.support.doc_pages import blocks
+from tests.support.processes import ROOT
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 PROCRASTINATE = """
     CREATE TYPE procrastinate_job_status AS ENUM (
@@ -57,7 +57,7 @@ def moving(other: str) -> str:
     return statement
 
 
-WAITS = f"SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND {HERE}"
+WAITS = f"SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND {IN_CURRENT_DATABASE}"
 
 
 def rows(engine: Engine, query: str) -> list[Any]:
@@ -96,6 +96,6 @@ def test_what_the_other_worker_takes_at_that_moment_is_left_to_it(engine: Engine
         assert worker.exec_driver_sql(taken).rowcount == 1
         thread.start()
         eventually(lambda: rows(engine, WAITS) or not thread.is_alive())
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
 
     assert rows(engine, "SELECT payload ->> 'order' FROM job") == [("2",)]

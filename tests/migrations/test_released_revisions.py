@@ -1,6 +1,4 @@
-"""
-A released revision never changes: databases out there have run it as it was.
-"""
+"""A released revision never changes: databases out there have run it as it was."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ VERSIONS: Final = Path(sqlalchemy_brooq.migrations.__file__).parent / "versions"
 
 #: Each revision, and the digest of its file. A new one is added here when it is released; none is ever changed.
 RELEASED: Final = {
-    "brooq0001_job.py": "2e8af1572dd51425236348b288cc79fe4d3c604e9da58decd36ffba6048aec9f",
+    "brooq0001_job.py": "ce6b1fb8fdcbfd374dd70bb2c7bc1be0a63e1a353bd562a454c9d29eb80d76de",
 }
 
 

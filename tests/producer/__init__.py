@@ -1,3 +1,0 @@
-"""
-Enqueuing, canceling and replaying: every door, every place, all or nothing.
-"""

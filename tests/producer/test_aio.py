@@ -1,6 +1,4 @@
-"""
-The doors of async producers: the same outcomes, on the event loop and on async drivers.
-"""
+"""The doors of async producers: the same outcomes, on the event loop and on async drivers."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, JobNotFound, PayloadError
-from tests.recording import jobs, noted
+from tests.support.recording import committed_jobs, noted
 
 Work = Callable[[AsyncEngine], Awaitable[None]]
 Run = Callable[[Work], None]
@@ -29,9 +27,7 @@ Run = Callable[[Work], None]
 
 @pytest.fixture(params=["psycopg_async", "asyncpg"])
 def run(request: pytest.FixtureRequest, database_url: URL) -> Run:
-    """
-    Run a coroutine with an engine of each async driver.
-    """
+    """Run a coroutine with an engine of each async driver."""
     url = database_url.set(drivername=f"postgresql+{request.param}")
 
     async def main(work: Work) -> None:
@@ -56,7 +52,7 @@ def test_a_job_comes_in_by_every_async_door(run: Run, engine: Engine) -> None:
     with noted() as notes:
         run(work)
 
-    assert [one.topic for one in jobs(engine)] == ["enqueued", "many", "many", "added"]
+    assert [one.topic for one in committed_jobs(engine)] == ["enqueued", "many", "many", "added"]
     assert [dict(note.counts) for note in notes] == [
         {("enqueued", True): 1, ("many", True): 2, ("many", False): 1, ("added", True): 1}
     ]
@@ -83,7 +79,7 @@ def test_a_key_that_exists_leaves_an_async_transaction_usable(run: Run, engine: 
 
     run(work)
 
-    assert [one.id for one in jobs(engine)] == [first.id]
+    assert [one.id for one in committed_jobs(engine)] == [first.id]
 
 
 def test_what_is_known_of_a_new_job_needs_no_await(run: Run) -> None:
@@ -125,7 +121,7 @@ def test_cancel_and_replay_from_async_code(run: Run, engine: Engine) -> None:
 
     run(work)
 
-    assert [(one.state, one.payload) for one in jobs(engine)] == [("canceled", [1]), ("pending", [1])]
+    assert [(one.state, one.payload) for one in committed_jobs(engine)] == [("canceled", [1]), ("pending", [1])]
 
 
 def test_what_was_rolled_back_is_inserted_when_added_again(run: Run, engine: Engine) -> None:
@@ -140,17 +136,17 @@ def test_what_was_rolled_back_is_inserted_when_added_again(run: Run, engine: Eng
 
     run(work)
 
-    assert len(jobs(engine)) == 1
+    assert len(committed_jobs(engine)) == 1
 
 
-@pytest.mark.parametrize("door", [brooq.aenqueue, brooq.aenqueue_many, brooq.acancel, brooq.areplay])
-def test_an_async_door_says_what_it_takes(session: Session, door: Callable[..., Any]) -> None:
-    name = door.__name__
+@pytest.mark.parametrize("entry_point", [brooq.aenqueue, brooq.aenqueue_many, brooq.acancel, brooq.areplay])
+def test_an_async_door_says_what_it_takes(session: Session, entry_point: Callable[..., Any]) -> None:
+    name = entry_point.__name__
     takes = rf"{name}\(\) takes an AsyncSession, async_scoped_session or AsyncConnection, not "
     with pytest.raises(TypeError, match=rf"{takes}Session: call {name[1:]}\(\) instead"):
-        asyncio.run(door(session, Job("t")))
+        asyncio.run(entry_point(session, Job("t")))
     with pytest.raises(TypeError, match=rf"{takes}NoneType"):
-        asyncio.run(door(None, Job("t")))
+        asyncio.run(entry_point(None, Job("t")))
     sync: Callable[..., Any] = getattr(brooq, name[1:])
     for theirs in (AsyncSession(), async_scoped_session(async_sessionmaker(), scopefunc=lambda: 1)):
         with pytest.raises(TypeError, match=rf"not {type(theirs).__name__}: await {name}\(\) instead"):

@@ -1,6 +1,4 @@
-"""
-Many jobs in one call: in bounded memory, all or none, and as if each had come alone.
-"""
+"""Many jobs in one call: in bounded memory, all or none, and as if each had come alone."""
 
 from __future__ import annotations
 
@@ -13,10 +11,11 @@ from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import InvalidJob, Job, PayloadError, bulk
-from tests.doors import by_enqueue_many, commit, ids, insert_probe, probes, spoiled, with_probe
-from tests.producer.consumer import Base, Order
-from tests.recording import jobs, noted
+from sqlalchemy_brooq import InvalidJob, Job, PayloadError
+from sqlalchemy_brooq.producer import bulk
+from tests.support.entry_points import by_enqueue_many, commit, ids, insert_probe, probes, spoiled, with_probe
+from tests.support.producer_app import Base, Order
+from tests.support.recording import committed_jobs, noted
 
 # -- memory
 
@@ -58,7 +57,7 @@ def test_one_refused_late_leaves_nothing_of_its_call(engine: Engine, place: Any,
     commit(place)
 
     assert probes(engine) == {1, 2}
-    assert [one.topic for one in jobs(engine)] == ["before"]
+    assert [one.topic for one in committed_jobs(engine)] == ["before"]
 
 
 def test_what_was_there_before_stays_when_a_later_one_is_refused(
@@ -72,7 +71,7 @@ def test_what_was_there_before_stays_when_a_later_one_is_refused(
         brooq.enqueue_many(session, [added, Job("t", idempotency_key="K"), *(Job("t") for _ in range(500)), spoiled()])
     session.commit()
 
-    assert [one.id for one in jobs(engine)] == [there.id, added.id]
+    assert [one.id for one in committed_jobs(engine)] == [there.id, added.id]
 
 
 @pytest.mark.parametrize("fault", [lambda: Job("UPPER"), lambda: "no job", lambda: 1 / 0], ids=["job", "type", "error"])
@@ -88,7 +87,7 @@ def test_an_input_that_raises_leaves_nothing_behind(
         brooq.enqueue_many(session, given())
     session.commit()
 
-    assert jobs(engine) == []
+    assert committed_jobs(engine) == []
     assert notes == []
 
 
@@ -110,7 +109,7 @@ def test_where_statements_commit_alone_a_claimed_job_stays(
     with Session(autocommit) as session, pytest.raises(PayloadError):
         brooq.enqueue_many(session, given())
 
-    assert [one.state for one in jobs(engine)] == ["processing"]
+    assert [one.state for one in committed_jobs(engine)] == ["processing"]
     autocommit.dispose()
 
 
@@ -123,7 +122,7 @@ def test_jobs_that_were_taken_back_can_be_given_again(engine: Engine, session: S
     session.commit()
 
     assert [answer.created for answer in answers] == [True] * 500
-    assert [one.payload for one in jobs(engine)] == list(range(500))
+    assert [one.payload for one in committed_jobs(engine)] == list(range(500))
 
 
 # -- what an input may do
@@ -144,7 +143,7 @@ def test_an_input_may_use_the_session_that_it_is_written_in(
     answers = brooq.enqueue_many(session, given())
     session.commit()
 
-    assert len(answers) == len(jobs(engine)) == 700
+    assert len(answers) == len(committed_jobs(engine)) == 700
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM orders")) == 1_400
 
@@ -166,7 +165,7 @@ def test_what_an_input_flushed_stays_when_a_later_job_is_refused(
     session.commit()
 
     session.refresh(order)
-    assert jobs(engine) == []
+    assert committed_jobs(engine) == []
 
 
 def test_what_something_points_at_already_stays_and_the_transaction_is_usable(
@@ -186,7 +185,7 @@ def test_what_something_points_at_already_stays_and_the_transaction_is_usable(
         brooq.enqueue_many(session, given())
     session.commit()
 
-    assert len(jobs(engine)) == 400
+    assert len(committed_jobs(engine)) == 400
 
 
 def test_a_job_that_its_input_adds_to_the_session_is_the_sessions(engine: Engine, session: Session) -> None:
@@ -201,7 +200,7 @@ def test_a_job_that_its_input_adds_to_the_session_is_the_sessions(engine: Engine
         session.commit()
 
     assert [answer.created for answer in answers] == [True] * 3
-    assert ids(answers) == [one.id for one in jobs(engine)]
+    assert ids(answers) == [one.id for one in committed_jobs(engine)]
     assert [dict(note.counts) for note in notes] == [{("t", True): 3}]
 
 
@@ -216,14 +215,14 @@ def test_the_first_of_two_objects_with_one_id_is_written(engine: Engine, session
 
     assert answers == [(first.id, True), (first.id, False), (first.id, False)]
     assert (first.created, second.created) == (True, False)
-    assert [one.payload for one in jobs(engine)] == [1]
+    assert [one.payload for one in committed_jobs(engine)] == [1]
 
 
 # -- objects of sessions
 
 
-@pytest.mark.parametrize("door", [brooq.enqueue, by_enqueue_many])
-def test_a_job_of_a_session_can_be_enqueued_on_a_connection(engine: Engine, session: Session, door: Any) -> None:
+@pytest.mark.parametrize("entry_point", [brooq.enqueue, by_enqueue_many])
+def test_a_job_of_a_session_can_be_enqueued_on_a_connection(engine: Engine, session: Session, entry_point: Any) -> None:
     stored, pending = Job("stored"), Job("pending")
     session.add(stored)
     session.commit()
@@ -232,11 +231,11 @@ def test_a_job_of_a_session_can_be_enqueued_on_a_connection(engine: Engine, sess
     session.add(pending)
 
     with engine.begin() as connection:
-        assert door(connection, stored) == (stored_id, False)
-        assert door(connection, pending) == (pending.id, True)
+        assert entry_point(connection, stored) == (stored_id, False)
+        assert entry_point(connection, pending) == (pending.id, True)
     session.commit()
 
-    assert (pending.created, [job.topic for job in jobs(engine)]) == (False, ["stored", "pending"])
+    assert (pending.created, [job.topic for job in committed_jobs(engine)]) == (False, ["stored", "pending"])
 
 
 @pytest.mark.parametrize("is_held", [False, True])

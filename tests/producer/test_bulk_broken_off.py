@@ -1,6 +1,4 @@
-"""
-Calls for many jobs that are broken off: no broken connection is left behind.
-"""
+"""Calls for many jobs that are broken off: no broken connection is left behind."""
 
 from __future__ import annotations
 
@@ -17,18 +15,16 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.databases import HERE, someone_waits
-from tests.waiting import eventually
+from tests.support.databases import IN_CURRENT_DATABASE, has_lock_waiter
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
 def locked(engine: Engine) -> Iterator[Callable[[], bool]]:
-    """
-    Hold a lock that every writer waits for; the function tells whether somebody does.
-    """
+    """Hold a lock that every writer waits for; the function tells whether somebody does."""
     with engine.begin() as holder:
         holder.execute(text("LOCK TABLE job"))
-        yield lambda: someone_waits(engine)
+        yield lambda: has_lock_waiter(engine)
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
@@ -57,9 +53,7 @@ def test_a_canceled_task_leaves_no_broken_connection_behind(
 
 @pytest.fixture
 def interrupt() -> Iterator[Callable[[], None]]:
-    """
-    What interrupts the test as Ctrl-C would.
-    """
+    """What interrupts the test as Ctrl-C would."""
     main = threading.get_ident()
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     yield lambda: signal.pthread_kill(main, signal.SIGUSR1)
@@ -97,7 +91,9 @@ def test_a_connection_that_breaks_is_sqlalchemys_error(
     def terminate() -> None:
         eventually(locked)
         with engine.begin() as connection:
-            connection.execute(text(f"SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted AND {HERE}"))
+            connection.execute(
+                text(f"SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted AND {IN_CURRENT_DATABASE}")
+            )
 
     terminating = threading.Thread(target=terminate)
     terminating.start()

@@ -1,6 +1,4 @@
-"""
-Many jobs in few statements: by COPY where we know the driver's, and the same by every other way.
-"""
+"""Many jobs in few statements: by COPY where we know the driver's, and the same by every other way."""
 
 from __future__ import annotations
 
@@ -17,9 +15,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, Enqueued, Job, PayloadError
-from tests.doors import commit, ids, spoiled
-from tests.recording import jobs, noted, recorded
-from tests.waiting import row
+from tests.support.entry_points import commit, ids, spoiled
+from tests.support.recording import capture_statements, committed_jobs, noted
+from tests.support.waiting import job_row
 
 TRICKY: dict[str, Any] = {
     "white space": "\t\n\r\v\x0b\x1f\x7f\u2028",
@@ -37,13 +35,13 @@ def test_plain_jobs_go_by_copy_with_a_driver_whose_copy_we_know(database_url: UR
     given = [Job("t", TRICKY, priority=n % 5 - 2) for n in range(250)]
     with Session(own) as session, session.begin():
         now = session.scalar(text("SELECT now()"))
-        with recorded(own) as statements:
+        with capture_statements(own) as statements:
             answers = brooq.enqueue_many(session, given)
 
     inserts = [one for one in statements if "INSERT" in one]
     assert len(inserts) == (0 if driver == "psycopg" else 1)
     assert answers == [(job.id, True) for job in given]
-    found = jobs(engine)
+    found = committed_jobs(engine)
     assert all(one.payload == TRICKY and one.available_at == one.created_at == now for one in found)
     assert [(one.id, one.priority) for one in found] == [(job.id, job.priority) for job in given]
     own.dispose()
@@ -69,7 +67,7 @@ def test_an_async_session_writes_many_alike(database_url: URL, engine: Engine, d
     answers = asyncio.run(work())
 
     assert answers == [(job.id, True) for job in given]
-    assert [(one.id, one.payload) for one in jobs(engine)] == [(job.id, TRICKY) for job in given]
+    assert [(one.id, one.payload) for one in committed_jobs(engine)] == [(job.id, TRICKY) for job in given]
     assert len([one for one in statements if "INSERT" in one]) == (1 if driver == "psycopg_async" else 3)
 
 
@@ -77,11 +75,11 @@ def test_jobs_go_by_copy_also_where_the_engines_serializer_indents(database_url:
     own = create_engine(
         database_url, json_serializer=lambda value: json.dumps(value, indent="\t").replace("\n", "\r\n")
     )
-    with Session(own) as session, session.begin(), recorded(own) as statements:
+    with Session(own) as session, session.begin(), capture_statements(own) as statements:
         brooq.enqueue_many(session, [Job("t", {"n": [n]}) for n in range(200)])
 
     assert not any("INSERT" in one for one in statements)
-    assert [one.payload for one in jobs(engine)] == [{"n": [n]} for n in range(200)]
+    assert [one.payload for one in committed_jobs(engine)] == [{"n": [n]} for n in range(200)]
     own.dispose()
 
 
@@ -100,7 +98,7 @@ def test_delays_and_times_of_many_are_by_the_databases_clock(engine: Engine, ses
     session.commit()
 
     expected = [now, now + timedelta(minutes=5), moment, now]
-    assert [one.available_at for one in jobs(engine)] == expected * 250
+    assert [one.available_at for one in committed_jobs(engine)] == expected * 250
 
 
 def test_a_delay_is_as_long_in_a_zone_with_summer_time(engine: Engine, session: Session) -> None:
@@ -111,17 +109,17 @@ def test_a_delay_is_as_long_in_a_zone_with_summer_time(engine: Engine, session: 
     single = brooq.enqueue(session, Job("t", delay=timedelta(days=182)))
     session.commit()
 
-    assert [row(engine, job.id)["available_at"] - row(engine, job.id)["created_at"] for job in days] == [
+    assert [job_row(engine, job.id)["available_at"] - job_row(engine, job.id)["created_at"] for job in days] == [
         timedelta(days=n) for n in range(0, 366, 30)
     ]
-    found = row(engine, single.id)
+    found = job_row(engine, single.id)
     assert found["available_at"] - found["created_at"] == timedelta(days=182)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-@pytest.mark.parametrize("door", ["add_all", "enqueue_many"])
+@pytest.mark.parametrize("entry_point", ["add_all", "enqueue_many"])
 def test_ten_thousand_of_all_shapes_are_few_statements_and_answered_in_order(
-    database_url: URL, engine: Engine, driver: str, door: str
+    database_url: URL, engine: Engine, driver: str, entry_point: str
 ) -> None:
     own = create_engine(database_url.set(drivername=f"postgresql+{driver}"))
     shapes: list[Callable[[int], Job]] = [
@@ -132,8 +130,8 @@ def test_ten_thousand_of_all_shapes_are_few_statements_and_answered_in_order(
     ]
     given = [shapes[n % 4](n) for n in range(10_000)]
 
-    with Session(own, expire_on_commit=False) as session, session.begin(), recorded(own) as statements:
-        if door == "add_all":
+    with Session(own, expire_on_commit=False) as session, session.begin(), capture_statements(own) as statements:
+        if entry_point == "add_all":
             session.add_all(given)
             session.flush()
             answers = [Enqueued(job.id, bool(job.created)) for job in given]
@@ -146,7 +144,7 @@ def test_ten_thousand_of_all_shapes_are_few_statements_and_answered_in_order(
         key = job.idempotency_key
         known = first.setdefault(key, job) if key else job
         assert answer == (known.id, known is job)
-    assert {one.id for one in jobs(engine)} == {answer.id for answer in answers}
+    assert {one.id for one in committed_jobs(engine)} == {answer.id for answer in answers}
     own.dispose()
 
 
@@ -162,7 +160,7 @@ def test_many_that_are_there_already_are_no_error(engine: Engine, place: Any) ->
 
     assert [n for n, answer in enumerate(answers) if not answer.created] == [150]
     assert again == [(job.id, False) for job in given]
-    assert len(jobs(engine)) == 300
+    assert len(committed_jobs(engine)) == 300
 
 
 def test_an_object_given_again_in_a_later_slice_is_one_job(
@@ -174,7 +172,7 @@ def test_an_object_given_again_in_a_later_slice_is_one_job(
     session.commit()
 
     assert [answer.created for answer in answers] == [True] * 250 + [False] * 250
-    assert ids(answers[:250]) == ids(answers[250:]) == [one.id for one in jobs(engine)]
+    assert ids(answers[:250]) == ids(answers[250:]) == [one.id for one in committed_jobs(engine)]
 
 
 def test_a_row_that_a_trigger_keeps_out_is_an_error_by_every_door(session: Session) -> None:
@@ -209,7 +207,7 @@ def test_a_table_with_row_level_security_takes_many(database_url: URL, engine: E
             connection.execute(text(f"DROP OWNED BY {role}"))
             connection.execute(text(f"DROP ROLE {role}"))
 
-    assert ids(answers) == [one.id for one in jobs(engine)]
+    assert ids(answers) == [one.id for one in committed_jobs(engine)]
 
 
 def test_many_go_where_a_schema_is_translated_to(engine: Engine) -> None:
@@ -221,13 +219,13 @@ def test_many_go_where_a_schema_is_translated_to(engine: Engine) -> None:
     tenant = engine.execution_options(schema_translate_map={None: schema})
 
     with Session(tenant) as session, session.begin():
-        with recorded(tenant) as statements:
+        with capture_statements(tenant) as statements:
             brooq.enqueue_many(session, [Job("t") for _ in range(200)])
         brooq.enqueue(session, Job("t", idempotency_key="K"))
         assert len(session.query(Job).all()) == 201
 
     assert not any("INSERT" in one for one in statements)
-    assert jobs(engine) == []
+    assert committed_jobs(engine) == []
 
 
 def test_an_open_savepoint_of_the_consumers_takes_many_back(engine: Engine, session: Session) -> None:
@@ -240,5 +238,5 @@ def test_an_open_savepoint_of_the_consumers_takes_many_back(engine: Engine, sess
     with noted() as notes:
         session.commit()
 
-    assert {one.topic for one in jobs(engine)} == {"kept"}
+    assert {one.topic for one in committed_jobs(engine)} == {"kept"}
     assert [dict(note.counts) for note in notes] == [{("kept", True): 200}]

@@ -1,6 +1,4 @@
-"""
-Calling jobs off, and running them once more.
-"""
+"""Calling jobs off, and running them once more."""
 
 from __future__ import annotations
 
@@ -13,9 +11,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, InvalidJob, Job, JobNotFound
-from tests.doors import commit, stored
-from tests.producer.consumer import LoggedJob
-from tests.waiting import row
+from tests.support.entry_points import commit, stored
+from tests.support.producer_app import LoggedJob
+from tests.support.waiting import job_row
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "processing"])
@@ -26,7 +24,7 @@ def test_cancel_calls_off_what_is_not_over(engine: Engine, place: Any, state: st
     assert brooq.cancel(place, str(job_id)) is False
     commit(place)
 
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert found["state"] == "canceled"
     assert found["updated_at"] > found["created_at"]
     assert found["locked_by"] == ("w1" if state == "processing" else None)  # a trace
@@ -35,31 +33,29 @@ def test_cancel_calls_off_what_is_not_over(engine: Engine, place: Any, state: st
 @pytest.mark.parametrize("state", ["done", "dead", "canceled"])
 def test_cancel_never_overwrites_what_is_over(engine: Engine, session: Session, state: str) -> None:
     job_id = stored(engine, state)
-    before = row(engine, job_id)
+    before = job_row(engine, job_id)
 
     assert brooq.cancel(session, job_id) is False
     session.commit()
 
-    assert row(engine, job_id) == before
+    assert job_row(engine, job_id) == before
 
 
 def test_cancel_and_replay_say_that_there_is_no_such_job(session: Session) -> None:
     nowhere = UUID(int=1)
-    for door in (brooq.cancel, brooq.replay):
+    for entry_point in (brooq.cancel, brooq.replay):
         with pytest.raises(JobNotFound, match=str(nowhere)) as caught:
-            door(session, nowhere)
+            entry_point(session, nowhere)
         assert caught.value.job_id == nowhere
         with pytest.raises(InvalidJob, match="job id 'order-42' is refused: a UUID, or its text"):
-            door(session, "order-42")
+            entry_point(session, "order-42")
         with pytest.raises(InvalidJob, match="is refused"):
-            door(session, 5)  # type: ignore[arg-type]
+            entry_point(session, 5)  # type: ignore[arg-type]
     session.execute(text("SELECT 1"))
 
 
 def keep_out(engine: Engine, command: str) -> None:
-    """
-    Have a trigger skip each row that *command* is about to write.
-    """
+    """Have a trigger skip each row that *command* is about to write."""
     with engine.begin() as connection:
         connection.execute(text("CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"))
         connection.execute(text(f"CREATE TRIGGER keep BEFORE {command} ON job FOR EACH ROW EXECUTE FUNCTION keep()"))
@@ -119,7 +115,7 @@ def test_a_replay_is_a_new_job_like_the_one_that_is_over(engine: Engine, place: 
     second = brooq.replay(place, str(job_id))
     commit(place)
 
-    found = row(engine, first.id)
+    found = job_row(engine, first.id)
     assert first.created
     assert second == (first.id, False)
     assert (found["topic"], found["priority"], found["state"], found["attempts"]) == ("t", 1, "pending", 0)
@@ -140,9 +136,9 @@ def test_of_several_jobs_the_one_that_is_meant_is_canceled_and_replayed(engine: 
     session.commit()
 
     assert answer.created
-    assert (row(engine, answer.id)["topic"], row(engine, answer.id)["payload"]) == ("meant", 2)
-    assert row(engine, waiting)["state"] == "canceled"
-    assert [row(engine, other)["state"] for other in others] == ["done", "pending", "dead"]
+    assert (job_row(engine, answer.id)["topic"], job_row(engine, answer.id)["payload"]) == ("meant", 2)
+    assert job_row(engine, waiting)["state"] == "canceled"
+    assert [job_row(engine, other)["state"] for other in others] == ["done", "pending", "dead"]
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "processing"])

@@ -1,6 +1,4 @@
-"""
-What a producer's commit tells its own process and others: once a topic, and never of what came to nothing.
-"""
+"""What a producer's commit tells its own process and others: once a topic, and never of what came to nothing."""
 
 from __future__ import annotations
 
@@ -15,12 +13,12 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.commits import EnqueuedNote, subscribe
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
-from sqlalchemy_brooq.model import metadata
-from tests.doors import stored
-from tests.producer.consumer import Base, Order, listen
-from tests.recording import Heard, jobs, listening, noted, recorded
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from sqlalchemy_brooq.models import metadata
+from sqlalchemy_brooq.producer.notify import EnqueuedNote, subscribe
+from tests.support.entry_points import stored
+from tests.support.producer_app import Base, Order, listen
+from tests.support.recording import Heard, capture_statements, committed_jobs, listening, noted
 
 
 @pytest.fixture
@@ -49,7 +47,7 @@ def test_each_topic_is_announced_once_when_the_transaction_commits(
     assert heard() == []
     assert notes == []
 
-    with recorded(engine) as statements:
+    with capture_statements(engine) as statements:
         session.commit()
 
     assert len([one for one in statements if "pg_notify" in one]) == 2  # what is known before the last flush, and after
@@ -63,7 +61,7 @@ def test_a_key_that_exists_wakes_nobody(engine: Engine, session: Session, heard:
     session.commit()
     heard()
 
-    with recorded(engine) as statements, noted() as notes:
+    with capture_statements(engine) as statements, noted() as notes:
         brooq.enqueue(session, Job("t", idempotency_key="K"))
         session.commit()
 
@@ -92,7 +90,7 @@ def test_what_was_rolled_back_is_not_told(session: Session, heard: Heard, notes:
 def test_a_released_savepoint_is_no_commit(
     engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote]
 ) -> None:
-    with recorded(engine) as statements:
+    with capture_statements(engine) as statements:
         with session.begin_nested():
             brooq.enqueue(session, Job("t"))
         brooq.enqueue(session, Job("t"))
@@ -133,7 +131,7 @@ def test_a_failed_commit_tells_nothing(
     with pytest.raises(Exception, match="duplicate key"):
         session.commit()
 
-    assert (heard(), notes, jobs(engine)) == ([], [], [])
+    assert (heard(), notes, committed_jobs(engine)) == ([], [], [])
 
 
 def test_a_topic_that_was_announced_is_not_announced_again_by_the_commits_own_flush(
@@ -142,7 +140,7 @@ def test_a_topic_that_was_announced_is_not_announced_again_by_the_commits_own_fl
     brooq.enqueue(session, Job("t"))
     session.add(Job("t"))
 
-    with recorded(engine) as statements:
+    with capture_statements(engine) as statements:
         session.commit()
 
     assert len([one for one in statements if "pg_notify" in one]) == 1
@@ -190,7 +188,7 @@ def test_what_a_failed_flush_was_to_insert_is_not_told_by_the_next(
     session.add(Order(id=3))
     session.commit()
 
-    assert (notes, job.created, jobs(engine)) == ([], None, [])
+    assert (notes, job.created, committed_jobs(engine)) == ([], None, [])
 
 
 def test_a_replay_is_told_as_any_new_job(
@@ -240,7 +238,7 @@ def test_a_bare_connection_announces_with_each_call_and_counts_at_its_commit(
 ) -> None:
     with engine.connect() as connection:
         brooq.enqueue(connection, Job("a"))
-        with recorded(engine) as statements:
+        with capture_statements(engine) as statements:
             brooq.enqueue_many(connection, [Job("a"), Job("b")])
         assert (heard(), notes) == ([], [])
         connection.commit()
@@ -329,11 +327,11 @@ def test_a_session_that_joined_a_transaction_tells_when_that_one_commits(
         with Session(connection, join_transaction_mode=mode) as session:
             session.add(Job("t"))
             session.commit()
-        assert (heard(), notes, jobs(engine)) == ([], [], [])
+        assert (heard(), notes, committed_jobs(engine)) == ([], [], [])
         transaction.commit() if commits else transaction.rollback()
 
     expected = (["t"], [{("t", True): 1}], 1) if commits else ([], [], 0)
-    assert (heard(), told(notes), len(jobs(engine))) == expected
+    assert (heard(), told(notes), len(committed_jobs(engine))) == expected
 
 
 def test_a_session_that_owns_its_connections_transaction_tells_at_its_commit(
@@ -366,7 +364,7 @@ def test_a_two_phase_transaction_never_notifies(notes: list[EnqueuedNote], drive
                 transaction.prepare()
                 transaction.commit()
             assert heard() == []
-        assert len(jobs(engine)) == 202
+        assert len(committed_jobs(engine)) == 202
         engine.dispose()
     assert told(notes) == [{("t", True): 201, ("t", False): 1}, {("t", True): 1}]
 
@@ -388,7 +386,7 @@ def test_a_subscriber_that_fails_harms_nobody(
     brooq.enqueue(session, Job("t"))
     session.commit()
 
-    assert len(jobs(engine)) == 2
+    assert len(committed_jobs(engine)) == 2
     assert (len(notes), len(later)) == (2, 1)
     assert caplog.text.count("a subscriber failed") == 1
 
@@ -404,7 +402,7 @@ def test_a_commit_without_jobs_tells_nothing(session: Session, notes: list[Enque
 
 def test_a_subscriber_sees_the_rows(engine: Engine, session: Session) -> None:
     seen: list[int] = []
-    unsubscribe = subscribe(lambda _note: seen.append(len(jobs(engine))))
+    unsubscribe = subscribe(lambda _note: seen.append(len(committed_jobs(engine))))
     brooq.enqueue(session, Job("t"))
     session.commit()
     unsubscribe()

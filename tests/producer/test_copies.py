@@ -1,5 +1,5 @@
-"""
-Copies of `Job` objects, which are one job, and SQLAlchemy's bulk interfaces, which go past the doors: as documented.
+"""Copies of `Job` objects, which are one job, and SQLAlchemy's bulk interfaces, which go past the doors: as
+documented.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.queues import count
-from tests.recording import listening
+from tests.support.queues import count_rows
+from tests.support.recording import listening
 
 Door = Callable[[Session, Sequence[Job]], list[bool | None]]
 
@@ -44,39 +44,39 @@ def connection(session: Session, jobs: Sequence[Job]) -> list[bool | None]:
 
 
 copiers = pytest.mark.parametrize("copied", [copy.deepcopy, unpickled])
-doors = pytest.mark.parametrize("door", [add, enqueue, enqueue_many, connection])
+doors = pytest.mark.parametrize("entry_point", [add, enqueue, enqueue_many, connection])
 
 
 @copiers
 @doors
 @pytest.mark.parametrize("key", [None, "K"])
 def test_a_copy_keeps_its_id_and_is_no_second_job(
-    engine: Engine, copied: Callable[[Job], Job], door: Door, key: str | None
+    engine: Engine, copied: Callable[[Job], Job], entry_point: Door, key: str | None
 ) -> None:
     job = Job("t", {"a": 1}, idempotency_key=key)
     twin = copied(job)
 
     with Session(engine) as session, session.begin():
-        assert door(session, [job, twin]) == [True, False]
+        assert entry_point(session, [job, twin]) == [True, False]
         assert twin.id == job.id
 
-    assert count(engine, "job") == 1
+    assert count_rows(engine, "job") == 1
 
 
 @copiers
 @doors
 def test_a_copy_that_is_enqueued_in_a_later_transaction_is_no_second_job(
-    engine: Engine, copied: Callable[[Job], Job], door: Door
+    engine: Engine, copied: Callable[[Job], Job], entry_point: Door
 ) -> None:
     job = Job("t")
     twin = copied(job)
 
     with Session(engine) as session, session.begin():
-        assert door(session, [job]) == [True]
+        assert entry_point(session, [job]) == [True]
     with Session(engine) as session, session.begin():
-        assert door(session, [twin]) == [False]
+        assert entry_point(session, [twin]) == [False]
 
-    assert count(engine, "job") == 1
+    assert count_rows(engine, "job") == 1
 
 
 @copiers
@@ -92,7 +92,7 @@ def test_a_copy_of_an_object_that_stands_for_a_row_stands_for_it_too(
         session.add(twin)
         session.flush()
 
-    assert count(engine, "job") == 1
+    assert count_rows(engine, "job") == 1
 
 
 # -- past the doors
@@ -103,7 +103,7 @@ def test_bulk_save_objects_writes_a_job_and_tells_nothing(engine: Engine) -> Non
     with Session(engine) as session, session.begin():
         session.bulk_save_objects([job])
 
-    assert (job.created, count(engine, "job")) == (None, 1)
+    assert (job.created, count_rows(engine, "job")) == (None, 1)
     with pytest.raises(IntegrityError), Session(engine) as session, session.begin():
         session.bulk_save_objects([Job("t", idempotency_key="K")])
 

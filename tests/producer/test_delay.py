@@ -1,5 +1,5 @@
-"""
-When a job is due: the longest delay and the outermost moments, of which every one that is taken can be stored and read.
+"""When a job is due: the longest delay and the outermost moments, of which every one that is taken can be stored and
+read.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job
-from tests.doors import SESSION_DOORS, Door
-from tests.queues import MakeQueue
-from tests.recording import jobs, recorded
-from tests.waiting import eventually, row
+from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
+from tests.support.queues import MakeQueue
+from tests.support.recording import capture_statements, committed_jobs
+from tests.support.waiting import eventually, job_row
 
 CENTURY = timedelta(days=36_500)
 MICROSECOND = timedelta(microseconds=1)
@@ -29,14 +29,16 @@ BEYOND = r"^available_at .* is refused: the years 2 to 9998 are taken$"
 
 
 @pytest.mark.parametrize("delay", ["36500d", "876000h", CENTURY])
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_a_delay_of_a_century_is_stored(engine: Engine, session: Session, door: Door, delay: str | timedelta) -> None:
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_a_delay_of_a_century_is_stored(
+    engine: Engine, session: Session, entry_point: EntryPoint, delay: str | timedelta
+) -> None:
     job = Job("t", delay=delay)
 
-    door(session, job)
+    entry_point(session, job)
     session.commit()
 
-    found = row(engine, job.id)
+    found = job_row(engine, job.id)
     assert found["available_at"] == found["created_at"] + CENTURY
 
 
@@ -70,29 +72,29 @@ def test_what_is_no_delay_is_refused_in_the_words_of_durations(delay: Any, fault
 def test_a_refused_delay_leaves_the_transaction_as_it_was(engine: Engine, session: Session) -> None:
     brooq.enqueue(session, Job("before"))
 
-    with recorded(engine) as statements, pytest.raises(InvalidJob):
+    with capture_statements(engine) as statements, pytest.raises(InvalidJob):
         brooq.enqueue(session, Job("refused", delay="999999999d"))
     brooq.enqueue(session, Job("after"))
     session.commit()
 
     assert statements == []
-    assert [job.topic for job in jobs(engine)] == ["before", "after"]
+    assert [job.topic for job in committed_jobs(engine)] == ["before", "after"]
 
 
 # -- moments
 
 
 @pytest.mark.parametrize("moment", [FIRST, LAST])
-@pytest.mark.parametrize("door", SESSION_DOORS)
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
 def test_the_first_and_the_last_moment_are_stored(
-    engine: Engine, session: Session, door: Door, moment: datetime
+    engine: Engine, session: Session, entry_point: EntryPoint, moment: datetime
 ) -> None:
     job = Job("t", available_at=moment)
 
-    door(session, job)
+    entry_point(session, job)
     session.commit()
 
-    assert row(engine, job.id)["available_at"] == moment
+    assert job_row(engine, job.id)["available_at"] == moment
 
 
 @pytest.mark.parametrize("zone", ["Etc/GMT+12", "UTC", "Etc/GMT-14"])
@@ -124,7 +126,7 @@ def test_a_job_that_is_due_since_the_first_moment_runs(engine: Engine, session: 
 
     queue.start()
 
-    eventually(lambda: row(engine, job.id)["state"] == "done")
+    eventually(lambda: job_row(engine, job.id)["state"] == "done")
     assert seen == [FIRST]
 
 

@@ -1,6 +1,4 @@
-"""
-Listeners of the consumer's that see, change, add and enqueue jobs while a flush is running.
-"""
+"""Listeners of the consumer's that see, change, add and enqueue jobs while a flush is running."""
 
 from __future__ import annotations
 
@@ -14,8 +12,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, PayloadError
-from tests.producer.consumer import Batch, Order, committed, keyed, listen
-from tests.recording import jobs, recorded
+from tests.support.producer_app import Batch, Order, committed, keyed, listen
+from tests.support.recording import capture_statements, committed_jobs
 
 pytestmark = pytest.mark.usefixtures("shop")
 
@@ -38,13 +36,13 @@ def test_listeners_of_the_consumers_find_new_jobs_and_may_change_them(shop: Engi
 
     with TenantSession(shop) as session, session.begin():
         session.add_all([Job("t", {}) for _ in range(10)])
-        with recorded(shop) as statements:
+        with capture_statements(shop) as statements:
             session.flush()
         session.add(keyed(payload={}))  # a flush of nothing but what is there already is one all the same
 
     assert len(statements) == 1
     assert len(flushed) == 2
-    written = [one for one in jobs(shop) if one.id != there]
+    written = [one for one in committed_jobs(shop) if one.id != there]
     assert [one.topic for one in written] == ["t"] * 10 + ["audit"] * 11
     assert all(one.payload == {"tenant": 7} for one in written if one.topic == "t")
 
@@ -62,7 +60,7 @@ def test_jobs_of_a_flush_listener_are_written_once(shop: Engine, session: Sessio
     session.commit()
 
     assert [job.created for job in made] == [True, False, True, False, True]
-    assert {one.id for one in jobs(shop) if one.topic == "t"} == {there, made[0].id, made[2].id, made[4].id}
+    assert {one.id for one in committed_jobs(shop) if one.topic == "t"} == {there, made[0].id, made[2].id, made[4].id}
 
 
 @pytest.mark.parametrize("name", ["before_flush", "after_flush"])
@@ -82,7 +80,9 @@ def test_a_flush_listener_may_enqueue(shop: Engine, session: Session, name: str,
 
     expected = [(made[0].id, True), (there, False), (made[2].id, True)]
     assert answers == [*expected, *((job_id, False) for job_id, _ in expected)]
-    assert set(written) == {there, made[0].id, made[2].id} == {one.id for one in jobs(shop) if one.topic == "t"}
+    assert (
+        set(written) == {there, made[0].id, made[2].id} == {one.id for one in committed_jobs(shop) if one.topic == "t"}
+    )
 
 
 @pytest.mark.parametrize("make", [lambda: Job("t"), keyed, lambda: keyed("new"), lambda: Job("t", delay="1h")])
@@ -104,25 +104,25 @@ def test_a_mapper_listener_may_enqueue(shop: Engine, session: Session, make: Cal
     ((job, answer),) = made
     assert inspect(job).persistent
     assert answer == (job.id, job.created)
-    assert {one.id for one in jobs(shop)} == {there, job.id}
+    assert {one.id for one in committed_jobs(shop)} == {there, job.id}
 
 
-@pytest.mark.parametrize(("door", "seen"), [(Session.add, False), (brooq.enqueue, True)])
+@pytest.mark.parametrize(("entry_point", "seen"), [(Session.add, False), (brooq.enqueue, True)])
 def test_a_flush_listener_is_told_at_once_that_its_job_is_refused(
-    shop: Engine, session: Session, door: Any, seen: bool
+    shop: Engine, session: Session, entry_point: Any, seen: bool
 ) -> None:
     spoiled = Job("t", {})
     spoiled.payload["late"] = "\x00"
 
     def make() -> None:
         with pytest.raises(PayloadError):
-            door(session, spoiled)
+            entry_point(session, spoiled)
 
     listen(session, "before_flush", make)
     session.add_all([Order(), *([Job("first")] if seen else [])])
     session.commit()
 
-    assert [one.topic for one in jobs(shop)] == (["first"] if seen else [])
+    assert [one.topic for one in committed_jobs(shop)] == (["first"] if seen else [])
 
 
 def test_a_flush_listener_may_add_what_was_written_before(shop: Engine, session: Session) -> None:
@@ -133,7 +133,7 @@ def test_a_flush_listener_may_add_what_was_written_before(shop: Engine, session:
     session.commit()
 
     assert job.created is False
-    assert [one.id for one in jobs(shop)] == [job.id]
+    assert [one.id for one in committed_jobs(shop)] == [job.id]
 
 
 def test_after_a_flush_listener_that_raised_each_job_is_its_own_again(shop: Engine, session: Session) -> None:
@@ -152,7 +152,7 @@ def test_after_a_flush_listener_that_raised_each_job_is_its_own_again(shop: Engi
     session.commit()
 
     assert order.job is second
-    assert [one.payload for one in jobs(shop)] == [2]
+    assert [one.payload for one in committed_jobs(shop)] == [2]
 
 
 def test_a_delay_from_a_flush_listener_is_as_long_in_a_zone_with_summer_time(shop: Engine, session: Session) -> None:
@@ -162,7 +162,7 @@ def test_a_delay_from_a_flush_listener_is_as_long_in_a_zone_with_summer_time(sho
     session.add(Order())
     session.commit()
 
-    assert [one.available_at - one.created_at for one in jobs(shop)] == delays
+    assert [one.available_at - one.created_at for one in committed_jobs(shop)] == delays
 
 
 def test_a_flush_listener_may_cancel_and_then_change_a_new_job(shop: Engine, session: Session) -> None:
@@ -177,7 +177,10 @@ def test_a_flush_listener_may_cancel_and_then_change_a_new_job(shop: Engine, ses
     session.add(job)
     session.commit()
 
-    assert [(one.state, one.payload) for one in jobs(shop)] == [("canceled", "theirs"), ("pending", {"late": 1})]
+    assert [(one.state, one.payload) for one in committed_jobs(shop)] == [
+        ("canceled", "theirs"),
+        ("pending", {"late": 1}),
+    ]
 
 
 def test_plain_jobs_of_a_flush_listener_are_one_statement(shop: Engine, session: Session) -> None:
@@ -185,7 +188,7 @@ def test_plain_jobs_of_a_flush_listener_are_one_statement(shop: Engine, session:
     listen(session, "before_flush", lambda: session.add_all(made))
     session.add(Order())
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         session.flush()
 
     assert len([one for one in statements if "INSERT INTO job" in one]) == 1
@@ -212,6 +215,6 @@ def test_what_points_at_a_job_of_a_flush_listener_points_at_the_right_one(
     session.add_all([*orders, batch])
     session.commit()
 
-    (job,) = jobs(shop)
+    (job,) = committed_jobs(shop)
     assert [order.job_id for order in orders] == [job.id] * 3
     assert [one.id for one in batch.jobs] == [job.id]

@@ -1,5 +1,5 @@
-"""
-Names and values that would be trouble as SQL: refused by a rule before any is sent, or stored exactly as they are.
+"""Names and values that would be trouble as SQL: refused by a rule before any is sent, or stored exactly as they
+are.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Enqueued, InvalidJob, Job, PayloadError, RegistrationError
-from tests.doors import SESSION_DOORS, Door
-from tests.queues import MakeQueue
-from tests.recording import jobs, recorded
+from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
+from tests.support.queues import MakeQueue
+from tests.support.recording import capture_statements, committed_jobs
 
 T = TypeVar("T")
 
@@ -47,9 +47,7 @@ BROKEN = {"nul": "a\x00b", "lone surrogate": "a\ud800"}
 
 
 def through(driver: str, url: URL, work: Callable[[Session], T]) -> tuple[T, list[str]]:
-    """
-    Run *work* in a session on *driver* and commit; return its answer, and the statements that it sent.
-    """
+    """Run *work* in a session on *driver* and commit; return its answer, and the statements that it sent."""
     url = url.set(drivername=f"postgresql+{driver}")
     statements: list[str] = []
 
@@ -75,15 +73,15 @@ def through(driver: str, url: URL, work: Callable[[Session], T]) -> tuple[T, lis
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-@pytest.mark.parametrize("door", SESSION_DOORS)
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
 def test_a_key_and_a_payload_of_any_text_come_back_exactly(
-    database_url: URL, engine: Engine, driver: str, door: Door
+    database_url: URL, engine: Engine, driver: str, entry_point: EntryPoint
 ) -> None:
     payloads = [{name: value, value: [value, {value: LONG}]} for name, value in TEXTS.items()]
 
     def work(session: Session) -> list[Enqueued]:
         given = [Job("t", payload, idempotency_key=key) for key, payload in zip(TEXTS.values(), payloads, strict=True)]
-        answers = [door(session, job) for job in given]
+        answers = [entry_point(session, job) for job in given]
         again = brooq.enqueue_many(session, [Job("t", idempotency_key=key) for key in TEXTS.values()])
         assert again == [(answer.id, False) for answer in answers]
         session.expire_all()
@@ -94,7 +92,7 @@ def test_a_key_and_a_payload_of_any_text_come_back_exactly(
 
     answers, _ = through(driver, database_url, work)
 
-    assert [(one.id, one.idempotency_key, one.payload) for one in jobs(engine)] == [
+    assert [(one.id, one.idempotency_key, one.payload) for one in committed_jobs(engine)] == [
         (answer.id, key, payload) for answer, key, payload in zip(answers, TEXTS.values(), payloads, strict=True)
     ]
 
@@ -105,12 +103,12 @@ def test_a_payload_of_any_text_comes_back_exactly_from_a_bulk(database_url: URL,
 
     through(driver, database_url, lambda session: brooq.enqueue_many(session, [Job("t", one) for one in payloads]))
 
-    assert [one.payload for one in jobs(engine)] == payloads
+    assert [one.payload for one in committed_jobs(engine)] == payloads
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_what_breaks_a_rule_is_refused_before_any_sql(database_url: URL, driver: str, door: Door) -> None:
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_what_breaks_a_rule_is_refused_before_any_sql(database_url: URL, driver: str, entry_point: EntryPoint) -> None:
     def assigned(name: str, value: Any) -> Job:
         job = Job("t", {})
         setattr(job, name, value)
@@ -140,7 +138,7 @@ def test_what_breaks_a_rule_is_refused_before_any_sql(database_url: URL, driver:
         session.connection()
         for build, value in refused:
             with pytest.raises(InvalidJob) as caught:
-                door(session, build(value))
+                entry_point(session, build(value))
             assert len(str(caught.value)) < 400
 
     _, statements = through(driver, database_url, work)
@@ -149,14 +147,14 @@ def test_what_breaks_a_rule_is_refused_before_any_sql(database_url: URL, driver:
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-@pytest.mark.parametrize("door", [brooq.cancel, brooq.replay])
+@pytest.mark.parametrize("entry_point", [brooq.cancel, brooq.replay])
 def test_an_id_that_is_none_is_refused_before_any_sql(
-    database_url: URL, driver: str, door: Callable[[Session, Any], Any]
+    database_url: URL, driver: str, entry_point: Callable[[Session, Any], Any]
 ) -> None:
     def work(session: Session) -> None:
         for value in [*TEXTS.values(), *BROKEN.values(), LONG, "", None, 5, b"x" * 16]:
             with pytest.raises(InvalidJob, match=r"job id .* is refused: a UUID, or its text") as caught:
-                door(session, value)
+                entry_point(session, value)
             assert len(str(caught.value)) < 300
 
     _, statements = through(driver, database_url, work)
@@ -181,7 +179,7 @@ def test_the_queues_own_door_refuses_before_any_sql_too(engine: Engine, make_que
     bad.payload.append("\x00")
 
     def refuses() -> None:
-        with recorded(engine) as statements, pytest.raises(PayloadError):
+        with capture_statements(engine) as statements, pytest.raises(PayloadError):
             queue.enqueue(bad)
         assert statements == []
 

@@ -1,6 +1,4 @@
-"""
-Everything that a producer may work in, on every driver: the same doors, the same outcome.
-"""
+"""Everything that a producer may work in, on every driver: the same doors, the same outcome."""
 
 from __future__ import annotations
 
@@ -23,9 +21,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, JobNotFound
-from sqlalchemy_brooq.identity import new_id
-from tests.doors import PLACES, probes, with_probe, working_in
-from tests.recording import Heard, jobs, listening, noted
+from sqlalchemy_brooq.util.uuid7 import new_id
+from tests.support.entry_points import PLACES, probes, with_probe, working_in
+from tests.support.recording import Heard, committed_jobs, listening, noted
 
 AsyncPlace = Callable[[AsyncEngine], AbstractAsyncContextManager[Any]]
 
@@ -77,16 +75,12 @@ WITH_A_JOIN = [*PLACES, "joined"]
 
 
 async def said(answer: Any) -> Any:
-    """
-    Return what a door answers, whichever kind it is.
-    """
+    """Return what a door answers, whichever kind it is."""
     return await answer if inspect.isawaitable(answer) else answer
 
 
 async def produce(place: Any, prefix: str) -> None:
-    """
-    Go through every door, and do something between: whatever a door does, the transaction is usable.
-    """
+    """Go through every door, and do something between: whatever a door does, the transaction is usable."""
     enqueue, enqueue_many, cancel, replay = (
         getattr(brooq, prefix + name) for name in ("enqueue", "enqueue_many", "cancel", "replay")
     )
@@ -118,20 +112,16 @@ async def produce(place: Any, prefix: str) -> None:
 
 @pytest.fixture
 def prepared(engine: Engine) -> Engine:
-    """
-    The test's database with the table ``probe``, and with a job whose key is taken.
-    """
+    """The test's database with the table ``probe``, and with a job whose key is taken."""
     with Session(engine) as session, session.begin():
         brooq.enqueue(session, Job("t", "theirs", idempotency_key="there"))
     return with_probe(engine)
 
 
 def check(engine: Engine, heard: Heard, notes: list[Any], *, has_added: bool) -> None:
-    """
-    Check what became of `produce`.
-    """
+    """Check what became of `produce`."""
     assert probes(engine) == {1, 2}
-    found = [(one.topic, one.state, one.payload) for one in jobs(engine)]
+    found = [(one.topic, one.state, one.payload) for one in committed_jobs(engine)]
     assert found[:3] == [("t", "pending", "theirs"), ("t", "canceled", {"n": 1}), ("many", "pending", {})]
     assert [one for one in found[3:] if one[0] == "t"] == [("t", "pending", {"n": 1})]
     assert len(found) == 154 + (2 if has_added else 0)

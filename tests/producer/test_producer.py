@@ -1,6 +1,4 @@
-"""
-The doors by which jobs come in: what they write and what they answer.
-"""
+"""The doors by which jobs come in: what they write and what they answer."""
 
 from __future__ import annotations
 
@@ -14,10 +12,11 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, intake
-from tests.doors import DOORS, SESSION_DOORS, Door, commit, insert_probe, probes
-from tests.recording import jobs, recorded
-from tests.waiting import row
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.producer import insert
+from tests.support.entry_points import ENTRY_POINTS, SESSION_ENTRY_POINTS, EntryPoint, commit, insert_probe, probes
+from tests.support.recording import capture_statements, committed_jobs
+from tests.support.waiting import job_row
 
 
 def test_an_enqueued_job_is_a_row_with_the_defaults(engine: Engine, session: Session) -> None:
@@ -26,7 +25,7 @@ def test_an_enqueued_job_is_a_row_with_the_defaults(engine: Engine, session: Ses
     answer = brooq.enqueue(session, job)
     session.commit()
 
-    found = row(engine, answer.id)
+    found = job_row(engine, answer.id)
     assert answer == (job.id, True)
     assert found["topic"] == "email.send"
     assert found["payload"] == {"to": "ada"}
@@ -42,14 +41,14 @@ def test_an_enqueued_object_is_persistent_and_shows_its_row_without_another_stat
     job = Job("t", delay="1h", priority=2)
     columns = inspect(Job).columns
 
-    with recorded(engine) as statements:
+    with capture_statements(engine) as statements:
         brooq.enqueue(session, job)
         shown = {column.key: getattr(job, column.key) for column in columns}
 
     assert inspect(job).persistent
     assert len(statements) == 1
     session.commit()
-    assert shown == row(engine, job.id)
+    assert shown == job_row(engine, job.id)
 
 
 def test_a_rolled_back_job_never_exists(engine: Engine, session: Session) -> None:
@@ -57,19 +56,19 @@ def test_a_rolled_back_job_never_exists(engine: Engine, session: Session) -> Non
     brooq.enqueue_many(session, [Job("t")])
     session.rollback()
 
-    assert jobs(engine) == []
+    assert committed_jobs(engine) == []
 
 
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_the_time_is_the_databases(engine: Engine, session: Session, door: Door) -> None:
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_the_time_is_the_databases(engine: Engine, session: Session, entry_point: EntryPoint) -> None:
     moment = datetime.now(UTC) + timedelta(days=3)
     now = session.scalar(text("SELECT now()"))
     given = [Job("t"), Job("t", delay=timedelta(minutes=5)), Job("t", available_at=moment), Job("t", delay="0")]
 
-    ids = [door(session, job).id for job in given]
+    ids = [entry_point(session, job).id for job in given]
     session.commit()
 
-    assert [row(engine, job_id)["available_at"] for job_id in ids] == [now, now + timedelta(minutes=5), moment, now]
+    assert [job_row(engine, job_id)["available_at"] for job_id in ids] == [now, now + timedelta(minutes=5), moment, now]
 
 
 def test_jobs_go_to_the_engine_that_the_session_has_for_them(engine: Engine) -> None:
@@ -78,7 +77,7 @@ def test_jobs_go_to_the_engine_that_the_session_has_for_them(engine: Engine) -> 
         brooq.enqueue(session, Job("enqueued"))
         brooq.enqueue_many(session, [Job("many")])
 
-    assert {one.topic for one in jobs(engine)} == {"added", "enqueued", "many"}
+    assert {one.topic for one in committed_jobs(engine)} == {"added", "enqueued", "many"}
 
 
 def test_every_door_writes_the_same_row(session: Session) -> None:
@@ -128,37 +127,37 @@ def test_values_of_the_producers_own_are_written_as_they_are(engine: Engine, ses
     session.commit()
 
     for job in history:
-        found = row(engine, job.id)
+        found = job_row(engine, job.id)
         assert (found["state"], found["attempts"], found["result"]) == ("done", 3, {"sum": 1})
         assert found["created_at"] == job.created_at == datetime(2020, 1, 1, tzinfo=UTC)
         assert found["updated_at"] == job.updated_at > job.created_at
 
 
 def test_values_of_the_producers_own_are_written_of_many_too(engine: Engine, session: Session) -> None:
-    history = [Job("t") for _ in range(intake.COPY_FROM)]
+    history = [Job("t") for _ in range(insert.COPY_FROM)]
     for job in history:
         job.attempts = 3
     brooq.enqueue_many(session, history)
     session.commit()
 
-    assert [one.attempts for one in jobs(engine)] == [3] * len(history)
+    assert [one.attempts for one in committed_jobs(engine)] == [3] * len(history)
 
 
-@pytest.mark.parametrize("door", DOORS)
-def test_a_key_that_exists_is_no_error_and_no_second_row(probed: Engine, place: Any, door: Door) -> None:
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+def test_a_key_that_exists_is_no_error_and_no_second_row(probed: Engine, place: Any, entry_point: EntryPoint) -> None:
     with Session(probed) as earlier, earlier.begin():
         first = brooq.enqueue(earlier, Job("t", {"n": 1}, idempotency_key="K"))
 
     insert_probe(place, 1)
     again = Job("t", {"n": 2}, idempotency_key="K")
-    second = door(place, again)
+    second = entry_point(place, again)
     place.execute(text("SELECT 1"))
     insert_probe(place, 2)
     assert second == (first.id, False) == (again.id, again.created)
     commit(place)
 
     assert probes(probed) == {1, 2}
-    assert [one.payload for one in jobs(probed)] == [{"n": 1}]
+    assert [one.payload for one in committed_jobs(probed)] == [{"n": 1}]
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
@@ -174,14 +173,12 @@ def test_a_key_that_exists_leaves_pending_objects_pending(database_url: URL, dri
         assert other in session.new
 
     assert second == (first.id, False)
-    assert len(jobs(engine)) == 2
+    assert len(committed_jobs(engine)) == 2
     engine.dispose()
 
 
 def engine_of(url: URL, driver: str) -> Engine:
-    """
-    Return an engine on the test's database with another driver.
-    """
+    """Return an engine on the test's database with another driver."""
     return create_engine(url.set(drivername=f"postgresql+{driver}"))
 
 
@@ -201,7 +198,7 @@ def test_every_shape_goes_through_every_driver(database_url: URL, driver: str) -
         assert brooq.replay(session, answers[0].id).created
         assert not brooq.replay(session, str(answers[0].id)).created
 
-    first, _, third, again = jobs(engine)
+    first, _, third, again = committed_jobs(engine)
     assert first.payload == again.payload == tricky
     assert first.available_at == first.created_at + timedelta(seconds=90)
     assert third.idempotency_key == "% 'k' :x"
@@ -215,15 +212,15 @@ def test_a_key_belongs_to_its_topic_and_the_empty_one_is_none(engine: Engine, se
     session.commit()
 
     assert [answer.created for answer in answers] == [True] * 6 + [False]
-    assert [one.idempotency_key for one in jobs(engine)] == ["K", "K", None, None, None, " "]
+    assert [one.idempotency_key for one in committed_jobs(engine)] == ["K", "K", None, None, None, " "]
 
 
 @pytest.mark.parametrize("autoflush", [True, False])
 def test_what_was_added_goes_first_unless_the_session_has_no_autoflush(engine: Engine, autoflush: bool) -> None:
     with Session(engine, autoflush=autoflush) as session:
-        for door in DOORS:
+        for entry_point in ENTRY_POINTS:
             session.add(Job("t", idempotency_key="K"))
-            assert door(session, Job("t", idempotency_key="K")).created is not autoflush
+            assert entry_point(session, Job("t", idempotency_key="K")).created is not autoflush
             session.rollback()
 
 
@@ -234,18 +231,18 @@ def test_a_key_stays_taken_whatever_became_of_its_job(engine: Engine, session: S
     session.commit()
 
     assert brooq.enqueue(session, Job("t", idempotency_key="K")) == (first.id, False)
-    assert [one.state for one in jobs(engine)] == [state]
+    assert [one.state for one in committed_jobs(engine)] == [state]
 
 
 @pytest.mark.parametrize("key", [None, "K"])
-@pytest.mark.parametrize("door", DOORS)
-def test_an_object_given_twice_is_one_job(place: Any, door: Door, key: str | None) -> None:
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+def test_an_object_given_twice_is_one_job(place: Any, entry_point: EntryPoint, key: str | None) -> None:
     brooq.enqueue_many(place, [Job("t"), Job("other", idempotency_key=key), Job("t", idempotency_key="another")])
     job = Job("t", idempotency_key=key)
     own = job.id  # the object gets the id that was answered
 
-    assert door(place, job) == (own, True)
-    assert door(place, job) == (own, False)
+    assert entry_point(place, job) == (own, True)
+    assert entry_point(place, job) == (own, False)
     assert brooq.enqueue_many(place, [job, job]) == [(own, False)] * 2
     place.execute(text("SELECT 1"))
 
@@ -261,35 +258,37 @@ def test_of_all_rows_the_one_that_has_the_topic_and_the_key_is_there_already(ses
 
 @pytest.mark.parametrize("unset", [lambda job: delattr(job, "id"), lambda job: setattr(job, "id", None)])
 @pytest.mark.parametrize("key", [None, "K"])
-@pytest.mark.parametrize("door", SESSION_DOORS)
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
 def test_an_object_without_an_id_gets_one(
-    engine: Engine, session: Session, door: Door, key: str | None, unset: Callable[[Job], None]
+    engine: Engine, session: Session, entry_point: EntryPoint, key: str | None, unset: Callable[[Job], None]
 ) -> None:
     job = Job("t", idempotency_key=key)
     unset(job)
 
-    answer = door(session, job)
+    answer = entry_point(session, job)
     session.commit()
 
     assert answer == (job.id, True)
-    assert [one.id for one in jobs(engine)] == [job.id]
+    assert [one.id for one in committed_jobs(engine)] == [job.id]
 
 
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_what_was_deleted_from_an_object_has_its_default(engine: Engine, session: Session, door: Door) -> None:
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_what_was_deleted_from_an_object_has_its_default(
+    engine: Engine, session: Session, entry_point: EntryPoint
+) -> None:
     job = Job("t", 1, priority=2)
     del job.payload, job.priority
-    door(session, job)
+    entry_point(session, job)
     session.commit()
 
-    assert [(one.payload, one.priority) for one in jobs(engine)] == [({}, 0)]
+    assert [(one.payload, one.priority) for one in committed_jobs(engine)] == [({}, 0)]
 
 
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_a_job_without_meta_has_none_in_its_row(session: Session, door: Door) -> None:
-    door(session, Job("t"))
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_a_job_without_meta_has_none_in_its_row(session: Session, entry_point: EntryPoint) -> None:
+    entry_point(session, Job("t"))
     brooq.enqueue_many(session, [Job("t"), Job("t", idempotency_key="K")])
-    brooq.enqueue_many(session, [Job("t") for _ in range(intake.COPY_FROM)])
+    brooq.enqueue_many(session, [Job("t") for _ in range(insert.COPY_FROM)])
 
     assert session.scalar(text("SELECT count(*) FROM job WHERE meta IS NOT NULL")) == 0  # nor JSON's null
 
@@ -303,13 +302,15 @@ def test_an_object_of_an_earlier_session_is_there_already(engine: Engine, sessio
     assert job in session
 
 
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_an_object_of_another_session_is_refused_before_any_sql(engine: Engine, session: Session, door: Door) -> None:
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_an_object_of_another_session_is_refused_before_any_sql(
+    engine: Engine, session: Session, entry_point: EntryPoint
+) -> None:
     with Session(engine) as other:
         job = Job("t")
         other.add(job)
-        with recorded(engine) as statements, pytest.raises(InvalidRequestError, match="already attached"):
-            door(session, job)
+        with capture_statements(engine) as statements, pytest.raises(InvalidRequestError, match="already attached"):
+            entry_point(session, job)
 
     assert statements == []
 
@@ -318,7 +319,7 @@ def test_many_are_a_handful_of_statements_and_answered_in_order(engine: Engine, 
     brooq.enqueue(session, Job("t", idempotency_key="7"))
     given = [Job("t", n, idempotency_key=str(n) if n % 2 else None) for n in range(2_500)]
 
-    with recorded(engine) as statements:
+    with capture_statements(engine) as statements:
         answers = brooq.enqueue_many(session, (job for job in given))
     session.commit()
 
@@ -326,7 +327,7 @@ def test_many_are_a_handful_of_statements_and_answered_in_order(engine: Engine, 
     assert [answer.id for answer in answers] == [job.id for job in given]
     assert [n for n, answer in enumerate(answers) if not answer.created] == [7]
     assert all(inspect(job).transient for job in given)
-    assert len(jobs(engine)) == 2_500
+    assert len(committed_jobs(engine)) == 2_500
 
 
 def test_of_two_with_one_key_the_first_given_is_written(engine: Engine, session: Session) -> None:
@@ -338,11 +339,11 @@ def test_of_two_with_one_key_the_first_given_is_written(engine: Engine, session:
 
     assert [(one.id == first.id, one.created) for one in answers[1:3]] == [(True, True), (True, False)]
     assert answers[3:] == [(plain.id, False), (first.id, False)]
-    assert [one.payload for one in jobs(engine)] == [1, {}]
+    assert [one.payload for one in committed_jobs(engine)] == [1, {}]
 
 
 def test_none_at_all_is_no_statement(engine: Engine, session: Session) -> None:
-    with recorded(engine) as statements:
+    with capture_statements(engine) as statements:
         assert brooq.enqueue_many(session, []) == []
 
     assert statements == []
@@ -358,4 +359,4 @@ def test_many_may_include_objects_that_were_added(engine: Engine, autoflush: boo
         expected = [(other.id, True), (added.id, True), (keyed.id, False), (added.id, False), (keyed.id, True)]
 
     assert answers == expected
-    assert len(jobs(engine)) == 3
+    assert len(committed_jobs(engine)) == 3

@@ -1,6 +1,4 @@
-"""
-What a door refuses: before any SQL, naming the value and the rule, and harming no transaction.
-"""
+"""What a door refuses: before any SQL, naming the value and the rule, and harming no transaction."""
 
 from __future__ import annotations
 
@@ -15,8 +13,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError
-from tests.doors import SESSION_DOORS, Door, insert_probe, probes
-from tests.recording import jobs, recorded
+from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, insert_probe, probes
+from tests.support.recording import capture_statements, committed_jobs
 
 REFUSED: list[Callable[[], Job]] = [
     lambda: Job("t", {"a": "x\x00y"}),
@@ -43,41 +41,41 @@ def identified(job: Job, value: Any) -> Job:
     return job
 
 
-@pytest.mark.parametrize("door", SESSION_DOORS)
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
 def test_what_is_refused_sends_no_sql_and_leaves_the_transaction_usable(
-    probed: Engine, session: Session, door: Door
+    probed: Engine, session: Session, entry_point: EntryPoint
 ) -> None:
     insert_probe(session, 1)
 
     for build in REFUSED:
-        with recorded(probed) as statements, pytest.raises(InvalidJob):
-            door(session, build())
+        with capture_statements(probed) as statements, pytest.raises(InvalidJob):
+            entry_point(session, build())
         assert statements == []
-    answer = door(session, Job("t", {"a": "\\u0000 literal"}))
+    answer = entry_point(session, Job("t", {"a": "\\u0000 literal"}))
     insert_probe(session, 2)
     session.commit()
 
     assert probes(probed) == {1, 2}
-    assert [(one.id, one.payload) for one in jobs(probed)] == [(answer.id, {"a": "\\u0000 literal"})]
+    assert [(one.id, one.payload) for one in committed_jobs(probed)] == [(answer.id, {"a": "\\u0000 literal"})]
 
 
-@pytest.mark.parametrize("door", SESSION_DOORS)
-def test_a_refusal_says_whether_it_is_about_the_payload_or_the_meta(session: Session, door: Door) -> None:
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_a_refusal_says_whether_it_is_about_the_payload_or_the_meta(session: Session, entry_point: EntryPoint) -> None:
     with pytest.raises(PayloadError, match=r"^the payload is not JSON"):
-        door(session, mutated(Job("t"), object()))
+        entry_point(session, mutated(Job("t"), object()))
     job = Job("t")
     job.meta = {"note": "\x00"}
     with pytest.raises(PayloadError, match=r"^the meta has a string with a NUL"):
-        door(session, job)
+        entry_point(session, job)
 
 
 def test_one_refused_of_many_leaves_nothing_behind(engine: Engine, session: Session) -> None:
-    with recorded(engine) as statements, pytest.raises(PayloadError):
+    with capture_statements(engine) as statements, pytest.raises(PayloadError):
         brooq.enqueue_many(session, (Job("t") if n < 3_000 else mutated(Job("t"), "\x00") for n in range(3_001)))
 
     assert statements == []
     session.commit()
-    assert jobs(engine) == []
+    assert committed_jobs(engine) == []
 
 
 def test_the_engines_serializer_decides_about_foreign_types(database_url: URL) -> None:
@@ -93,7 +91,7 @@ def test_the_engines_serializer_decides_about_foreign_types(database_url: URL) -
         with pytest.raises(PayloadError, match="the payload is not JSON: "):
             brooq.enqueue(session, Job("t", {"what": object()}))
 
-    assert [one.payload for one in jobs(engine)] == [{"when": "2030-05-17T00:00:00+00:00"}] * 3
+    assert [one.payload for one in committed_jobs(engine)] == [{"when": "2030-05-17T00:00:00+00:00"}] * 3
     engine.dispose()
 
 
@@ -122,18 +120,18 @@ def test_a_serializer_that_writes_what_jsonb_refuses_is_found_out(
     engine.dispose()
 
 
-@pytest.mark.parametrize("door", [brooq.enqueue, brooq.enqueue_many, brooq.cancel, brooq.replay])
-def test_a_door_says_what_it_takes(engine: Engine, session: Session, door: Callable[..., Any]) -> None:
-    takes = rf"^{door.__name__}\(\) takes a Session, scoped_session or Connection, not "
+@pytest.mark.parametrize("entry_point", [brooq.enqueue, brooq.enqueue_many, brooq.cancel, brooq.replay])
+def test_a_door_says_what_it_takes(engine: Engine, session: Session, entry_point: Callable[..., Any]) -> None:
+    takes = rf"^{entry_point.__name__}\(\) takes a Session, scoped_session or Connection, not "
     with pytest.raises(TypeError, match=rf"{takes}Engine: open a Session on it, or use Queue.begin\(\)$"):
-        door(engine, Job("t"))
+        entry_point(engine, Job("t"))
     with pytest.raises(TypeError, match=rf"{takes}NoneType$"):
-        door(None, Job("t"))
-    if door in {brooq.enqueue, brooq.enqueue_many}:
-        with pytest.raises(TypeError, match=rf"^{door.__name__}\(\) takes Job objects, not "):
-            door(session, {"topic": "t"})
-    if door is brooq.enqueue_many:
+        entry_point(None, Job("t"))
+    if entry_point in {brooq.enqueue, brooq.enqueue_many}:
+        with pytest.raises(TypeError, match=rf"^{entry_point.__name__}\(\) takes Job objects, not "):
+            entry_point(session, {"topic": "t"})
+    if entry_point is brooq.enqueue_many:
         with pytest.raises(TypeError, match="takes an iterable of Job objects, not a Job"):
-            door(session, Job("t"))
+            entry_point(session, Job("t"))
         with pytest.raises(TypeError, match="not a int"):
-            door(session, 5)
+            entry_point(session, 5)

@@ -1,6 +1,4 @@
-"""
-What was rolled back, in any way: the objects are as they were, and can be added again.
-"""
+"""What was rolled back, in any way: the objects are as they were, and can be added again."""
 
 from __future__ import annotations
 
@@ -15,8 +13,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.producer.consumer import Batch, Entry, LoggedJob, Order, committed, keyed
-from tests.recording import jobs, recorded
+from tests.support.producer_app import Batch, Entry, LoggedJob, Order, committed, keyed
+from tests.support.recording import capture_statements, committed_jobs
 
 pytestmark = pytest.mark.usefixtures("shop")
 
@@ -25,9 +23,7 @@ pytestmark = pytest.mark.usefixtures("shop")
     params=["rollback", "close", "savepoint", "released savepoint", "failed flush", "failed flush in a savepoint"]
 )
 def undone(request: pytest.FixtureRequest, session: Session) -> Callable[[Callable[[], None]], None]:
-    """
-    Every way in which what was done in a session comes to nothing.
-    """
+    """Every way in which what was done in a session comes to nothing."""
 
     def undo(work: Callable[[], None]) -> None:
         if request.param == "savepoint":
@@ -58,10 +54,10 @@ def undone(request: pytest.FixtureRequest, session: Session) -> Callable[[Callab
 
 
 @pytest.mark.filterwarnings("ignore:New instance .* with identity key:sqlalchemy.exc.SAWarning")
-@pytest.mark.parametrize("door", ["add", "enqueue"])
+@pytest.mark.parametrize("entry_point", ["add", "enqueue"])
 @pytest.mark.parametrize("exists", [False, True])
 def test_what_was_rolled_back_is_inserted_when_added_again(
-    shop: Engine, session: Session, undone: Callable[..., None], door: str, exists: bool
+    shop: Engine, session: Session, undone: Callable[..., None], entry_point: str, exists: bool
 ) -> None:
     there = committed(shop) if exists else None
     plain, unique, twin = Job("t", 1, delay="1h"), keyed(payload=2), keyed(payload=3)
@@ -69,7 +65,7 @@ def test_what_was_rolled_back_is_inserted_when_added_again(
     before = [{**job.__dict__, "_sa_instance_state": None} for job in given]
 
     def work() -> None:
-        if door == "add":
+        if entry_point == "add":
             session.add_all(given)
             session.flush()
         else:
@@ -88,9 +84,9 @@ def test_what_was_rolled_back_is_inserted_when_added_again(
     if exists:
         with shop.begin() as connection:
             connection.execute(text("DELETE FROM job WHERE id = :id"), {"id": there})
-        assert [one.payload for one in jobs(shop)] == [1]
+        assert [one.payload for one in committed_jobs(shop)] == [1]
     else:
-        assert [(one.id, one.payload) for one in jobs(shop)] == [(plain.id, 1), (unique.id, 2)]
+        assert [(one.id, one.payload) for one in committed_jobs(shop)] == [(plain.id, 1), (unique.id, 2)]
 
 
 def test_a_released_savepoint_is_no_rollback(shop: Engine, session: Session) -> None:
@@ -104,7 +100,7 @@ def test_a_released_savepoint_is_no_rollback(shop: Engine, session: Session) -> 
 
     assert inspect(job).persistent
     session.commit()
-    assert [one.id for one in jobs(shop)] == [job.id]
+    assert [one.id for one in committed_jobs(shop)] == [job.id]
 
 
 def test_what_was_changed_between_two_rollbacks_stays_changed(session: Session) -> None:
@@ -130,7 +126,7 @@ def test_after_a_commit_that_failed_the_session_begins_anew(shop: Engine, sessio
         session.commit()
     session.rollback()
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         job = Job("t")
         brooq.enqueue(session, job)
         assert job.created_at is not None
@@ -147,7 +143,7 @@ def test_a_relationship_survives_the_rollback_of_its_job(shop: Engine, session: 
     session.add(order)
     session.commit()
 
-    assert order.job_id == jobs(shop)[0].id
+    assert order.job_id == committed_jobs(shop)[0].id
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -172,7 +168,7 @@ def test_what_points_at_a_job_follows_it_when_the_row_that_it_stood_for_is_gone(
     session.add_all([order, batch, logged])
     session.commit()
 
-    assert order.job_id == entry.job_id == jobs(shop)[0].id
+    assert order.job_id == entry.job_id == committed_jobs(shop)[0].id
 
 
 def test_on_an_autocommit_engine_the_retry_finds_what_was_written(database_url: Any) -> None:
@@ -186,5 +182,5 @@ def test_on_an_autocommit_engine_the_retry_finds_what_was_written(database_url: 
         session.commit()
         assert job.created is False
 
-    assert len(jobs(engine)) == 1
+    assert len(committed_jobs(engine)) == 1
     engine.dispose()

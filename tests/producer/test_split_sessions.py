@@ -1,6 +1,5 @@
-"""
-Sessions that read from other servers than they write to, as SQLAlchemy's documentation shows under "Custom Vertical
-Partitioning".
+"""Sessions that read from other servers than they write to, as SQLAlchemy's documentation shows under "Custom
+Vertical Partitioning".
 """
 
 from __future__ import annotations
@@ -16,18 +15,16 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.deeds import Base, Note
-from tests.doors import stored
-from tests.queues import MakeQueue
-from tests.recording import jobs, listening
-from tests.waiting import eventually, row
+from tests.support.entry_points import stored
+from tests.support.queues import MakeQueue
+from tests.support.recording import committed_jobs, listening
+from tests.support.transaction_cases import Base, Note
+from tests.support.waiting import eventually, job_row
 
 
 @pytest.fixture
 def split(engine: Engine, empty_engine: Engine) -> Callable[[], Session]:
-    """
-    Sessions on two databases: the one that they read from has the consumer's tables, and no table of ours.
-    """
+    """Sessions on two databases: the one that they read from has the consumer's tables, and no table of ours."""
 
     class SplitSession(Session):
         def get_bind(self, *_: Any, clause: Any = None, **__: Any) -> Engine:
@@ -64,7 +61,7 @@ def test_a_job_is_written_where_the_note_is(
         assert heard() == ["t"]
     with Session(engine) as session:
         assert session.get(Note, 1) is not None
-    assert [job.topic for job in jobs(engine)] == ["t"]
+    assert [job.topic for job in committed_jobs(engine)] == ["t"]
 
 
 @pytest.mark.parametrize("way", ["added", "enqueued", "many"])
@@ -78,7 +75,7 @@ def test_a_session_that_chooses_a_database_for_each_class_is_told_the_class(
     with ByClass() as session, session.begin():
         WAYS[way](session)
 
-    assert [job.topic for job in jobs(engine)] == ["t"]
+    assert [job.topic for job in committed_jobs(engine)] == ["t"]
 
 
 def test_operators_change_the_jobs_that_are_written(engine: Engine, split: Callable[[], Session]) -> None:
@@ -88,7 +85,7 @@ def test_operators_change_the_jobs_that_are_written(engine: Engine, split: Calla
         assert brooq.cancel(session, pending)
         assert brooq.replay(session, dead).created
 
-    assert row(engine, pending)["state"] == "canceled"
+    assert job_row(engine, pending)["state"] == "canceled"
 
 
 def test_an_effect_is_written_with_its_outcome(
@@ -103,11 +100,11 @@ def test_an_effect_is_written_with_its_outcome(
 
     job_id = queue.enqueue(Job("t")).id
     with queue:
-        eventually(lambda: row(engine, job_id)["state"] == "done")
+        eventually(lambda: job_row(engine, job_id)["state"] == "done")
 
     with Session(engine) as session:
         assert session.get(Note, 1) is not None
-    assert {job.topic for job in jobs(engine)} == {"t", "next"}
+    assert {job.topic for job in committed_jobs(engine)} == {"t", "next"}
 
 
 @pytest.mark.parametrize("way", ["added", "enqueued", "many"])
@@ -126,4 +123,4 @@ def test_the_bind_key_of_our_metadata_names_the_database_of_the_jobs_to_flask_sq
         for one in db.engines.values():
             one.dispose()
 
-    assert [job.topic for job in jobs(engine)] == ["t"]
+    assert [job.topic for job in committed_jobs(engine)] == ["t"]

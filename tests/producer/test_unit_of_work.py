@@ -1,6 +1,4 @@
-"""
-``session.add(Job(...))``: what becomes of the rows, of the objects, and of what points at them.
-"""
+"""``session.add(Job(...))``: what becomes of the rows, of the objects, and of what points at them."""
 
 from __future__ import annotations
 
@@ -16,9 +14,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, metadata
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
-from tests.producer.consumer import Batch, Entry, LoggedJob, Order, Parcel, committed, keyed
-from tests.recording import jobs, recorded
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from tests.support.producer_app import Batch, Entry, LoggedJob, Order, Parcel, committed, keyed
+from tests.support.recording import capture_statements, committed_jobs
 
 pytestmark = pytest.mark.usefixtures("shop")
 
@@ -28,7 +26,7 @@ def test_what_the_flush_of_several_jobs_has_written_is_known_without_asking(shop
     session.add_all(added)
     session.flush()
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         known = [(job.created_at, job.updated_at, job.available_at) for job in added]
 
     assert statements == []
@@ -46,20 +44,20 @@ def test_a_thousand_added_jobs_of_all_shapes_are_a_handful_of_statements(shop: E
     ]
     added = [shapes[n % 4](n) for n in range(1_000)]
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         session.add_all(added)
         session.flush()
 
     assert len(statements) == 1
     assert all(inspect(job).persistent and job.created for job in added)
     session.commit()
-    assert [one.payload for one in jobs(shop)] == list(range(1_000))
+    assert [one.payload for one in committed_jobs(shop)] == list(range(1_000))
 
 
 def test_added_jobs_are_written_by_statements_that_listeners_see(shop: Engine, session: Session) -> None:
     session.add_all([Job("t") for _ in range(200)])
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         session.commit()
 
     assert any("INSERT INTO job" in one for one in statements)
@@ -69,7 +67,7 @@ def test_an_added_job_shows_its_row_without_another_statement(shop: Engine, sess
     job = Job("t")
     session.add(job)
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         session.flush()
         assert (job.state, job.attempts, job.locked_by, job.result) == ("pending", 0, None, None)
         assert job.available_at == job.created_at == job.updated_at
@@ -77,7 +75,7 @@ def test_an_added_job_shows_its_row_without_another_statement(shop: Engine, sess
 
     assert len(statements) == 1
     session.commit()
-    assert shown == jobs(shop)[0]._asdict()
+    assert shown == committed_jobs(shop)[0]._asdict()
 
 
 @pytest.mark.parametrize("expires", [True, False])
@@ -93,12 +91,12 @@ def test_a_job_that_is_written_by_the_commit_shows_its_row_before_and_after(shop
         session.add(late)
         session.add_all(many)
         session.commit()
-        with recorded(shop) as statements:
+        with capture_statements(shop) as statements:
             shown = [(job.available_at - job.created_at, job) for job in [late, *many]]
 
     hour, none = timedelta(hours=1), timedelta(0)
     assert seen == shown == [(hour, late), *((none, job) for job in many)]
-    assert [one.available_at for one in jobs(shop)] == [job.available_at for job in [late, *many]]
+    assert [one.available_at for one in committed_jobs(shop)] == [job.available_at for job in [late, *many]]
     assert len(statements) == (4 if expires else 0)
 
 
@@ -107,7 +105,7 @@ def test_what_a_commit_leaves_unexpired_can_be_read_without_asking(shop: Engine)
         job = Job("t")
         session.add(job)
         session.commit()
-        with recorded(shop) as statements:
+        with capture_statements(shop) as statements:
             assert job.created_at == job.updated_at
 
     assert statements == []
@@ -131,7 +129,7 @@ def test_what_points_at_a_new_job_is_written_with_it(shop: Engine, session: Sess
     session.add(order)
     session.commit()
 
-    assert order.job_id == jobs(shop)[0].id
+    assert order.job_id == committed_jobs(shop)[0].id
 
 
 def test_a_session_without_jobs_keeps_nothing_of_ours(shop: Engine) -> None:
@@ -175,7 +173,7 @@ def test_an_added_key_that_exists_is_no_error_and_no_second_row(shop: Engine, se
     order = Order(job=job)
     session.add(order)
 
-    with recorded(shop) as statements:
+    with capture_statements(shop) as statements:
         session.flush()
         assert (job.id, job.topic, job.idempotency_key, job.created) == (there, "t", "K", False)
 
@@ -185,7 +183,7 @@ def test_an_added_key_that_exists_is_no_error_and_no_second_row(shop: Engine, se
     assert job.payload == "theirs"
     session.commit()
     assert order.job_id == there
-    assert [one.id for one in jobs(shop)] == [there]
+    assert [one.id for one in committed_jobs(shop)] == [there]
 
 
 def test_a_job_that_was_there_shows_its_row_also_where_nothing_can_be_loaded_later(shop: Engine) -> None:
@@ -193,14 +191,14 @@ def test_a_job_that_was_there_shows_its_row_also_where_nothing_can_be_loaded_lat
     found = [keyed(payload="ours"), keyed("L")]
     committed(shop, "L")
 
-    with Session(shop, expire_on_commit=False) as session, recorded(shop) as statements:
+    with Session(shop, expire_on_commit=False) as session, capture_statements(shop) as statements:
         session.add_all(found)
         session.flush()
         assert len(statements) == 2
         session.commit()
 
     assert [(job.payload, job.state, job.attempts) for job in found] == [("theirs", "pending", 0)] * 2
-    (row, _) = jobs(shop)
+    (row, _) = committed_jobs(shop)
     assert (found[0].created_at, found[0].available_at) == (row.created_at, row.available_at)
 
 
@@ -224,7 +222,7 @@ def test_of_two_with_one_key_in_a_flush_one_is_written_and_everything_points_at_
         assert batches[1].jobs == [first]
         assert batches[2].group == {first}
         session.commit()
-    assert len(jobs(shop)) == 3
+    assert len(committed_jobs(shop)) == 3
 
 
 def test_of_two_added_objects_with_one_id_the_first_is_written(shop: Engine, session: Session) -> None:
@@ -237,7 +235,7 @@ def test_of_two_added_objects_with_one_id_the_first_is_written(shop: Engine, ses
     session.commit()
 
     assert (first.created, second.created) == (True, False)
-    assert [one.payload for one in jobs(shop)] == [1]
+    assert [one.payload for one in committed_jobs(shop)] == [1]
 
 
 def test_a_row_that_the_session_holds_keeps_its_object(shop: Engine, session: Session) -> None:
@@ -288,7 +286,7 @@ def test_a_row_that_the_session_is_about_to_delete_is_no_answer(shop: Engine, se
     session.flush()
     session.add(new)
     session.commit()
-    assert [one.id for one in jobs(shop)] == [new.id]
+    assert [one.id for one in committed_jobs(shop)] == [new.id]
     assert new.id != there
 
 
@@ -324,7 +322,7 @@ def test_what_cannot_be_without_its_job_moves_to_the_one_that_is_there(
     parcels = session.scalars(select(Parcel).order_by(Parcel.id)).all()
     assert [parcel.id for parcel in parcels] == [1, 2]
     assert {parcel.job for parcel in parcels} == {holder or first}
-    assert [one.id for one in jobs(shop)] == [there or first.id]
+    assert [one.id for one in committed_jobs(shop)] == [there or first.id]
 
 
 @pytest.mark.filterwarnings("error")
@@ -352,14 +350,17 @@ def test_a_refused_job_leaves_the_session_and_the_rest_goes_on(shop: Engine, ses
     session.execute(text("SELECT 1"))
     session.add_all([Order(), good, bad, worse])
 
-    with recorded(shop) as statements, pytest.raises(PayloadError, match="NUL character"):  # the first of them
+    with (
+        capture_statements(shop) as statements,
+        pytest.raises(PayloadError, match="NUL character"),
+    ):  # the first of them
         session.flush()
 
     assert statements == []
     assert inspect(bad).transient
     assert inspect(worse).transient
     session.commit()
-    assert [one.id for one in jobs(shop)] == [good.id]
+    assert [one.id for one in committed_jobs(shop)] == [good.id]
 
 
 def test_a_job_without_a_topic_is_refused(session: Session) -> None:

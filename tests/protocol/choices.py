@@ -1,6 +1,4 @@
-"""
-What may be done at each step: who does it, to which jobs, and what gets lost.
-"""
+"""What may be done at each step: who does it, to which jobs, and what gets lost."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from typing import Final
 
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.vocabulary import Event, Outcome
+from sqlalchemy_brooq.states import Event, Outcome
 from tests.protocol.wires import Fault
 from tests.protocol.workers import (
     GUARDED,
@@ -32,9 +30,7 @@ OUTCOMES: Final = {
 
 
 class Which(Enum):
-    """
-    Whose claims a worker without a memory takes for its own.
-    """
+    """Whose claims a worker without a memory takes for its own."""
 
     ALIVE = auto()
     """Its own."""
@@ -47,9 +43,7 @@ class Which(Enum):
 
 
 class End(Enum):
-    """
-    How a whole worker ends.
-    """
+    """How a whole worker ends."""
 
     STOPPED = auto()
     STOPPED_UNHEARD = auto()

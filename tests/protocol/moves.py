@@ -1,6 +1,4 @@
-"""
-What is seen: the moves of jobs, and what is committed.
-"""
+"""What is seen: the moves of jobs, and what is committed."""
 
 from __future__ import annotations
 
@@ -12,20 +10,18 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import MOVES, Event, JobState
+from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState
 from sqlalchemy_brooq.worker.attempt import Attempt
 
 Key = tuple[UUID, datetime]
 """What identifies an attempt: by its job's id alone, one process can hold two of one job."""
 Row = Any
 """A job as it was read: a named tuple of the table's columns."""
-ENTERED: Final = {enters: event for event, (_, enters) in MOVES.items()}
+ENTERED: Final = {enters: event for event, (_, enters) in TRANSITIONS.items()}
 
 
 def key_of(attempt: Attempt) -> Key:
-    """
-    Return what identifies *attempt* among all of a process.
-    """
+    """Return what identifies *attempt* among all of a process."""
     return attempt.claim.id, attempt.claim.claimed_at
 
 
@@ -41,9 +37,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True)
 class Move:
-    """
-    One change of one job, as the trigger saw it.
-    """
+    """One change of one job, as the trigger saw it."""
 
     at: datetime
     """When its transaction began."""
@@ -57,9 +51,7 @@ class Move:
 
     @property
     def key(self) -> Key:
-        """
-        The attempt that it ended, or began.
-        """
+        """The attempt that it ended, or began."""
         row = self.new if self.kind is Kind.CLAIM else self.old
         return row.id, row.claimed_at
 
@@ -86,9 +78,7 @@ class Move:
 
 @dataclass(frozen=True)
 class Scene:
-    """
-    What is committed, and which rows an open transaction has locked.
-    """
+    """What is committed, and which rows an open transaction has locked."""
 
     now: datetime
     rows: Mapping[UUID, Row]
@@ -96,9 +86,7 @@ class Scene:
     probes: Sequence[Key]
 
     def lives(self, claim: Claim | None, worker: str) -> bool:
-        """
-        Whether *claim* owns its row, as a claim of *worker*.
-        """
+        """Whether *claim* owns its row, as a claim of *worker*."""
         row = self.rows.get(claim.id) if claim else None
         return row is not None and (row.state, row.locked_by, row.claimed_at) == (
             JobState.PROCESSING,

@@ -1,6 +1,4 @@
-"""
-Everybody but the workers: producers, operators, and strangers who hold rows in open transactions.
-"""
+"""Everybody but the workers: producers, operators, and strangers who hold rows in open transactions."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.vocabulary import Event, Outcome
+from sqlalchemy_brooq.states import Event, Outcome
 from sqlalchemy_brooq.worker.store import REAP
 from tests.protocol.moves import Row
 from tests.protocol.stage import Pending
@@ -25,9 +23,7 @@ CANCELED: Final = Outcome(Event.CANCELED)
 
 
 class Door(Enum):
-    """
-    The ways in.
-    """
+    """The ways in."""
 
     ADD = auto()
     ENQUEUE = auto()
@@ -37,9 +33,7 @@ class Door(Enum):
 
 
 class Operation(Enum):
-    """
-    What is done to a job from outside.
-    """
+    """What is done to a job from outside."""
 
     CANCEL = auto()
     CANCEL_ON_A_CONNECTION = auto()
@@ -49,21 +43,17 @@ class Operation(Enum):
 
 
 class Stranger(Enum):
-    """
-    Who holds rows in an open transaction.
-    """
+    """Who holds rows in an open transaction."""
 
     LOCK = auto()
     CANCEL = auto()
     REAP = auto()
 
 
-def handed_in(door: Door, session: Session, specs: Sequence[Spec]) -> list[brooq.Enqueued]:
-    """
-    Hand jobs in by *door*, and return the answers.
-    """
+def handed_in(entry_point: Door, session: Session, specs: Sequence[Spec]) -> list[brooq.Enqueued]:
+    """Hand jobs in by *door*, and return the answers."""
     jobs = [brooq.Job(topic, {"n": 1}, idempotency_key=k, priority=p, delay=d) for topic, k, p, d in specs]
-    match door:
+    match entry_point:
         case Door.ADD:
             session.add_all(jobs)
             session.flush()
@@ -79,9 +69,7 @@ def handed_in(door: Door, session: Session, specs: Sequence[Spec]) -> list[brooq
 
 
 def inserted(session: Session, spec: Spec) -> brooq.Enqueued:
-    """
-    Insert a job as any language could.
-    """
+    """Insert a job as any language could."""
     given = dict(zip(("topic", "key", "priority", "delay"), spec, strict=True))
     insert = text(
         "INSERT INTO job (topic, idempotency_key, priority, available_at) VALUES (:topic, :key, :priority,"
@@ -95,9 +83,7 @@ def inserted(session: Session, spec: Spec) -> brooq.Enqueued:
 
 
 def called_off(operation: Operation, session: Session, job_id: UUID) -> bool:
-    """
-    Cancel a job in one of the ways, and return whether that did it.
-    """
+    """Cancel a job in one of the ways, and return whether that did it."""
     if operation is Operation.CANCEL:
         return brooq.cancel(session, job_id)
     if operation is Operation.CANCEL_ON_A_CONNECTION:
@@ -110,9 +96,7 @@ def called_off(operation: Operation, session: Session, job_id: UUID) -> bool:
 
 
 def held_by(stranger: Stranger, connection: Connection, rows: Sequence[Row]) -> Pending:
-    """
-    Lock rows for a stranger, and return what its commit will bring.
-    """
+    """Lock rows for a stranger, and return what its commit will bring."""
     ids = [row.id for row in rows]
     match stranger:
         case Stranger.LOCK:

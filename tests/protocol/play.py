@@ -1,6 +1,4 @@
-"""
-The whole play: two workers as the product builds them, among all that the other modules let happen.
-"""
+"""The whole play: two workers as the product builds them, among all that the other modules let happen."""
 
 from __future__ import annotations
 
@@ -11,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import TERMINAL, Event, JobState, Outcome
+from sqlalchemy_brooq.states import TERMINAL, Event, JobState, Outcome
 from sqlalchemy_brooq.worker.attempt import Attempt
 from tests.protocol.choices import (
     ACTS,
@@ -42,9 +40,7 @@ from tests.protocol.workers import (
 
 
 def verdict(act: Act, claim: Claim) -> tuple[Event, bool]:
-    """
-    Return what becomes of an attempt whose handler acts so, and whether its charge is given back.
-    """
+    """Return what becomes of an attempt whose handler acts so, and whether its charge is given back."""
     match act:
         case Act.PRESERVE:
             return Event.FAILED, True
@@ -59,9 +55,7 @@ def verdict(act: Act, claim: Claim) -> tuple[Event, bool]:
 
 
 class Protocol(Statements):
-    """
-    Two whole workers, two that are nothing but their statements, producers, strangers, and time.
-    """
+    """Two whole workers, two that are nothing but their statements, producers, strangers, and time."""
 
     def __init__(self, stage: Stage) -> None:
         stage.clear()
@@ -69,9 +63,7 @@ class Protocol(Statements):
 
     @rule(worker=WORKER, acts=ACTS, settles=st.booleans())
     def work(self, worker: int, acts: list[Acting], settles: bool) -> None:
-        """
-        Let a whole worker claim, let some of its handlers end, and let it settle, or not yet.
-        """
+        """Let a whole worker claim, let some of its handlers end, and let it settle, or not yet."""
         self.pump(worker, hint=True)
         for act in acts:
             self.handle(worker, *act)
@@ -82,8 +74,8 @@ class Protocol(Statements):
     def work_in_trouble(
         self, worker: int, acts: list[Acting], leases: Iterable[int], fault: Fault | None, after: int
     ) -> None:
-        """
-        Let handlers end that may have lost their leases, and the pump lose the answer to its next statement or so.
+        """Let handlers end that may have lost their leases, and the pump lose the answer to its next statement or
+        so.
         """
         if not self.pilots[worker].executor.running():
             self.pump(worker, hint=True)
@@ -93,9 +85,7 @@ class Protocol(Statements):
         self.pump(worker, hint=True, fault=fault, after=after)
 
     def pump(self, worker: int, *, hint: bool, fault: Fault | None = None, after: int = 0) -> None:
-        """
-        Let a pump settle what its handlers have left, and claim for its free slots.
-        """
+        """Let a pump settle what its handlers have left, and claim for its free slots."""
         pilot, scene = self.pilots[worker], self.scene
         known, free, ready = pilot.known(), pilot.executor.free(), self.ready(pilot.topics)
         decided = {key: attempt.outcome for key, attempt in known.items() if attempt.outcome}
@@ -120,9 +110,7 @@ class Protocol(Statements):
         self.claims += claims
 
     def worker_moves(self, pilot: Pilot, known: Collection[Key]) -> dict[Kind, list[Move]]:
-        """
-        Look at what a whole worker did: what it claimed, decided, or gave back because it had not heard of it.
-        """
+        """Look at what a whole worker did: what it claimed, decided, or gave back because it had not heard of it."""
         moves = self.look()
         assert not any(moves[kind] for kind in (Kind.INSERT, Kind.DELETE, Kind.RENEWAL, Kind.REAP))
         self.account(moves, pilot.outcome, pilot.name)
@@ -135,9 +123,7 @@ class Protocol(Statements):
         return moves
 
     def check_settled(self, pilot: Pilot, scene: Scene, attempts: Collection[Attempt], ends: Sequence[Move]) -> None:
-        """
-        What could be written was, what was lost is forgotten, and what somebody else has locked is kept.
-        """
+        """What could be written was, what was lost is forgotten, and what somebody else has locked is kept."""
         written, known = {move.key for move in ends}, pilot.known()
         for attempt in attempts:
             lives, is_free = scene.lives(attempt.claim, pilot.name), scene.is_free(attempt.claim.id)
@@ -145,9 +131,7 @@ class Protocol(Statements):
             assert (key_of(attempt) in known) == (lives and not is_free)
 
     def handle(self, worker: int, pick: int, act: Act, commits: Fault | None) -> None:
-        """
-        Let a handler run to its end; where it has effects, that settles the attempt as well.
-        """
+        """Let a handler run to its end; where it has effects, that settles the attempt as well."""
         pilot = self.pilots[worker]
         running: list[Attempt] = pilot.executor.running()
         if not running:
@@ -172,9 +156,7 @@ class Protocol(Statements):
             assert (attempt.outcome.event, attempt.outcome.refund) == (event, refund)
 
     def check_effects(self, pilot: Pilot, attempt: Attempt, can_write: bool) -> None:
-        """
-        The effects and the outcome were committed together, or neither.
-        """
+        """The effects and the outcome were committed together, or neither."""
         committed = can_write and self.stage.commits is not Fault.BEFORE
         chained = pilot.chains.get(key_of(attempt), {}).values() if committed else ()
         rows = self.scene.rows.values()
@@ -193,9 +175,7 @@ class Protocol(Statements):
 
     @rule(worker=WORKER, leases=LEASES, woken=st.booleans(), fault=st.sampled_from([None, *CLEAR]))
     def beat(self, worker: int, leases: Iterable[int], woken: bool, fault: Fault | None) -> None:
-        """
-        Let the heartbeat of a whole worker make a round, after some leases have run out.
-        """
+        """Let the heartbeat of a whole worker make a round, after some leases have run out."""
         if not self.pilots[worker].known():
             self.pump(worker, hint=True)
         self.run_out(leases)
@@ -227,9 +207,7 @@ class Protocol(Statements):
 
     @rule(worker=WORKER, end=st.sampled_from(End), acts=ACTS, fault=FAULT)
     def leave(self, worker: int, end: End, acts: list[Acting], fault: Fault | None) -> None:
-        """
-        End a worker in the middle of its work, and start another one in its place.
-        """
+        """End a worker in the middle of its work, and start another one in its place."""
         self.pump(worker, hint=True)
         for act in acts[1:]:
             self.handle(worker, *act)
@@ -241,9 +219,7 @@ class Protocol(Statements):
         self.replace(worker)
 
     def stop(self, worker: int, *, obeyed: bool) -> None:
-        """
-        Shut a worker down: what it knew of is settled, but for handlers that ignore it, which keep their leases.
-        """
+        """Shut a worker down: what it knew of is settled, but for handlers that ignore it, which keep their leases."""
         pilot = self.pilots[worker]
         known, running = pilot.known(), pilot.executor.running()
         deaf = {key_of(attempt) for attempt in running if key_of(attempt) in known and not obeyed}
@@ -273,9 +249,7 @@ class Protocol(Statements):
                 bare.wire.close()
 
     def finish(self) -> None:
-        """
-        Once nobody disturbs it any more, every job comes to its end.
-        """
+        """Once nobody disturbs it any more, every job comes to its end."""
         while self.stage.open:
             self.end_transaction(0, commit=True)
         self.time_passes([], [], a_while=True)

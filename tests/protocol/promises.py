@@ -1,5 +1,5 @@
-"""
-What must hold of jobs, whatever happens to them: of each move, each row, each claim's answer, and what a worker knows.
+"""What must hold of jobs, whatever happens to them: of each move, each row, each claim's answer, and what a worker
+knows.
 
 Keeps no states of its own: it counts what a trigger saw, and compares rows with that.
 """
@@ -16,8 +16,8 @@ from uuid import UUID
 from hypothesis.stateful import RuleBasedStateMachine, invariant
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import CLAIMABLE, MOVES, TERMINAL, Event, JobState, Outcome
-from sqlalchemy_brooq.worker.pump import SEARCH
+from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState, Outcome
+from sqlalchemy_brooq.worker.dispatcher import SEARCH
 from tests.protocol.moves import Key, Kind, Move, Row
 from tests.protocol.stage import Stage
 from tests.protocol.workers import GUARD, LEASE, Pilot
@@ -35,9 +35,7 @@ CHANGES: Final[Mapping[Event, frozenset[str]]] = {
 
 @dataclass
 class Account:
-    """
-    What has happened to one job.
-    """
+    """What has happened to one job."""
 
     claims: int = 0
     refunds: int = 0
@@ -45,9 +43,7 @@ class Account:
 
 
 def check_move(move: Move) -> None:
-    """
-    A move leaves what it may leave, and changes what it may change.
-    """
+    """A move leaves what it may leave, and changes what it may change."""
     old, new = move.old, move.new
     if move.kind is Kind.DELETE:
         assert old.state in TERMINAL
@@ -63,7 +59,7 @@ def check_move(move: Move) -> None:
         assert old.locked_until >= move.at  # a lease that has run out stays so
         assert new.locked_until == move.at + LEASE
         return
-    leaves, _ = MOVES[move.event]
+    leaves, _ = TRANSITIONS[move.event]
     assert old.state in leaves
     assert move.changed() <= CHANGES[move.event] | {"state", "updated_at"}
 
@@ -77,9 +73,7 @@ def check_claim(move: Move) -> None:
 
 
 def check_outcome(move: Move, outcome: Outcome) -> None:
-    """
-    A move wrote just this outcome.
-    """
+    """A move wrote just this outcome."""
     old, new = move.old, move.new
     assert new.state == outcome.state
     assert new.attempts == max(old.attempts - outcome.refund, 0)
@@ -91,9 +85,7 @@ def check_outcome(move: Move, outcome: Outcome) -> None:
 
 
 def check_reap(move: Move) -> None:
-    """
-    An expiry is counted; where that would exceed the topic's guard, it is recorded as the failure.
-    """
+    """An expiry is counted; where that would exceed the topic's guard, it is recorded as the failure."""
     old, new = move.old, move.new
     assert old.locked_until < move.at
     assert new.attempts == old.attempts
@@ -106,9 +98,7 @@ def check_reap(move: Move) -> None:
 
 
 def check_row(row: Row) -> None:
-    """
-    A row tells one story, whatever happened to it.
-    """
+    """A row tells one story, whatever happened to it."""
     lease = (row.locked_by, row.locked_until, row.claimed_at)
     assert 0 <= row.requeues <= row.attempts
     match row.state:
@@ -129,9 +119,7 @@ def check_row(row: Row) -> None:
 
 
 def check_choice(taken: Collection[Row], ready: Collection[Row], want: int) -> None:
-    """
-    A claim takes as many as it can, higher priorities first, and of one topic and priority the oldest.
-    """
+    """A claim takes as many as it can, higher priorities first, and of one topic and priority the oldest."""
     assert len(taken) == min(want, len(ready))
     left = [row for row in ready if row.id not in {one.id for one in taken}]
     if taken and left:
@@ -146,9 +134,7 @@ def running_order(row: Any) -> tuple[int, datetime, UUID]:
 
 
 def check_answer(claims: Sequence[Claim], moves: Sequence[Move], worker: str) -> None:
-    """
-    The worker was told what it claimed, all of it, in the order in which it is to run.
-    """
+    """The worker was told what it claimed, all of it, in the order in which it is to run."""
     rows = {move.id: move.new for move in moves}
     assert [claim.id for claim in claims] == [row.id for row in sorted(rows.values(), key=running_order)]
     for claim in claims:
@@ -160,9 +146,7 @@ def check_answer(claims: Sequence[Claim], moves: Sequence[Move], worker: str) ->
 
 
 class Witness(RuleBasedStateMachine):
-    """
-    Sees every move, and knows which ones there may be.
-    """
+    """Sees every move, and knows which ones there may be."""
 
     def __init__(self, stage: Stage, pilots: Sequence[Pilot]) -> None:
         super().__init__()
@@ -177,9 +161,7 @@ class Witness(RuleBasedStateMachine):
         self.gone: set[UUID] = set()
 
     def look(self) -> dict[Kind, list[Move]]:
-        """
-        Find out what has happened since the last look, and check each move by itself.
-        """
+        """Find out what has happened since the last look, and check each move by itself."""
         self.scene, moves = self.stage.look()
         by_kind: dict[Kind, list[Move]] = {kind: [] for kind in Kind}
         for move in moves:
@@ -196,9 +178,7 @@ class Witness(RuleBasedStateMachine):
         reaps: Collection[UUID] = (),
         **others: Collection[UUID],
     ) -> dict[Kind, list[Move]]:
-        """
-        Look, and find just these moves; how many claims there may be, is the caller's to say.
-        """
+        """Look, and find just these moves; how many claims there may be, is the caller's to say."""
         moves = self.look()
         assert {move.id for move in moves[Kind.END]} == set(ends or {})
         assert {move.id for move in moves[Kind.REAP]} == set(reaps)
@@ -210,9 +190,7 @@ class Witness(RuleBasedStateMachine):
     def account(
         self, moves: Mapping[Kind, Sequence[Move]], outcome: Callable[[Move], Outcome | None], claimer: str | None
     ) -> None:
-        """
-        Check claims, ends and reaps, and write them down.
-        """
+        """Check claims, ends and reaps, and write them down."""
         for move in moves[Kind.CLAIM]:
             check_claim(move)
             assert move.new.locked_by == claimer
@@ -234,9 +212,7 @@ class Witness(RuleBasedStateMachine):
             self.endings[move.key] = JobState(move.new.state)
 
     def ready(self, topics: Collection[str]) -> list[Row]:
-        """
-        Return the jobs that a claim of *topics* can take.
-        """
+        """Return the jobs that a claim of *topics* can take."""
         return [
             row
             for row in self.scene.rows.values()
@@ -247,9 +223,7 @@ class Witness(RuleBasedStateMachine):
         ]
 
     def check_ledger(self, pilot: Pilot) -> None:
-        """
-        What a worker counts as settled is written, what it counts as lost is not, though answers were lost.
-        """
+        """What a worker counts as settled is written, what it counts as lost is not, though answers were lost."""
         for claim, outcome in pilot.ledger.entries[pilot.counted :]:
             key = (claim.id, claim.claimed_at)
             row = self.scene.rows.get(claim.id)
@@ -266,9 +240,8 @@ class Witness(RuleBasedStateMachine):
         pilot.counted = len(pilot.ledger.entries)
 
     def check_orphans(self, pilot: Pilot, deaf: Collection[Key] = ()) -> None:
-        """
-        A worker has given back what it had claimed without an answer. Expired leases are left to the reaper, and those
-        of *deaf* handlers to their end.
+        """A worker has given back what it had claimed without an answer. Expired leases are left to the reaper, and
+        those of *deaf* handlers to their end.
         """
         if not pilot.lost_at or self.stage.clock() >= pilot.lost_at + SEARCH:
             return

@@ -1,6 +1,4 @@
-"""
-Where it plays: one database with its observer, and all that is open on it.
-"""
+"""Where it plays: one database with its observer, and all that is open on it."""
 
 from __future__ import annotations
 
@@ -18,13 +16,13 @@ from psycopg.types.composite import CompositeInfo, register_composite
 from sqlalchemy import URL, Connection, Engine, create_engine
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.metrics import Metrics
-from sqlalchemy_brooq.vocabulary import Outcome
-from sqlalchemy_brooq.worker import assembly, lines
-from sqlalchemy_brooq.worker import engine as engines
-from sqlalchemy_brooq.worker import heartbeat as heartbeats
-from sqlalchemy_brooq.worker import pump as pumps
-from sqlalchemy_brooq.worker.connection import PrivateConnection
+from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.states import Outcome
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.worker import dispatcher as pumps
+from sqlalchemy_brooq.worker import leases as heartbeats
+from sqlalchemy_brooq.worker import store, worker
+from sqlalchemy_brooq.worker import worker as engines
 from tests.protocol.moves import Move, Scene
 from tests.protocol.wires import Fault, LosingSession, Wire
 from tests.protocol.workers import Ledger, Pilot, Stepwise
@@ -47,9 +45,7 @@ CREATE TRIGGER remember AFTER INSERT OR UPDATE OR DELETE ON job FOR EACH ROW
 
 @dataclass
 class Pending:
-    """
-    A transaction that somebody has left open, and what its commit will bring.
-    """
+    """A transaction that somebody has left open, and what its commit will bring."""
 
     connection: Connection
     ends: Callable[[Move], Outcome | None] = lambda _: None
@@ -71,9 +67,7 @@ class Pending:
 
 @dataclass
 class Stage:
-    """
-    One database, its observer, and all that is open on it.
-    """
+    """One database, its observer, and all that is open on it."""
 
     url: URL
     engine: Engine = field(init=False)
@@ -101,19 +95,15 @@ class Stage:
         register_composite(info, self._observer)
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """
-        Let the product build its workers with our connections, our executor and our clock.
-        """
-        monkeypatch.setattr(lines, "PrivateConnection", self.wire)
-        monkeypatch.setattr(assembly, "Executor", Stepwise)
+        """Let the product build its workers with our connections, our executor and our clock."""
+        monkeypatch.setattr(store, "PrivateConnection", self.wire)
+        monkeypatch.setattr(worker, "Executor", Stepwise)
         monkeypatch.setattr(engines, "Journal", Ledger)
         monkeypatch.setattr(pumps, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=lambda: self.began + self.beats))
 
     def clock(self) -> float:
-        """
-        The monotonic clock of every pump.
-        """
+        """The monotonic clock of every pump."""
         return self.began + self.ahead
 
     def wire(self, engine: Engine, **_: Any) -> Wire:
@@ -125,9 +115,7 @@ class Stage:
         return session
 
     def clear(self) -> None:
-        """
-        Forget everything.
-        """
+        """Forget everything."""
         while self.open:
             self.open.pop().end(commit=False)
         self._observer.execute("TRUNCATE job, move, probe")
@@ -141,9 +129,7 @@ class Stage:
         self._observer.close()
 
     def look(self) -> tuple[Scene, list[Move]]:
-        """
-        Return what is there, and what has happened since the last look.
-        """
+        """Return what is there, and what has happened since the last look."""
         found = self._observer.execute("DELETE FROM move RETURNING n, at, old, new").fetchall()
         moves = [Move(*move) for _, *move in sorted(found, key=lambda row: row[0])]
         rows = {row.id: row for (row,) in self._observer.execute("SELECT job FROM job")}
@@ -154,7 +140,5 @@ class Stage:
         return Scene(now, rows, locked, probes), moves
 
     def edit(self, statement: str, *parameters: Any) -> None:
-        """
-        Change jobs without anybody's noticing: this is how time passes.
-        """
+        """Change jobs without anybody's noticing: this is how time passes."""
         self._observer.execute(statement.encode(), parameters)

@@ -1,6 +1,4 @@
-"""
-The engine's statements, one at a time: those of two workers that are nothing else, of reapers, and of retention.
-"""
+"""The engine's statements, one at a time: those of two workers that are nothing else, of reapers, and of retention."""
 
 from __future__ import annotations
 
@@ -12,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState, Outcome
-from sqlalchemy_brooq.worker.port import Fate, Settlement
+from sqlalchemy_brooq.states import TERMINAL, JobState, Outcome
+from sqlalchemy_brooq.worker.port import ClaimStatus, Settlement
 from sqlalchemy_brooq.worker.store import ReaperStore
 from tests.protocol.choices import (
     CHOICES,
@@ -38,13 +36,11 @@ from tests.protocol.workers import (
     Bare,
     Pilot,
 )
-from tests.queues import on
+from tests.support.queues import transactions_on
 
 
 class Statements(Surroundings):
-    """
-    Two workers without threads, handlers or a memory; reapers and retention.
-    """
+    """Two workers without threads, handlers or a memory; reapers and retention."""
 
     def __init__(self, stage: Stage, pilots: Sequence[Pilot]) -> None:
         super().__init__(stage, pilots)
@@ -54,9 +50,7 @@ class Statements(Surroundings):
 
     @rule(worker=WORKER, want=st.integers(0, 4), settles=SETTLES, fault=RARE_FAULT)
     def exchange(self, worker: int, want: int, settles: list[tuple[Which, int, str]], fault: Fault | None) -> None:
-        """
-        Settle any claims that anybody ever had, with any outcomes, as one of two workers; and claim.
-        """
+        """Settle any claims that anybody ever had, with any outcomes, as one of two workers; and claim."""
         bare = self.bares[worker]
         settlements = [Settlement(claim, OUTCOMES[name]) for claim, name in self.chosen(bare, settles)]
         ends = {
@@ -86,9 +80,7 @@ class Statements(Surroundings):
         assert bare.store.fates(unwritten) == [fate(claim, scene, self.scene, bare.name) for claim in unwritten]
 
     def chosen(self, bare: Bare, choices: Iterable[tuple[Which, int, Any]]) -> list[tuple[Claim, Any]]:
-        """
-        Return different claims, each with what was chosen for it, in the order in which rows are locked.
-        """
+        """Return different claims, each with what was chosen for it, in the order in which rows are locked."""
         alive = [claim for claim in self.claims if self.scene.lives(claim, bare.name)]
         jobs = {claim.id for claim in alive}
         stale = [claim for claim in self.claims if claim.id in jobs and claim not in alive]
@@ -101,9 +93,7 @@ class Statements(Surroundings):
         return sorted(found.items(), key=lambda pair: (pair[0].id, pair[0].claimed_at))
 
     def answer_lost(self, wire: Wire, fault: Fault | None, ends: Mapping[UUID, Outcome], claimer: str) -> None:
-        """
-        Check what a statement did whose answer its worker didn't get.
-        """
+        """Check what a statement did whose answer its worker didn't get."""
         if wire.late is not None:
             self.stage.open.append(Pending(wire.late, lambda move: ends.get(move.id), claimer))
         moves = self.expect(ends=ends if fault is Fault.AFTER else {}, claimer=claimer)
@@ -111,9 +101,7 @@ class Statements(Surroundings):
 
     @rule(worker=WORKER, choices=CHOICES, leases=LEASES, releases=st.booleans())
     def keep(self, worker: int, choices: list[tuple[Which, int, None]], leases: Iterable[int], releases: bool) -> None:
-        """
-        Renew some leases, after others have run out, and perhaps give back what the worker holds beside them.
-        """
+        """Renew some leases, after others have run out, and perhaps give back what the worker holds beside them."""
         self.run_out(leases)
         claims = [claim for claim, _ in self.chosen(self.bares[worker], choices)]
         self.renew(self.bares[worker], claims)
@@ -150,9 +138,7 @@ class Statements(Surroundings):
 
     @rule(who=st.sampled_from([0, 1, None]), guarded=st.booleans(), batch=st.integers(1, 5), leases=LEASES)
     def reap(self, who: int | None, guarded: bool, batch: int, leases: Iterable[int]) -> None:
-        """
-        Let leases run out, and the reaper of a whole worker make a round, or one by itself.
-        """
+        """Let leases run out, and the reaper of a whole worker make a round, or one by itself."""
         self.run_out(leases)
         if who is not None:
             pilot, expired = self.pilots[who], self.expired()
@@ -160,7 +146,7 @@ class Statements(Surroundings):
             self.check_reaped(None, expired, pilot.guards)
             return
         expired, guards = self.expired()[:batch], GUARD if guarded else {}
-        jobs = ReaperStore(on(self.stage.engine)).reap(guards, batch)
+        jobs = ReaperStore(transactions_on(self.stage.engine)).reap(guards, batch)
         self.check_reaped({job.id: job.state for job in jobs}, expired, guards)
 
     def expired(self) -> list[Row]:
@@ -184,9 +170,7 @@ class Statements(Surroundings):
 
     @rule(worker=WORKER, picks=PICKS)
     def retain(self, worker: int, picks: list[int]) -> None:
-        """
-        Let jobs grow old, and the retention of a whole worker make a round: it deletes the terminal ones.
-        """
+        """Let jobs grow old, and the retention of a whole worker make a round: it deletes the terminal ones."""
         old = "UPDATE job SET updated_at = now() - %s - interval '1 s' WHERE id = ANY(%s)"
         self.stage.edit(old, RETENTION, [row.id for row in self.pick(picks)])
         self.expect()
@@ -196,10 +180,8 @@ class Statements(Surroundings):
         self.expect(delete=due - self.scene.locked)
 
 
-def fate(claim: Claim, before: Scene, after: Scene, worker: str) -> Fate:
-    """
-    Return what a worker is to be told of an outcome that was not written.
-    """
+def fate(claim: Claim, before: Scene, after: Scene, worker: str) -> ClaimStatus:
+    """Return what a worker is to be told of an outcome that was not written."""
     row = after.rows.get(claim.id)
     same = row is not None and row.claimed_at == claim.claimed_at
-    return Fate(before.lives(claim, worker), JobState(row.state) if row and same else None)
+    return ClaimStatus(before.lives(claim, worker), JobState(row.state) if row and same else None)

@@ -1,5 +1,5 @@
-"""
-What happens around the workers: producers hand jobs in, operators change them, strangers hold rows, and time passes.
+"""What happens around the workers: producers hand jobs in, operators change them, strangers hold rows, and time
+passes.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.vocabulary import CLAIMABLE, TERMINAL, JobState
-from sqlalchemy_brooq.worker.pump import SEARCH
+from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, JobState
+from sqlalchemy_brooq.worker.dispatcher import SEARCH
 from tests.protocol.choices import (
     COMMIT,
     LEASES,
@@ -31,14 +31,10 @@ from tests.protocol.promises import Witness
 
 
 class Surroundings(Witness):
-    """
-    All that a worker has no part in.
-    """
+    """All that a worker has no part in."""
 
     def pick(self, picks: Iterable[int], states: Collection[JobState] = frozenset(JobState)) -> list[Row]:
-        """
-        Return jobs in one of *states* that nobody has locked; the first ones are those that are held.
-        """
+        """Return jobs in one of *states* that nobody has locked; the first ones are those that are held."""
         rows = [row for row in self.scene.rows.values() if row.state in states and self.scene.is_free(row.id)]
         rows.sort(key=lambda row: (row.state != JobState.PROCESSING, row.id))
         return list({n % len(rows): rows[n % len(rows)] for n in picks}.values()) if rows else []
@@ -49,12 +45,12 @@ class Surroundings(Witness):
     def begin(self, specs: list[Spec]) -> None:
         self.enqueue(Door.ADD, specs, commit=True)
 
-    @rule(door=st.sampled_from(Door), specs=SPECS, commit=COMMIT)
-    def enqueue(self, door: Door, specs: list[Spec], commit: bool) -> None:
+    @rule(entry_point=st.sampled_from(Door), specs=SPECS, commit=COMMIT)
+    def enqueue(self, entry_point: Door, specs: list[Spec], commit: bool) -> None:
         specs = [self.unlocked(spec) for spec in specs]
         taken = {(row.topic, row.idempotency_key): row.id for row in self.scene.rows.values()}
         with Session(self.stage.engine) as session:
-            answers = handed_in(door, session, specs)
+            answers = handed_in(entry_point, session, specs)
             session.commit() if commit else session.rollback()
 
         created = {}
@@ -74,9 +70,7 @@ class Surroundings(Witness):
             assert move.new.available_at == move.at + delay
 
     def unlocked(self, spec: Spec) -> Spec:
-        """
-        Return *spec* without its key if somebody is changing the row that has it: that is waited for.
-        """
+        """Return *spec* without its key if somebody is changing the row that has it: that is waited for."""
         topic, key, priority, delay = spec
         return topic, None if self.is_changing(topic, key) else key, priority, delay
 
@@ -93,9 +87,7 @@ class Surroundings(Witness):
             self.expect(**expected if commit else {})
 
     def operated(self, operation: Operation, session: Session, row: Row) -> dict[str, Any]:
-        """
-        Do something to a job, and return the moves to expect.
-        """
+        """Do something to a job, and return the moves to expect."""
         match operation:
             case Operation.DELETE:
                 delete = text("DELETE FROM job WHERE id = :id AND state IN ('done','dead','canceled') RETURNING id")
@@ -125,9 +117,7 @@ class Surroundings(Witness):
     @rule(stranger=st.sampled_from(Stranger), picks=st.lists(PICK, min_size=1, max_size=3), leases=LEASES)
     @precondition(lambda self: len(self.stage.open) < 3)
     def hold(self, stranger: Stranger, picks: list[int], leases: Iterable[int]) -> None:
-        """
-        Begin a transaction that locks rows, some of whose leases have run out, and leave it open.
-        """
+        """Begin a transaction that locks rows, some of whose leases have run out, and leave it open."""
         self.run_out(leases)
         rows = self.pick(picks, frozenset(JobState) if stranger is Stranger.LOCK else frozenset(JobState) - TERMINAL)
         connection = self.stage.engine.connect()
@@ -149,9 +139,7 @@ class Surroundings(Witness):
 
     @rule(leases=LEASES, scheduled=PICKS, a_while=st.booleans())
     def time_passes(self, leases: Iterable[int], scheduled: Iterable[int], a_while: bool) -> None:
-        """
-        Let leases run out, let jobs fall due, and let the workers' own clocks go on.
-        """
+        """Let leases run out, let jobs fall due, and let the workers' own clocks go on."""
         self.run_out(leases)
         due = "UPDATE job SET available_at = now() WHERE id = ANY(%s) AND available_at > now()"
         self.stage.edit(due, [row.id for row in self.pick(scheduled, CLAIMABLE)])

@@ -1,6 +1,5 @@
-"""
-The protocol as a whole: workers, producers and strangers in any order over one PostgreSQL, answers lost on the way,
-and after every step all that the queue promises about its jobs.
+"""The protocol as a whole: workers, producers and strangers in any order over one PostgreSQL, answers lost on the
+way, and after every step all that the queue promises about its jobs.
 
 The model keeps no states of its own. It knows what was committed before a step, says which moves the step may make,
 and compares that with what a trigger saw. ``BROOQ_MODEL_EXAMPLES=2000`` runs so many histories, new ones each time;
@@ -19,8 +18,8 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test as explore
 from sqlalchemy import URL, ColumnElement, and_
 
-from sqlalchemy_brooq.model import JOB
-from sqlalchemy_brooq.statements import exchange
+from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.worker import store
 from tests.protocol.play import Protocol
 from tests.protocol.stage import Stage
@@ -57,9 +56,9 @@ def test_the_model_notices_a_fence_with_a_gap(stage: Stage, monkeypatch: pytest.
     def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:  # whatever its state
         return and_(JOB.c.id == job_id, JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)
 
-    monkeypatch.setattr(exchange, "held", held)
-    monkeypatch.setattr(store, "SETTLE", exchange.settle())
-    monkeypatch.setattr(store, "EXCHANGE", exchange.exchange())
+    monkeypatch.setattr(claim_sql, "held", held)
+    monkeypatch.setattr(store, "SETTLE", claim_sql.settle())
+    monkeypatch.setattr(store, "EXCHANGE", claim_sql.exchange())
 
     with pytest.raises(AssertionError):
         explore(cast(Any, partial(Protocol, stage)), settings=settings(SETTINGS, phases=[Phase.generate]))

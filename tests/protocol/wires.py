@@ -1,6 +1,4 @@
-"""
-What is disturbed: connections and sessions whose answers get lost on the way.
-"""
+"""What is disturbed: connections and sessions whose answers get lost on the way."""
 
 from __future__ import annotations
 
@@ -15,13 +13,11 @@ from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.worker.connection import PrivateConnection, Rows
+from sqlalchemy_brooq.db.connection import PrivateConnection, Rows
 
 
 class Fault(Enum):
-    """
-    How an answer gets lost.
-    """
+    """How an answer gets lost."""
 
     BEFORE = auto()
     """The statement ran, and was rolled back."""
@@ -37,9 +33,7 @@ class AnswerLost(OperationalError):
 
 
 class Wire(PrivateConnection):
-    """
-    An engine's own connection, which loses answers as planned.
-    """
+    """An engine's own connection, which loses answers as planned."""
 
     def __init__(self, engine: Engine, stock: list[Wire]) -> None:
         super().__init__(engine)
@@ -53,9 +47,7 @@ class Wire(PrivateConnection):
 
     @contextmanager
     def losing(self, fault: Fault | None, after: int = 0) -> Iterator[None]:
-        """
-        Lose the answer of the statement after the next *after* ones.
-        """
+        """Lose the answer of the statement after the next *after* ones."""
         self._plan, self.late, self.lost = deque([*[None] * after, fault]), None, {}
         try:
             yield
@@ -91,16 +83,12 @@ class Wire(PrivateConnection):
             yield connection
 
     def close(self) -> None:
-        """
-        Let the next worker have it: connecting takes longer than a step does.
-        """
+        """Let the next worker have it: connecting takes longer than a step does."""
         self._stock.append(self)
 
 
 class LosingSession(Session):
-    """
-    A consumer's session whose commits may go unanswered.
-    """
+    """A consumer's session whose commits may go unanswered."""
 
     fault: Fault | None = None
 

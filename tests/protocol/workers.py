@@ -1,6 +1,4 @@
-"""
-Who works: whole workers, as the product builds them, and workers that are nothing but their statements.
-"""
+"""Who works: whole workers, as the product builds them, and workers that are nothing but their statements."""
 
 from __future__ import annotations
 
@@ -16,14 +14,15 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.vocabulary import Event, JobState, Outcome
-from sqlalchemy_brooq.worker import engine as engines
+from sqlalchemy_brooq.db.engines import Sources
+from sqlalchemy_brooq.states import Event, JobState, Outcome
+from sqlalchemy_brooq.worker import worker as engines
 from sqlalchemy_brooq.worker.attempt import Attempt, Handler
+from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.journal import Journal
-from sqlalchemy_brooq.worker.setup import Setup, Sources
-from sqlalchemy_brooq.worker.store import HeartbeatStore, PumpStore
-from sqlalchemy_brooq.worker.turns import Turns
+from sqlalchemy_brooq.worker.store import DispatcherStore, HeartbeatStore
+from sqlalchemy_brooq.worker.turns import RoundRobin
+from sqlalchemy_brooq.worker.worker import Setup
 from tests.protocol.moves import Key, Move, key_of
 from tests.protocol.wires import AnswerLost, Fault, Wire
 
@@ -54,9 +53,7 @@ CONFIG: Final = brooq.Config(
 
 
 class Stepwise(Executor):
-    """
-    The executor without its threads: a handler runs when `step` is called.
-    """
+    """The executor without its threads: a handler runs when `step` is called."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -77,10 +74,8 @@ class Stepwise(Executor):
         return None
 
 
-class Ledger(Journal):
-    """
-    Keeps what the engine says of its attempts, and logs nothing.
-    """
+class Ledger(EventReporter):
+    """Keeps what the engine says of its attempts, and logs nothing."""
 
     def __init__(self, meter: Any, _: object = None) -> None:
         super().__init__(meter)
@@ -98,9 +93,7 @@ class Ledger(Journal):
 
 
 class Act(Enum):
-    """
-    What a handler does.
-    """
+    """What a handler does."""
 
     RETURN = auto()
     RETRY = auto()
@@ -126,9 +119,7 @@ RAISED: Final[Mapping[Act, Callable[[], Exception]]] = {
 
 
 class Pilot:
-    """
-    A whole worker as the product builds it, with none of its threads: its rounds are steps of the test.
-    """
+    """A whole worker as the product builds it, with none of its threads: its rounds are steps of the test."""
 
     def __init__(self, stage: Stage, topics: Sequence[str]) -> None:
         self.topics = topics
@@ -168,31 +159,25 @@ class Pilot:
 
     @property
     def ledger(self) -> Ledger:
-        assert isinstance(self.worker._desk.journal, Ledger)
-        return self.worker._desk.journal
+        assert isinstance(self.worker._tracker.reporter, Ledger)
+        return self.worker._tracker.reporter
 
     @property
     def wires(self) -> Sequence[Wire]:
-        """
-        The pump's and the heartbeat's connection.
-        """
+        """The pump's and the heartbeat's connection."""
         pump, heartbeat = self.worker._lines.pumps[0], self.worker._lines.heartbeat
         assert isinstance(pump, Wire)
         assert isinstance(heartbeat, Wire)
         return pump, heartbeat
 
     def known(self) -> dict[Key, Attempt]:
-        """
-        The attempts whose leases it believes to hold.
-        """
-        known = {key_of(attempt): attempt for attempt in self.worker._desk.in_flight.all()}
+        """The attempts whose leases it believes to hold."""
+        known = {key_of(attempt): attempt for attempt in self.worker._tracker.in_flight.all()}
         self.attempts |= known
         return known
 
     def round(self, loop: str) -> bool:
-        """
-        Let *loop* make a round, as its thread would; False if that failed for want of an answer.
-        """
+        """Let *loop* make a round, as its thread would; False if that failed for want of an answer."""
         self._stage.ahead += ROUND
         try:
             self.worker._loops[loop]._body()
@@ -204,9 +189,7 @@ class Pilot:
         return True
 
     def pump(self, fault: Fault | None = None, after: int = 0) -> bool:
-        """
-        Let the pump make a round, and note what it can't know afterwards.
-        """
+        """Let the pump make a round, and note what it can't know afterwards."""
         wire, began = self.wires[0], self._stage.clock()
         outcomes = {key: attempt.outcome for key, attempt in self.known().items() if attempt.outcome}
         if any(outcome.result == UNSTORABLE for outcome in outcomes.values()):
@@ -221,17 +204,15 @@ class Pilot:
         return answered
 
     def run(self, attempt: Attempt, act: Act) -> None:
-        """
-        Let a handler that has begun do something, and end.
-        """
+        """Let a handler that has begun do something, and end."""
         self.act = act
         self.executor.step(attempt)
         if act is Act.UNSTORABLE and attempt.outcome == Outcome(Event.DONE):
             attempt.outcome = Outcome(Event.DONE, result=UNSTORABLE)
 
     def outcome(self, move: Move) -> Outcome | None:
-        """
-        Return the outcome that this worker may write by *move*: one that was decided, or the return of what it lost.
+        """Return the outcome that this worker may write by *move*: one that was decided, or the return of what it
+        lost.
         """
         if move.old.locked_by != self.name:
             return None
@@ -241,9 +222,7 @@ class Pilot:
         return attempt.outcome
 
     def stop(self, *, obeyed: bool) -> None:
-        """
-        Shut down as the engine does when the grace period is over.
-        """
+        """Shut down as the engine does when the grace period is over."""
         self.executor.stop_admitting()
         self.worker._crew.stop_claiming()
         self.worker._requeue_waiting()
@@ -291,13 +270,11 @@ class Pilot:
 
 
 class Bare:
-    """
-    A worker that is nothing but its statements.
-    """
+    """A worker that is nothing but its statements."""
 
     def __init__(self, stage: Stage, name: str) -> None:
         self.name = name
         self.wire = stage.wire(stage.engine)
-        self.store = PumpStore(self.wire, name, LEASE, 10.0)
+        self.store = DispatcherStore(self.wire, name, LEASE, 10.0)
         self.beat = HeartbeatStore(self.wire, name, LEASE, 10.0)
-        self.turns = Turns(TOPICS)
+        self.turns = RoundRobin(TOPICS)

@@ -1,5 +1,4 @@
-"""
-Checks a release before it is one: ``tox run -e release``, or ``python -m tests.release`` in a checkout.
+"""Checks a release before it is one: ``tox run -e release``, or ``python -m tests.release`` in a checkout.
 
 Builds both archives, looks into them, and installs each into an empty environment in a folder of its own. There it runs
 the demo, and a consumer that uses public names only. Needs a package index; leaves the archives in ``dist/``.
@@ -16,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from tests.release.contents import PACKAGE, ROOT, names_in, problems_of_sdist, problems_of_wheel, tracked
 
 DIST: Final = ROOT / "dist"
@@ -28,15 +27,13 @@ def main() -> None:
     done("twine", [sys.executable, "-m", "twine", "check", "--strict", *map(str, archives)])
     looked_into(archives)
     for archive in archives:
-        with tempfile.TemporaryDirectory(prefix="brooq-release-") as folder:
-            used(archive, Path(folder))
+        with tempfile.TemporaryDirectory(prefix="brooq-release-") as directory:
+            used(archive, Path(directory))
     say("all is well: " + ", ".join(archive.name for archive in archives))
 
 
 def built() -> list[Path]:
-    """
-    Build the source archive, and the wheel from that; return both.
-    """
+    """Build the source archive, and the wheel from that; return both."""
     shutil.rmtree(DIST, ignore_errors=True)
     done("build", [sys.executable, "-m", "build", "--outdir", str(DIST), str(ROOT)])
     archives = sorted(DIST.iterdir())
@@ -56,33 +53,29 @@ def looked_into(archives: list[Path]) -> None:
     say(f"contents: {len(names_in(wheel))} files in the wheel, {len(names_in(source))} in the source archive")
 
 
-def used(archive: Path, folder: Path) -> None:
-    """
-    Install *archive* into an empty environment, and run in *folder* what a stranger would.
-    """
-    python, program = folder / "venv/bin/python", folder / "venv/bin/brooq-worker"
-    done(f"{archive.name}: environment", [sys.executable, "-m", "venv", str(folder / "venv")], folder)
-    done(f"{archive.name}: install", [str(python), "-m", "pip", "install", "-q", f"{archive}[demo]"], folder)
-    done(f"{archive.name}: version", [str(program), "--version"], folder)
-    shutil.copy(CONSUMER, folder)
+def used(archive: Path, directory: Path) -> None:
+    """Install *archive* into an empty environment, and run in *folder* what a stranger would."""
+    python, program = directory / "venv/bin/python", directory / "venv/bin/brooq-worker"
+    done(f"{archive.name}: environment", [sys.executable, "-m", "venv", str(directory / "venv")], directory)
+    done(f"{archive.name}: install", [str(python), "-m", "pip", "install", "-q", f"{archive}[demo]"], directory)
+    done(f"{archive.name}: version", [str(program), "--version"], directory)
+    shutil.copy(CONSUMER, directory)
     with LocalPostgres(durable=False) as server:
         url = server.url().render_as_string(hide_password=False)
-        said = done(f"{archive.name}: consumer", [str(python), CONSUMER.name], folder, DATABASE_URL=url)
-    if f" in {folder}/venv/" not in said:
+        said = done(f"{archive.name}: consumer", [str(python), CONSUMER.name], directory, DATABASE_URL=url)
+    if f" in {directory}/venv/" not in said:
         sys.exit(f"the consumer imported another copy than the one that was installed:\n{said}")
-    done(f"{archive.name}: demo", [str(program), "demo"], folder)
+    done(f"{archive.name}: demo", [str(program), "demo"], directory)
 
 
-def done(step: str, command: list[str], folder: Path = ROOT, **variables: str) -> str:
-    """
-    Run *command* in *folder*; return what it printed, or end with it where it fails.
-    """
+def done(step: str, command: list[str], directory: Path = ROOT, **variables: str) -> str:
+    """Run *command* in *folder*; return what it printed, or end with it where it fails."""
     began = time.monotonic()
     # Nothing of this checkout, or of the environment that we run in, is to be found by what was installed.
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "VIRTUAL_ENV"))}
     ran = subprocess.run(
         command,
-        cwd=folder,
+        cwd=directory,
         env={**clean, **variables},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -1,5 +1,4 @@
-"""
-A program as a consumer writes it, with public names only: from enqueue to ``done``.
+"""A program as a consumer writes it, with public names only: from enqueue to ``done``.
 
 The release check runs it beside what it has built, and nothing else of ours; the tests run it with the checkout.
 """
@@ -69,9 +68,7 @@ def main() -> None:
 
 
 def finished(ids: list[UUID]) -> list[brooq.Job]:
-    """
-    Wait until these jobs are done, and return them.
-    """
+    """Wait until these jobs are done, and return them."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         with Session(engine) as session:
@@ -83,9 +80,7 @@ def finished(ids: list[UUID]) -> list[brooq.Job]:
 
 
 def plugins() -> bool:
-    """
-    Whether pytest and alembic would find what is there for them.
-    """
+    """Whether pytest and alembic would find what is there for them."""
     groups = ("pytest11", "alembic.plugins")
     found = [point for group in groups for point in entry_points(group=group) if "brooq" in point.name]
     return len(found) == len(groups) and all(find_spec(point.module) for point in found)

@@ -1,6 +1,4 @@
-"""
-What the two archives of a release hold, and what they should: the files that git knows, each where it belongs.
-"""
+"""What the two archives of a release hold, and what they should: the files that git knows, each where it belongs."""
 
 from __future__ import annotations
 
@@ -12,13 +10,12 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[2]
-"""The checkout. ``tests.servers`` knows it too, but needs pytest, which the release's environment doesn't have."""
+"""The checkout. ``tests.support.processes`` knows it too, but needs pytest, which the release's environment doesn't
+have."""
 PACKAGE: Final = "sqlalchemy_brooq"
-BESIDE: Final = (f"{PACKAGE}/cli/script/", f"{PACKAGE}/testing/plugin/")
+BESIDE: Final = (f"{PACKAGE}/testing/plugin/",)
 """What lies in these folders is installed beside the package."""
-NEEDED: Final = frozenset(
-    {f"{PACKAGE}/py.typed", f"{PACKAGE}/migrations/versions/brooq0001_job.py", "_brooq_program.py", "pytest_brooq.py"}
-)
+NEEDED: Final = frozenset({f"{PACKAGE}/py.typed", f"{PACKAGE}/migrations/versions/brooq0001_job.py", "pytest_brooq.py"})
 """What everything depends on, said once more: a list that is made of files can't miss a file."""
 ABOUT: Final = frozenset({"METADATA", "RECORD", "WHEEL", "entry_points.txt", "licenses/LICENSE"})
 MADE: Final = frozenset({"PKG-INFO"})
@@ -26,9 +23,7 @@ MADE: Final = frozenset({"PKG-INFO"})
 
 
 def tracked(*folders: str) -> frozenset[str]:
-    """
-    Return the files below *folders* that git knows and that are there.
-    """
+    """Return the files below *folders* that git knows and that are there."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--", *folders], cwd=ROOT, check=True, capture_output=True, text=True
     ).stdout.split("\0")
@@ -36,13 +31,11 @@ def tracked(*folders: str) -> frozenset[str]:
 
 
 def problems_of_wheel(names: Iterable[str], files: Iterable[str]) -> list[str]:
-    """
-    Return what is wrong with a wheel that holds *names*, where the package has *files*.
-    """
+    """Return what is wrong with a wheel that holds *names*, where the package has *files*."""
     there = frozenset(names)
     about = frozenset(name.partition(".dist-info/")[2] for name in there if ".dist-info/" in name)
     code = frozenset(name for name in there if ".dist-info/" not in name)
-    expected = frozenset(name.removeprefix(BESIDE[0]).removeprefix(BESIDE[1]) for name in files)
+    expected = frozenset(name.removeprefix(BESIDE[0]) for name in files)
     return [
         *_differences(code, expected | NEEDED, "the wheel"),
         *_differences(about, ABOUT, "the wheel's dist-info"),
@@ -50,9 +43,7 @@ def problems_of_wheel(names: Iterable[str], files: Iterable[str]) -> list[str]:
 
 
 def problems_of_sdist(names: Iterable[str], files: Iterable[str]) -> list[str]:
-    """
-    Return what is wrong with a source archive that holds *names*, where git knows *files*.
-    """
+    """Return what is wrong with a source archive that holds *names*, where git knows *files*."""
     there = frozenset(name.partition("/")[2] for name in names)
     return _differences(there, frozenset(files) | MADE, "the source archive")
 
@@ -64,9 +55,7 @@ def _differences(there: frozenset[str], expected: frozenset[str], what: str) -> 
 
 
 def names_in(archive: Path) -> list[str]:
-    """
-    Return the names of the files in *archive*.
-    """
+    """Return the names of the files in *archive*."""
     if archive.suffix == ".whl":
         with zipfile.ZipFile(archive) as wheel:
             return [name for name in wheel.namelist() if not name.endswith("/")]

@@ -1,5 +1,5 @@
-"""
-The versions that we claim: each has an environment of tox, which has them indeed, and its run is in the reference.
+"""The versions that we claim: each has an environment of tox, which has them indeed, and its run is in the
+reference.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import pytest
 from sqlalchemy import URL
 from sqlalchemy.exc import LegacyAPIWarning, MovedIn20Warning, SADeprecationWarning, SAPendingDeprecationWarning
 
-from sqlalchemy_brooq.demo.binaries import OLDEST_MAJOR
-from tests.commands import environment
-from tests.pages import table
-from tests.servers import ROOT
-from tests.versions import (
+from sqlalchemy_brooq.db.embedded.server import OLDEST_MAJOR
+from tests.support.commands import environment
+from tests.support.doc_pages import read_table
+from tests.support.processes import ROOT
+from tests.support.versions import (
     NEWEST_POSTGRESQL,
     PACKAGES,
     broken,
@@ -89,7 +89,7 @@ def test_the_floors_of_tox_are_those_of_the_project() -> None:
 
 
 def test_the_reference_keeps_a_run_of_each_environment() -> None:
-    rows = table(PAGE, "environment")
+    rows = read_table(PAGE, "environment")
 
     assert [row[0] for row in rows] == [f"`{name}`" for name in environments()]
     for name, (_, *cells) in zip(environments(), rows, strict=True):

@@ -1,6 +1,4 @@
-"""
-What the release check looks at, as far as that can be seen without building anything.
-"""
+"""What the release check looks at, as far as that can be seen without building anything."""
 
 from __future__ import annotations
 
@@ -12,14 +10,13 @@ import pytest
 from sqlalchemy import URL
 
 import sqlalchemy_brooq as brooq
-from tests.commands import environment, shown
 from tests.release.__main__ import CONSUMER
 from tests.release.contents import ABOUT, problems_of_sdist, problems_of_wheel
-from tests.servers import ROOT
+from tests.support.commands import environment, render_url
+from tests.support.processes import ROOT
 
 FILES = [
     "sqlalchemy_brooq/__init__.py",
-    "sqlalchemy_brooq/cli/script/_brooq_program.py",
     "sqlalchemy_brooq/migrations/versions/brooq0001_job.py",
     "sqlalchemy_brooq/py.typed",
     "sqlalchemy_brooq/testing/plugin/pytest_brooq.py",
@@ -28,7 +25,6 @@ WHEEL = [
     "sqlalchemy_brooq/__init__.py",
     "sqlalchemy_brooq/migrations/versions/brooq0001_job.py",
     "sqlalchemy_brooq/py.typed",
-    "_brooq_program.py",
     "pytest_brooq.py",
     *(f"sqlalchemy_brooq-0.1.0.dist-info/{name}" for name in sorted(ABOUT)),
 ]
@@ -84,7 +80,7 @@ def test_the_consumer_uses_public_names_only() -> None:
 def test_the_consumer_gets_from_enqueue_to_done(empty_database_url: URL, installed: object) -> None:
     done = subprocess.run(
         [sys.executable, CONSUMER],
-        env=environment({"DATABASE_URL": shown(empty_database_url), "PYTHONPATH": f"{installed}:{ROOT}"}),
+        env=environment({"DATABASE_URL": render_url(empty_database_url), "PYTHONPATH": f"{installed}:{ROOT}"}),
         capture_output=True,
         text=True,
         timeout=60,

@@ -1,3 +1,0 @@
-"""
-The testing kit, as a consumer's tests use it.
-"""

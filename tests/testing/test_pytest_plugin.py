@@ -1,6 +1,4 @@
-"""
-The pytest plugin: there for whoever asks, and no burden to anybody else.
-"""
+"""The pytest plugin: there for whoever asks, and no burden to anybody else."""
 
 from __future__ import annotations
 
@@ -12,10 +10,10 @@ from pathlib import Path
 import pytest
 from sqlalchemy import URL, Engine
 
-from tests.commands import environment, shown
-from tests.queues import count
-from tests.servers import ROOT
-from tests.waiting import PATIENCE
+from tests.support.commands import environment, render_url
+from tests.support.processes import ROOT
+from tests.support.queues import count_rows
+from tests.support.waiting import WAIT_TIMEOUT
 
 SHOP = """\
 import os
@@ -61,24 +59,20 @@ def test_nothing_of_ours_is_imported_but_the_plugin():
 
 
 class Consumer:
-    """
-    A folder with tests in it, and somebody who runs them.
-    """
+    """A folder with tests in it, and somebody who runs them."""
 
-    def __init__(self, folder: Path, installed: Path, database: URL | None = None) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, installed: Path, database: URL | None = None) -> None:
+        self._folder = directory
         self._variables = {"PYTHONPATH": f"{installed}:{ROOT}"}
         if database is not None:
-            self._variables["DATABASE_URL"] = shown(database)
+            self._variables["DATABASE_URL"] = render_url(database)
 
     def write(self, **files: str) -> None:
         for name, content in files.items():
             (self._folder / f"{name}.py").write_text(content)
 
     def python(self, *arguments: str) -> str:
-        """
-        Run Python, and return what it prints, its exit code last.
-        """
+        """Run Python, and return what it prints, its exit code last."""
         done = subprocess.run(
             [sys.executable, "-W", "error", *arguments],
             cwd=self._folder,
@@ -86,15 +80,13 @@ class Consumer:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
         )
         return f"{done.stdout}exit code {done.returncode}"
 
     def pytest(self, *arguments: str) -> str:
-        """
-        Run pytest, with no settings of anybody's.
-        """
+        """Run pytest, with no settings of anybody's."""
         return self.python("-m", "pytest", "-c", os.devnull, "--rootdir=.", "-p", "no:cacheprovider", *arguments)
 
 
@@ -125,7 +117,7 @@ def test_a_test_that_asks_for_a_session_gets_one_and_leaves_nothing(
     )
     assert "E       nothing was enqueued at all\n" in answer
     assert "looking.py" not in answer
-    assert count(engine, "job") == 0
+    assert count_rows(engine, "job") == 0
 
 
 def test_a_missing_queue_is_asked_for(consumer: Consumer) -> None:

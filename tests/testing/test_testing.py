@@ -1,6 +1,4 @@
-"""
-The testing kit, as a consumer's tests use it: jobs run in the test's own transaction, and nothing of it remains.
-"""
+"""The testing kit, as a consumer's tests use it: jobs run in the test's own transaction, and nothing of it remains."""
 
 from __future__ import annotations
 
@@ -33,8 +31,8 @@ from sqlalchemy_brooq.testing import (
     rolled_back,
     run_job,
 )
-from tests.kit import WRITTEN, NewOrder, Order, a_shop, orders, outcomes, run_in_loop, write
-from tests.queues import MakeQueue, count
+from tests.support.queues import MakeQueue, count_rows
+from tests.support.testing_app import WRITTEN, NewOrder, Order, a_shop, orders, outcomes, run_in_loop, write
 
 pytestmark = pytest.mark.usefixtures("orders_table")
 
@@ -92,7 +90,7 @@ def test_whatever_handlers_commit_is_a_part_of_the_tests_transaction_and_goes_wi
         assert drain(session, queue) == []
         session.rollback()
 
-    assert (count(engine, "job"), count(engine, "orders")) == (0, 0)
+    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
 def test_what_was_added_and_not_flushed_is_run_and_the_objects_show_what_became_of_it(
@@ -123,7 +121,7 @@ def test_a_test_that_commits_keeps_all_of_it(engine: Engine, make_queue: MakeQue
         drain(session, queue)
         session.commit()
 
-    assert (count(engine, "job"), count(engine, "orders")) == (3, 5)
+    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (3, 5)
 
 
 def test_a_failed_handler_spoils_nothing_for_the_test(engine: Engine, make_queue: MakeQueue) -> None:

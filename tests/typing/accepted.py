@@ -1,6 +1,4 @@
-"""
-What a consumer writes, and type checkers accept: mypy and pyright check it, and a test registers all of it.
-"""
+"""What a consumer writes, and type checkers accept: mypy and pyright check it, and a test registers all of it."""
 
 from __future__ import annotations
 

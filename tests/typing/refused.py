@@ -1,5 +1,5 @@
-"""
-What a consumer must not write, and type checkers say so: an ignore that turns out to be unused is an error of theirs.
+"""What a consumer must not write, and type checkers say so: an ignore that turns out to be unused is an error of
+theirs.
 """
 
 from __future__ import annotations

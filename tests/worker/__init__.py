@@ -1,3 +1,0 @@
-"""
-Workers: claims, leases, outcomes, and what goes wrong around them.
-"""

@@ -1,5 +1,4 @@
-"""
-Clocks: a worker whose own clock is minutes or hours off does nothing earlier, later or to others.
+"""Clocks: a worker whose own clock is minutes or hours off does nothing earlier, later or to others.
 
 The workers are processes of their own, whose Python tells the wrong time; the server's clock is right.
 """
@@ -15,10 +14,10 @@ from uuid import UUID
 import pytest
 from sqlalchemy import Engine, text
 
-from tests.clocks import WRONG_CLOCK
-from tests.commands import RunningWorker, command_after, get, shown
-from tests.queues import SHORT_LEASE, MakeQueue
-from tests.waiting import PATIENCE, eventually, row
+from tests.support.clocks import WRONG_CLOCK
+from tests.support.commands import RunningWorker, command_after, http_get, render_url
+from tests.support.queues import SHORT_LEASE, MakeQueue
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 MINUTES = 600
 HOURS = 7_200
@@ -90,9 +89,7 @@ off = pytest.mark.parametrize("shift", [MINUTES, -MINUTES], ids=["ahead", "behin
 
 @pytest.fixture
 def start_wrong(tmp_path: Path, engine: Engine) -> Iterator[StartWrong]:
-    """
-    A function that starts a worker whose clock is off by so many seconds; it is gone after the test.
-    """
+    """A function that starts a worker whose clock is off by so many seconds; it is gone after the test."""
     started: list[RunningWorker] = []
     (tmp_path / "shop.py").write_text(PROGRAM)
     with engine.begin() as connection:
@@ -100,7 +97,7 @@ def start_wrong(tmp_path: Path, engine: Engine) -> Iterator[StartWrong]:
 
     def start(shift: float) -> RunningWorker:
         command = (*command_after(WRONG_CLOCK.format(shift=shift)), "run")
-        worker = RunningWorker("shop:queue", cwd=tmp_path, command=command, SHOP_URL=shown(engine.url))
+        worker = RunningWorker("shop:queue", cwd=tmp_path, command=command, SHOP_URL=render_url(engine.url))
         started.append(worker)
         worker.announcement()
         return worker
@@ -111,9 +108,7 @@ def start_wrong(tmp_path: Path, engine: Engine) -> Iterator[StartWrong]:
 
 
 def insert(engine: Engine, topic: str, **columns: str) -> UUID:
-    """
-    Insert a job in plain SQL, its *columns* given as SQL too, and return its id.
-    """
+    """Insert a job in plain SQL, its *columns* given as SQL too, and return its id."""
     names, values = ", ".join(("topic", *columns)), ", ".join((":topic", *columns.values()))
     with engine.begin() as connection:
         statement = text(f"INSERT INTO job ({names}) VALUES ({values}) RETURNING id")
@@ -122,11 +117,9 @@ def insert(engine: Engine, topic: str, **columns: str) -> UUID:
 
 
 def is_done(engine: Engine, job_id: UUID) -> dict[str, Any]:
-    """
-    Wait until a job is done, and return its row.
-    """
-    eventually(lambda: row(engine, job_id)["state"] == "done", message="the job was not done")
-    return dict(row(engine, job_id))
+    """Wait until a job is done, and return its row."""
+    eventually(lambda: job_row(engine, job_id)["state"] == "done", message="the job was not done")
+    return dict(job_row(engine, job_id))
 
 
 def seconds(later: Any, earlier: Any) -> float:
@@ -134,18 +127,14 @@ def seconds(later: Any, earlier: Any) -> float:
 
 
 def let_go(engine: Engine) -> None:
-    """
-    End the handlers of ``hold``.
-    """
+    """End the handlers of ``hold``."""
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO let_go DEFAULT VALUES"))
 
 
 @off
 def test_the_workers_clock_is_off(engine: Engine, start_wrong: StartWrong, shift: int) -> None:
-    """
-    Otherwise the other tests would tell nothing.
-    """
+    """Otherwise the other tests would tell nothing."""
     start_wrong(shift)
 
     found = is_done(engine, insert(engine, "time"))
@@ -164,7 +153,7 @@ def test_a_scheduled_job_is_claimed_when_the_database_says_so(
     found = is_done(engine, soon)
 
     assert 0 <= seconds(found["claimed_at"], found["available_at"]) < BUSY
-    assert row(engine, much_later)["attempts"] == 0
+    assert job_row(engine, much_later)["attempts"] == 0
 
 
 @off
@@ -174,7 +163,7 @@ def test_a_live_lease_is_safe_from_a_wrong_clock(
     start_wrong(shift)
     queue = make_queue(engine, lease=SHORT_LEASE)
     leave = threading.Event()
-    queue.register("right", lambda claim: leave.wait(PATIENCE))
+    queue.register("right", lambda claim: leave.wait(WAIT_TIMEOUT))
     queue.start()
     job_id = insert(engine, "right")
 
@@ -215,7 +204,7 @@ def test_an_expired_lease_is_reaped_when_the_database_says_so(
         claimed_at="now()",
         locked_until="now() + interval '2 seconds'",
     )
-    expiry = row(engine, job_id)["locked_until"]
+    expiry = job_row(engine, job_id)["locked_until"]
 
     found = is_done(engine, job_id)
 
@@ -225,9 +214,7 @@ def test_an_expired_lease_is_reaped_when_the_database_says_so(
 
 @pytest.mark.parametrize("jump", [MINUTES, -MINUTES], ids=["forward", "back"])
 def test_a_clock_that_is_set_while_a_job_runs_ends_nothing(engine: Engine, start_wrong: StartWrong, jump: int) -> None:
-    """
-    Neither the lease nor the attempt's timeout, which is shorter than the jump.
-    """
+    """Neither the lease nor the attempt's timeout, which is shorter than the jump."""
     start_wrong(0)
     job_id = insert(engine, "hold", payload=f"'{jump}'")
 
@@ -239,14 +226,12 @@ def test_a_clock_that_is_set_while_a_job_runs_ends_nothing(engine: Engine, start
 
 
 def await_renewals(engine: Engine, job_id: UUID) -> None:
-    """
-    Wait until a job was held for two leases and more, with everybody's reaper at work.
-    """
-    eventually(lambda: row(engine, job_id)["state"] == "processing", message="the job was not claimed")
-    found = row(engine, job_id)
+    """Wait until a job was held for two leases and more, with everybody's reaper at work."""
+    eventually(lambda: job_row(engine, job_id)["state"] == "processing", message="the job was not claimed")
+    found = job_row(engine, job_id)
 
     def is_old() -> bool:
-        now = row(engine, job_id)
+        now = job_row(engine, job_id)
         return now["state"] != "processing" or bool(now["locked_until"] - found["claimed_at"] > 3 * SHORT_LEASE)
 
     eventually(is_old, message="the lease was not renewed")
@@ -271,9 +256,7 @@ def test_what_a_wrong_clock_enqueues_is_ready_by_the_databases_clock(
 
 
 def all_done(engine: Engine, topic: str, count: int) -> list[Any]:
-    """
-    Return the rows of a topic once *count* are done, and before that nothing.
-    """
+    """Return the rows of a topic once *count* are done, and before that nothing."""
     with engine.connect() as connection:
         statement = text("SELECT * FROM job WHERE topic = :topic AND state = 'done'")
         found = list(connection.execute(statement, {"topic": topic}).mappings())
@@ -288,7 +271,9 @@ def test_a_failed_job_is_tried_again_when_the_database_says_so(
     start_wrong(shift)
     job_id = insert(engine, topic)
 
-    failed = eventually(lambda: (found := row(engine, job_id))["attempts"] and found["state"] != "processing" and found)
+    failed = eventually(
+        lambda: (found := job_row(engine, job_id))["attempts"] and found["state"] != "processing" and found
+    )
 
     found = is_done(engine, job_id)
     assert found["attempts"] == 2
@@ -325,7 +310,7 @@ def test_the_age_of_a_ready_job_is_told_by_the_databases_clock(
     worker = start_wrong(shift)
 
     def age() -> float:
-        _, page = get(worker.url("/metrics"))
+        _, page = http_get(worker.url("/metrics"))
         line = 'brooq_ready_oldest_age_seconds{topic="nobodys"} '
         return next((float(found.removeprefix(line)) for found in page.splitlines() if found.startswith(line)), 0.0)
 

@@ -1,5 +1,4 @@
-"""
-Failover: the server dies under load, its standby is promoted, and the same worker goes on there.
+"""Failover: the server dies under load, its standby is promoted, and the same worker goes on there.
 
 Two real servers with streaming replication, and a URL that names both.
 """
@@ -26,13 +25,13 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
-from tests.commands import free_port
-from tests.queues import probe_table
-from tests.sides import Side
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.handlers import both
+from tests.support.commands import free_port
+from tests.support.handlers import both
+from tests.support.queues import probe_table
+from tests.support.sync_async import QueueHarness
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 CATCH_UP = 5.0
 """Seconds after the promotion within which everything is as it was before."""
@@ -45,9 +44,7 @@ PROBE = text("INSERT INTO probe (job_id) VALUES (:job_id)")
 
 @dataclass(frozen=True)
 class Pair:
-    """
-    A primary and its standby.
-    """
+    """A primary and its standby."""
 
     primary: LocalPostgres
     standby: LocalPostgres
@@ -57,33 +54,25 @@ class Pair:
     """Leads to the primary while it lives, and then to the standby, whether that takes writes or not."""
 
     def synchronize(self) -> None:
-        """
-        From now on a commit waits until the standby has it.
-        """
+        """From now on a commit waits until the standby has it."""
         ask(self.primary, "ALTER SYSTEM SET synchronous_standby_names = '*'")
         ask(self.primary, "SELECT pg_reload_conf()")
         state = "SELECT sync_state = 'sync' FROM pg_stat_replication"
         eventually(lambda: ask(self.primary, state), message="replication is not synchronous")
 
     def catch_up(self) -> None:
-        """
-        Wait until the standby has all that is committed now.
-        """
+        """Wait until the standby has all that is committed now."""
         position = ask(self.primary, "SELECT pg_current_wal_flush_lsn()")
         reached = f"SELECT pg_last_wal_replay_lsn() >= '{position}'"
         eventually(lambda: ask(self.standby, reached), message="the standby didn't catch up")
 
     def promote(self) -> None:
-        """
-        Let the standby take writes; returns when it does.
-        """
+        """Let the standby take writes; returns when it does."""
         assert ask(self.standby, "SELECT pg_promote()")
 
 
 def ask(server: LocalPostgres, query: str) -> Any:
-    """
-    Return the first value of the answer of *server*, if there is one.
-    """
+    """Return the first value of the answer of *server*, if there is one."""
     with psycopg.connect(server.url().set(drivername="postgresql").render_as_string(), autocommit=True) as connection:
         cursor = connection.execute(query.encode())
         first = cursor.fetchone() if cursor.description else None
@@ -122,8 +111,7 @@ def engine(pair: Pair) -> Iterator[Engine]:
 
 
 class Load:
-    """
-    A producer on a thread of its own: one transaction with two jobs after the other, until it is ended.
+    """A producer on a thread of its own: one transaction with two jobs after the other, until it is ended.
 
     A transaction whose answer it didn't get is sent again with the same keys, as it may have been lost.
     """
@@ -181,10 +169,8 @@ def _async(url: URL) -> URL:
     return url.set(drivername="postgresql+psycopg_async")
 
 
-class Working(Side):
-    """
-    A worker that handles the load's two topics, and ``held``: a job of that runs until it is let go.
-    """
+class Working(QueueHarness):
+    """A worker that handles the load's two topics, and ``held``: a job of that runs until it is let go."""
 
     def __init__(self, kind: str, engine: Engine, url: URL, **settings: str) -> None:
         # A lease of a minute, so that nothing here is the reaper's doing.
@@ -203,7 +189,7 @@ class Working(Side):
         self.close()
 
     def _held(self, _: brooq.Claim) -> None:
-        self.let_go.wait(PATIENCE)
+        self.let_go.wait(WAIT_TIMEOUT)
 
     async def _aheld(self, _: brooq.Claim) -> None:
         await asyncio.to_thread(self.let_go.wait, 60)
@@ -216,18 +202,14 @@ class Working(Side):
 
     @property
     def failures(self) -> int:
-        """
-        In how many rounds in a row the pump has failed.
-        """
+        """In how many rounds in a row the pump has failed."""
         health = self.queue.health()
         assert health is not None
         return next(loop.failures for loop in health.loops if loop.name == "pump")
 
 
 def count(engine: Engine, query: str) -> int:
-    """
-    Return the one number that *query* has; -1 while there is no server.
-    """
+    """Return the one number that *query* has; -1 while there is no server."""
     with suppress(OperationalError), engine.connect() as connection:
         return int(connection.scalar(text(query)))
     return -1
@@ -236,12 +218,12 @@ def count(engine: Engine, query: str) -> int:
 @both
 def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine: Engine, kind: str) -> None:
     pair.synchronize()
-    with Working(kind, engine, pair.url) as side, Load(pair.url, kind) as load:
+    with Working(kind, engine, pair.url) as harness, Load(pair.url, kind) as load:
         eventually(lambda: count(engine, DONE) > 200)
         assert load.refused == 0
 
         pair.primary.kill()
-        eventually(lambda: not side.is_healthy and load.refused)
+        eventually(lambda: not harness.is_healthy and load.refused)
         confirmed = load.committed
         pair.promote()
         promoted = time.monotonic()
@@ -249,7 +231,7 @@ def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine:
         load.end()
         left = CATCH_UP - (time.monotonic() - promoted)
         eventually(lambda: count(engine, UNFINISHED) == 0, left, "it didn't catch up")
-        eventually(lambda: side.is_healthy, CATCH_UP)
+        eventually(lambda: harness.is_healthy, CATCH_UP)
     # Every transaction that was confirmed, and nothing twice.
     assert count(engine, "SELECT count(*) FROM job") == 2 * load.committed
     assert count(engine, "SELECT count(*) FROM probe") == load.committed
@@ -259,23 +241,21 @@ def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine:
 
 @both
 def test_what_the_standby_had_is_there_after_a_failover(pair: Pair, engine: Engine, kind: str) -> None:
-    """
-    The claim of a running job as well: its outcome is written by the worker that made it, to the new primary.
-    """
-    with Working(kind, engine, pair.url) as side:
-        (running,) = side.add(brooq.Job("held"))
+    """The claim of a running job as well: its outcome is written by the worker that made it, to the new primary."""
+    with Working(kind, engine, pair.url) as harness:
+        (running,) = harness.add(brooq.Job("held"))
         eventually(lambda: count(engine, HELD) == 1)
-        waiting = side.add(*(brooq.Job("outside", delay="1s") for _ in range(50)))
+        waiting = harness.add(*(brooq.Job("outside", delay="1s") for _ in range(50)))
         pair.catch_up()
 
         pair.primary.kill()
-        eventually(lambda: not side.is_healthy)
-        side.let_go.set()
+        eventually(lambda: not harness.is_healthy)
+        harness.let_go.set()
         pair.promote()
 
         eventually(lambda: count(engine, UNFINISHED) == 0, CATCH_UP, "it didn't catch up")
         assert count(engine, "SELECT count(*) FROM job") == 1 + len(waiting)
-        assert row(engine, running)["attempts"] == 1
+        assert job_row(engine, running)["attempts"] == 1
         assert count(engine, "SELECT sum(requeues) FROM job") == 0
 
 
@@ -283,56 +263,50 @@ def test_what_the_standby_had_is_there_after_a_failover(pair: Pair, engine: Engi
 def test_a_standby_that_takes_no_writes_is_an_outage(
     pair: Pair, engine: Engine, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """
-    The URL leads to it as soon as the primary is dead, and the worker is connected long before the promotion.
-    """
-    with Working(kind, engine, pair.first_url) as side:
-        (running,) = side.add(brooq.Job("held"))
+    """The URL leads to it as soon as the primary is dead, and the worker is connected long before the promotion."""
+    with Working(kind, engine, pair.first_url) as harness:
+        (running,) = harness.add(brooq.Job("held"))
         eventually(lambda: count(engine, HELD) == 1)
         pair.catch_up()
 
         pair.primary.kill()
-        eventually(lambda: side.failures >= 5, message="the pump has no trouble")
-        assert not side.is_healthy
-        side.let_go.set()
+        eventually(lambda: harness.failures >= 5, message="the pump has no trouble")
+        assert not harness.is_healthy
+        harness.let_go.set()
         eventually(lambda: "read-only transaction" in caplog.text)
         assert len(caplog.records) <= 50
         pair.promote()
-        (later,) = side.add(brooq.Job("inside"))
+        (later,) = harness.add(brooq.Job("inside"))
 
-        eventually(lambda: row(engine, later)["state"] == "done", CATCH_UP)
-        eventually(lambda: row(engine, running)["state"] == "done", CATCH_UP)
-        assert row(engine, running)["attempts"] == 1
-        eventually(lambda: side.is_healthy, CATCH_UP)
+        eventually(lambda: job_row(engine, later)["state"] == "done", CATCH_UP)
+        eventually(lambda: job_row(engine, running)["state"] == "done", CATCH_UP)
+        assert job_row(engine, running)["attempts"] == 1
+        eventually(lambda: harness.is_healthy, CATCH_UP)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the children of a process")
 @pytest.mark.slow
 def test_a_primary_that_falls_silent_is_left_behind(pair: Pair, engine: Engine) -> None:
-    """
-    As when its machine is cut off: nothing is refused, nothing breaks, and no answer comes.
-    """
-    with Working("plain", engine, pair.url, lease="3s", poll_interval="10m") as side:
-        (first,) = side.add(brooq.Job("outside"))
-        side.reaches(first, "done")
+    """As when its machine is cut off: nothing is refused, nothing breaks, and no answer comes."""
+    with Working("plain", engine, pair.url, lease="3s", poll_interval="10m") as harness:
+        (first,) = harness.add(brooq.Job("outside"))
+        harness.reaches(first, "done")
         pair.catch_up()
         with silent(pair.primary), disposing(create_engine(pair.standby.url())) as later:
             pair.promote()
             with Session(later, expire_on_commit=False) as session, session.begin():
                 session.add(hinted := brooq.Job("outside"))  # a commit in this process: the pump looks at once
 
-            eventually(lambda: row(later, hinted.id)["state"] == "done", 15, "the pump is stuck")
+            eventually(lambda: job_row(later, hinted.id)["state"] == "done", 15, "the pump is stuck")
             ask(pair.standby, "INSERT INTO job (topic) VALUES ('outside'); NOTIFY brooq, 'outside'")
             done = f"{DONE} AND topic = 'outside'"
             eventually(lambda: count(later, done) == 3, 15, "the listener is stuck")
-            eventually(lambda: side.is_healthy, 15, "a loop is stuck")
+            eventually(lambda: harness.is_healthy, 15, "a loop is stuck")
 
 
 @contextmanager
 def silent(server: LocalPostgres) -> Iterator[None]:
-    """
-    Freeze all processes of *server*.
-    """
+    """Freeze all processes of *server*."""
     children = Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split()
     processes = [server.pid, *map(int, children)]
     for process in processes:

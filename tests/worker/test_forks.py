@@ -1,5 +1,5 @@
-"""
-A queue in forked processes: built before the fork and started after it, and never on a connection of the parent's.
+"""A queue in forked processes: built before the fork and started after it, and never on a connection of the
+parent's.
 """
 
 from __future__ import annotations
@@ -20,22 +20,21 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import claim, metrics
+from sqlalchemy_brooq import claim
+from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.telemetry import metrics
 from sqlalchemy_brooq.worker import attempt
-from sqlalchemy_brooq.worker.connection import PrivateConnection
-from tests.queues import MakeQueue, add, all_settled
-from tests.waiting import PATIENCE, eventually
-from tests.worker.handlers import both
-from tests.worker.programs import await_line, program
+from tests.support.handlers import both
+from tests.support.programs import await_line, program
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # its children do nothing with threads
 
 
 @contextmanager
 def forked(body: Callable[[], object]) -> Iterator[int]:
-    """
-    Run *body* in a forked child, and fail unless it has ended well at the end of the block.
-    """
+    """Run *body* in a forked child, and fail unless it has ended well at the end of the block."""
     pid = os.fork()
     if not pid:
         try:
@@ -60,9 +59,7 @@ def enqueue(engine: Engine, number: int, topic: str = "t") -> None:
 
 
 def backends(engine: Engine) -> dict[int, set[int]]:
-    """
-    Return which process has run its jobs on which server sessions.
-    """
+    """Return which process has run its jobs on which server sessions."""
     found: dict[int, set[int]] = {}
     with engine.connect() as connection:
         for process, backend in connection.execute(text("SELECT result->0, result->1 FROM job WHERE state = 'done'")):
@@ -160,7 +157,7 @@ def test_what_a_child_does_to_a_connection_of_its_parents_stays_in_the_child(eng
 FORKING = """
 import os, sys
 import sqlalchemy as sa, sqlalchemy_brooq as brooq
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 engine = sa.create_engine(sys.argv[1])
 queue = brooq.Queue(engine, brooq.Config(poll_interval="20ms", reaper_period="50ms"))
@@ -193,7 +190,7 @@ with queue:
 def test_a_fork_of_a_process_with_a_running_queue_does_not_touch_it(database_url: URL) -> None:
     with program(FORKING, database_url) as process:
         await_line(process, "failures []")
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.parametrize("lock", [claim._adding, claim._interrupting, attempt._concluding, metrics._registering])
@@ -210,7 +207,7 @@ def test_a_lock_that_a_thread_holds_at_the_fork_is_free_in_the_child(lock: threa
     held.wait()
 
     def child() -> None:
-        assert lock.acquire(timeout=PATIENCE)
+        assert lock.acquire(timeout=WAIT_TIMEOUT)
 
     with forked(child):
         holder.join()
@@ -230,7 +227,7 @@ def test_a_signal_ends_a_process_that_a_handler_has_forked(engine: Engine, make_
             process.start()
             assert process.pid is not None
             os.kill(process.pid, number)  # at once: it may not have begun yet
-            process.join(PATIENCE)
+            process.join(WAIT_TIMEOUT)
             codes.append(process.exitcode)
             process.kill()
 
@@ -279,7 +276,7 @@ def test_a_child_that_leaves_its_handler_ends_there(
         body(claim)
 
     queue.register("t", body if kind == "plain" else coroutine, brooq.HandlerOptions(transactional=transactional))
-    add(engine, *(brooq.Job("t", number) for number in range(4)))
+    add_jobs(engine, *(brooq.Job("t", number) for number in range(4)))
     with queue:
         eventually(all_settled(engine))
 

@@ -1,6 +1,4 @@
-"""
-Callbacks of events: they hear of everything, and can neither block nor break the engine.
-"""
+"""Callbacks of events: they hear of everything, and can neither block nor break the engine."""
 
 from __future__ import annotations
 
@@ -13,13 +11,12 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.identity import new_id
-from sqlalchemy_brooq.vocabulary import Event
-from sqlalchemy_brooq.worker import journal
-from sqlalchemy_brooq.worker.hooks import Hooks
-from sqlalchemy_brooq.worker.journal import Journal
-from tests.queues import MakeQueue, add, all_settled
-from tests.waiting import PATIENCE, eventually, row
+from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.util.uuid7 import new_id
+from sqlalchemy_brooq.worker import events
+from sqlalchemy_brooq.worker.events import EventReporter, Hooks
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 EVENTS = [event.value for event in Event]
 
@@ -29,9 +26,7 @@ def event(n: int = 1, name: Event = Event.DONE) -> brooq.JobEvent:
 
 
 def listening(queue: brooq.Queue) -> list[brooq.JobEvent]:
-    """
-    Return a list to which every event of *queue* is added.
-    """
+    """Return a list to which every event of *queue* is added."""
     heard: list[brooq.JobEvent] = []
     for name in EVENTS:
         queue.on(name, heard.append)
@@ -54,7 +49,7 @@ def test_each_event_of_a_job_is_told_in_order(engine: Engine, make_queue: MakeQu
         raise brooq.CancelJob
 
     jobs = {topic: brooq.Job(topic, {"card": "4111"}) for topic in ("ok", "bad", "off")}
-    add(engine, *jobs.values())
+    add_jobs(engine, *jobs.values())
     with queue:
         eventually(all_settled(engine))
         eventually(lambda: len(heard) == 8)
@@ -78,7 +73,7 @@ def test_a_requeue_is_told_by_a_shutdown_and_by_the_reaper(
 ) -> None:
     caplog.set_level("INFO", "sqlalchemy_brooq.worker")
     job, expired = brooq.Job("t"), brooq.Job("elsewhere")
-    add(engine, job, expired)
+    add_jobs(engine, job, expired)
     with engine.begin() as connection:
         connection.execute(
             text(
@@ -96,8 +91,8 @@ def test_a_requeue_is_told_by_a_shutdown_and_by_the_reaper(
         claim.wait(60)
 
     queue.start()
-    assert started.wait(PATIENCE)
-    eventually(lambda: row(engine, expired.id)["state"] == "pending")
+    assert started.wait(WAIT_TIMEOUT)
+    eventually(lambda: job_row(engine, expired.id)["state"] == "pending")
     queue.stop()
 
     requeued = {(one.topic, one.job_id, one.attempt) for one in heard if one.event == "JobRequeued"}
@@ -107,7 +102,7 @@ def test_a_requeue_is_told_by_a_shutdown_and_by_the_reaper(
 
 def test_a_job_that_died_of_expired_leases_is_told_as_dead(engine: Engine, make_queue: MakeQueue) -> None:
     job = brooq.Job("t")
-    add(engine, job)
+    add_jobs(engine, job)
     with engine.begin() as connection:
         connection.execute(
             text(
@@ -119,7 +114,7 @@ def test_a_job_that_died_of_expired_leases_is_told_as_dead(engine: Engine, make_
     heard = listening(queue)
     queue.register("t", lambda claim: None)
     with queue:
-        eventually(lambda: row(engine, job.id)["state"] == "dead")
+        eventually(lambda: job_row(engine, job.id)["state"] == "dead")
         eventually(lambda: heard)
 
     assert [(one.event, one.job_id, one.attempt) for one in heard] == [("JobDead", job.id, 2)]
@@ -128,12 +123,12 @@ def test_a_job_that_died_of_expired_leases_is_told_as_dead(engine: Engine, make_
 def test_a_callback_that_hangs_holds_up_no_job_and_not_the_end(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.engine.JOIN", 0.2)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.JOIN", 0.2)
     never = threading.Event()
     queue = make_queue(engine)
     queue.on("JobDone", lambda _: never.wait(60))
     queue.register("t", lambda claim: None)
-    add(engine, *(brooq.Job("t") for _ in range(20)))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))
     queue.start()
     eventually(all_settled(engine))
 
@@ -155,7 +150,7 @@ def test_a_callback_that_raises_is_logged_and_the_next_one_is_called(
     queue.on("JobDone", fall)
     queue.on("JobDone", heard.append)
     queue.register("t", lambda claim: None)
-    add(engine, brooq.Job("t"), brooq.Job("t"))
+    add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
     with queue:
         eventually(lambda: len(heard) == 2)
 
@@ -174,10 +169,10 @@ def test_a_callback_may_stop_the_queue(engine: Engine, make_queue: MakeQueue) ->
 
     queue.on("JobDone", end)
     queue.register("t", lambda claim: None)
-    add(engine, brooq.Job("t"))
+    add_jobs(engine, brooq.Job("t"))
     queue.start()
 
-    assert stopped.wait(PATIENCE)
+    assert stopped.wait(WAIT_TIMEOUT)
     assert queue.health() is None
 
 
@@ -187,7 +182,7 @@ def test_a_queue_that_starts_again_tells_again(engine: Engine, make_queue: MakeQ
     queue.on("JobDone", heard.append)
     queue.register("t", lambda claim: None)
     for n in (1, 2):
-        add(engine, brooq.Job("t"))
+        add_jobs(engine, brooq.Job("t"))
         queue.start()
         eventually(all_settled(engine))
         queue.stop()
@@ -200,12 +195,12 @@ def test_events_that_find_no_room_are_dropped_counted_and_said_once(caplog: pyte
 
     def wait(_: brooq.JobEvent) -> None:
         begun.set()
-        go.wait(PATIENCE)
+        go.wait(WAIT_TIMEOUT)
 
     hooks = Hooks({Event.DONE: [wait]}, dropped.append, capacity=4)
     hooks.start()
     hooks.put(event())
-    assert begun.wait(PATIENCE)
+    assert begun.wait(WAIT_TIMEOUT)
     for n in range(10):
         hooks.put(event(n))
     assert dropped == ["JobDone"] * 6
@@ -256,14 +251,14 @@ def test_what_nobody_listens_to_is_not_put_into_words(
     def fail(*_: object) -> None:
         raise AssertionError("it was put into words")
 
-    monkeypatch.setattr(journal, "JobEvent", fail)
+    monkeypatch.setattr(events, "JobEvent", fail)
     claim: Any = type("Claim", (), {"topic": "t", "id": new_id(), "attempt": 1})()
     hooks = Hooks({Event.DEAD: [print]})
     with caplog.at_level(logging.ERROR, "sqlalchemy_brooq.worker"):
-        Journal(Quiet(), hooks).claimed([claim] * 3)
+        EventReporter(Quiet(), hooks).claimed([claim] * 3)
 
     with caplog.at_level(logging.DEBUG, "sqlalchemy_brooq.worker"), pytest.raises(AssertionError):
-        Journal(Quiet(), hooks).claimed([claim])
+        EventReporter(Quiet(), hooks).claimed([claim])
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,4 @@
-"""
-Workers on several hosts against one server, one of them cut off for longer than its leases, and healed.
-"""
+"""Workers on several hosts against one server, one of them cut off for longer than its leases, and healed."""
 
 from __future__ import annotations
 
@@ -17,13 +15,13 @@ from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
-from tests.commands import free_port
-from tests.queues import probe_table
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.networks import Network
-from tests.worker.programs import Program, program
+from tests.support.commands import free_port
+from tests.support.networks import Network
+from tests.support.programs import Program, program
+from tests.support.queues import probe_table
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 #: A worker on one host. What its handlers are told is in files of the *folder*, and so is what lets them go.
 WORKER: Final = """
@@ -97,45 +95,39 @@ HELD: Final = ("plain", "coroutine", "late")
 
 @dataclass(frozen=True)
 class Scene:
-    """
-    A server that two hosts reach.
-    """
+    """A server that two hosts reach."""
 
     engine: Engine
     url: URL
     """As the hosts reach it."""
-    folder: Path
+    directory: Path
 
     def add(self, *topics: str) -> list[UUID]:
-        """
-        Enqueue a job for each of *topics*.
-        """
+        """Enqueue a job for each of *topics*."""
         jobs = [brooq.Job(topic) for topic in topics]
         with Session(self.engine, expire_on_commit=False) as session, session.begin():
             session.add_all(jobs)
         return [job.id for job in jobs]
 
     def are_done(self, jobs: list[UUID]) -> None:
-        """
-        Wait until all of *jobs* are done.
-        """
-        eventually(lambda: all(row(self.engine, job)["state"] == "done" for job in jobs), message="they aren't done")
+        """Wait until all of *jobs* are done."""
+        eventually(
+            lambda: all(job_row(self.engine, job)["state"] == "done" for job in jobs), message="they aren't done"
+        )
 
     def rows(self, query: str) -> list[tuple[Any, ...]]:
         with self.engine.connect() as connection:
             return [tuple(found) for found in connection.execute(text(query))]
 
     def hears(self, sentence: str) -> None:
-        """
-        Wait for what a handler says, as in ``"a runs late"``.
-        """
-        eventually((self.folder / sentence).exists, message=f"{sentence!r} was never said")
+        """Wait for what a handler says, as in ``"a runs late"``."""
+        eventually((self.directory / sentence).exists, message=f"{sentence!r} was never said")
 
     def lets_end(self, host: str, topic: str) -> None:
-        (self.folder / f"{host} may end {topic}").touch()
+        (self.directory / f"{host} may end {topic}").touch()
 
     def log(self, host: str) -> str:
-        return (self.folder / f"{host}.log").read_text()
+        return (self.directory / f"{host}.log").read_text()
 
 
 @pytest.fixture
@@ -158,7 +150,7 @@ def scene(network: Network, tmp_path: Path) -> Iterator[Scene]:
 
 def ends_cleanly(worker: Program) -> bool:
     worker.send_signal(signal.SIGTERM)
-    return worker.wait(PATIENCE) == 0
+    return worker.wait(WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.slow
@@ -167,10 +159,10 @@ def test_a_host_that_was_cut_off_for_longer_than_its_leases_loses_and_doubles_no
 ) -> None:
     first, second = network.hosts
     with ExitStack() as workers:
-        a = workers.enter_context(program(WORKER, scene.url, str(scene.folder), "a", within=first.within))
+        a = workers.enter_context(program(WORKER, scene.url, str(scene.directory), "a", within=first.within))
         held = hold(scene, a)
         refusal = f"lease lost: late {held['late']} attempt 1"
-        b = workers.enter_context(program(WORKER, scene.url, str(scene.folder), "b", within=second.within))
+        b = workers.enter_context(program(WORKER, scene.url, str(scene.directory), "b", within=second.within))
         # One topic each that the other has no handler for: both hosts work.
         before = scene.add("on-a", "on-b", *["anywhere"] * 10)
         scene.are_done(before)
@@ -184,7 +176,7 @@ def test_a_host_that_was_cut_off_for_longer_than_its_leases_loses_and_doubles_no
             scene.hears("a lost plain")
             scene.hears("a lost coroutine")
             scene.are_done([*held.values(), *meanwhile])
-            assert {row(scene.engine, job)["requeues"] for job in held.values()} == {1}
+            assert {job_row(scene.engine, job)["requeues"] for job in held.values()} == {1}
             assert refusal not in scene.log("a")
 
         after = scene.add("on-a", "on-b", *["anywhere"] * 10)
@@ -197,26 +189,22 @@ def test_a_host_that_was_cut_off_for_longer_than_its_leases_loses_and_doubles_no
 
 
 def hold(scene: Scene, worker: Program) -> dict[str, UUID]:
-    """
-    Let a job of each held topic run on *worker*, the only one there is yet.
-    """
+    """Let a job of each held topic run on *worker*, the only one there is yet."""
     held = dict(zip(HELD, scene.add(*HELD), strict=True))
     for topic in HELD:
         scene.hears(f"a runs {topic}")
-    holders = {row(scene.engine, job)["locked_by"].split(":")[1] for job in held.values()}
+    holders = {job_row(scene.engine, job)["locked_by"].split(":")[1] for job in held.values()}
     assert holders == {str(worker.pid)}
     return held
 
 
 def nothing_is_lost_or_doubled(scene: Scene, written: list[UUID], held: dict[str, UUID], by: Program) -> None:
-    """
-    Each job has one outcome, and each transactional handler left one row; *by* wrote those of the *held* jobs.
-    """
+    """Each job has one outcome, and each transactional handler left one row; *by* wrote those of the *held* jobs."""
     assert scene.rows("SELECT DISTINCT state FROM job") == [("done",)]
     ended = scene.rows("SELECT job_id, holder FROM move WHERE new = 'done' OR old = 'done'")
     assert len(ended) == len(written) + len(held)
     assert {job for job, _ in ended} == {*written, *held.values()}
     assert {holder for job, holder in ended if job in held.values()} == {str(by.pid)}
-    assert {row(scene.engine, job)["attempts"] for job in held.values()} == {2}
+    assert {job_row(scene.engine, job)["attempts"] for job in held.values()} == {2}
     effects = scene.rows("SELECT job_id FROM probe")
     assert sorted(job for (job,) in effects) == sorted(written)

@@ -1,6 +1,4 @@
-"""
-What a worker that has nothing to do asks of the database.
-"""
+"""What a worker that has nothing to do asks of the database."""
 
 from __future__ import annotations
 
@@ -13,15 +11,13 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.queues import MakeQueue
-from tests.waiting import eventually, row
+from tests.support.queues import MakeQueue
+from tests.support.waiting import eventually, job_row
 
 
 @contextmanager
 def statements(engine: Engine, containing: str = "") -> Iterator[list[float]]:
-    """
-    Keep the time of each statement on the connections of *engine*, the worker's own included.
-    """
+    """Keep the time of each statement on the connections of *engine*, the worker's own included."""
     times: list[float] = []
 
     def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
@@ -36,9 +32,7 @@ def statements(engine: Engine, containing: str = "") -> Iterator[list[float]]:
 
 
 def settled_down(times: list[float]) -> None:
-    """
-    Wait until the start, and the looks that follow it, are over.
-    """
+    """Wait until the start, and the looks that follow it, are over."""
     eventually(lambda: bool(times) and time.monotonic() - times[-1] > 0.5)
 
 
@@ -65,7 +59,7 @@ def test_a_wake_up_costs_a_worker_at_most_ten_statements(engine: Engine, make_qu
         with Session(other, expire_on_commit=False) as session, session.begin():
             job = brooq.Job("t")
             session.add(job)
-        eventually(lambda: row(other, job.id)["state"] == "done")
+        eventually(lambda: job_row(other, job.id)["state"] == "done")
         settled_down(times)
 
         # One of them settled the job.

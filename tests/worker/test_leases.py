@@ -1,6 +1,4 @@
-"""
-Leases: kept while a handler works, told as lost when they are, and never written over.
-"""
+"""Leases: kept while a handler works, told as lost when they are, and never written over."""
 
 from __future__ import annotations
 
@@ -12,11 +10,11 @@ from sqlalchemy import Engine, func, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.vocabulary import CANCEL_WAKEUP, CHANNEL
-from tests.queues import SHORT_LEASE, MakeQueue, add, all_settled, states
-from tests.recording import await_statements
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.handlers import Recorder, both
+from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
+from tests.support.handlers import Recorder, both
+from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.recording import await_statements
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.usefixtures("engine_kind")
 
@@ -35,12 +33,15 @@ def test_a_long_handler_keeps_its_lease(engine: Engine, make_queue: MakeQueue, k
     first = recorder.started[0].lease
     eventually(lambda: recorder.started[0].lease.until > first.until)
     eventually(
-        lambda: row(engine, job_id)["locked_until"] > first.until + (first.until - row(engine, job_id)["claimed_at"])
+        lambda: (
+            job_row(engine, job_id)["locked_until"]
+            > first.until + (first.until - job_row(engine, job_id)["claimed_at"])
+        )
     )
     recorder.leave.set()
     eventually(all_settled(engine))
 
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
     assert recorder.causes == []
 
@@ -55,14 +56,14 @@ def test_a_handler_hears_that_its_job_was_canceled_from_outside(
 
     with Session(engine) as session, session.begin():
         assert brooq.cancel(session, job_id)
-    canceled = dict(row(engine, job_id))
+    canceled = dict(job_row(engine, job_id))
 
-    assert recorder.ended.acquire(timeout=PATIENCE)
+    assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
     assert [type(cause) for cause in recorder.causes] == [brooq.LeaseLost]
-    (other,) = add(engine, brooq.Job("t"))
+    (other,) = add_jobs(engine, brooq.Job("t"))
     recorder.leave.set()
-    eventually(lambda: row(engine, other)["state"] == "done")  # the slot is free
-    assert dict(row(engine, job_id)) == canceled
+    eventually(lambda: job_row(engine, other)["state"] == "done")  # the slot is free
+    assert dict(job_row(engine, job_id)) == canceled
 
 
 def test_a_cancel_in_this_process_is_heard_long_before_the_heartbeat(engine: Engine, make_queue: MakeQueue) -> None:
@@ -73,7 +74,7 @@ def test_a_cancel_in_this_process_is_heard_long_before_the_heartbeat(engine: Eng
     with Session(engine) as session, session.begin():
         assert brooq.cancel(session, job_id)
 
-    assert recorder.ended.acquire(timeout=PATIENCE)
+    assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
     assert isinstance(recorder.causes[0], brooq.LeaseLost)
 
 
@@ -87,7 +88,7 @@ def test_a_cancel_in_another_process_is_heard_long_before_the_heartbeat(engine: 
 
     def notified() -> list[BaseException]:
         with engine.begin() as connection:
-            connection.execute(select(func.pg_notify(CHANNEL, f"{CANCEL_WAKEUP}{worker}")))
+            connection.execute(select(func.pg_notify(CHANNEL, f"{CANCEL_PREFIX}{worker}")))
         return recorder.causes
 
     (cause,) = eventually(notified)  # again and again, as the worker may not listen yet
@@ -102,15 +103,15 @@ def test_a_cancel_with_plain_sql_is_noticed_by_the_heartbeat(engine: Engine, mak
     with engine.begin() as connection:
         connection.execute(text(CANCEL), {"id": job_id})
 
-    assert recorder.ended.acquire(timeout=PATIENCE)
-    found = row(engine, job_id)
+    assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
+    found = job_row(engine, job_id)
     assert found["state"] == "canceled"
     with engine.connect() as connection:  # long before the lease ran out, of which the watchdog would have told
         assert connection.scalar(text("SELECT now() + interval '500 ms'")) < found["locked_until"]
 
 
 def test_a_canceled_waiting_job_never_runs(engine: Engine, make_queue: MakeQueue) -> None:
-    canceled, other = add(engine, brooq.Job("t", 1), brooq.Job("t", 2))
+    canceled, other = add_jobs(engine, brooq.Job("t", 1), brooq.Job("t", 2))
     with Session(engine) as session, session.begin():
         assert brooq.cancel(session, canceled)
         assert not brooq.cancel(session, canceled)
@@ -121,33 +122,35 @@ def test_a_canceled_waiting_job_never_runs(engine: Engine, make_queue: MakeQueue
 
     eventually(all_settled(engine))
     assert seen == [2]
-    assert row(engine, other)["state"] == "done"
+    assert job_row(engine, other)["state"] == "done"
 
 
 def test_a_row_that_a_consumer_holds_delays_nobody_else(engine: Engine, make_queue: MakeQueue) -> None:
-    ids = add(engine, *(brooq.Job("t", n) for n in range(4)))
+    ids = add_jobs(engine, *(brooq.Job("t", n) for n in range(4)))
     leave = threading.Event()
     started = threading.Barrier(5)
 
     def handle(claim: brooq.Claim) -> None:
-        started.wait(PATIENCE)
+        started.wait(WAIT_TIMEOUT)
         while not leave.is_set():
             claim.wait(0.01)
 
     queue = make_queue(engine, lease=SHORT_LEASE, reaper_period="50ms")
     queue.register("t", handle)
     queue.start()
-    started.wait(PATIENCE)
+    started.wait(WAIT_TIMEOUT)
 
     with Session(engine) as session, session.begin():
         brooq.cancel(session, ids[0])  # and hold the row, beyond the lease
-        first = {job_id: row(engine, job_id)["locked_until"] for job_id in ids[1:]}
-        eventually(lambda: all(row(engine, job_id)["locked_until"] - first[job_id] > SHORT_LEASE for job_id in ids[1:]))
+        first = {job_id: job_row(engine, job_id)["locked_until"] for job_id in ids[1:]}
+        eventually(
+            lambda: all(job_row(engine, job_id)["locked_until"] - first[job_id] > SHORT_LEASE for job_id in ids[1:])
+        )
         leave.set()
-        eventually(lambda: states(engine) == {"done": 3, "processing": 1})
+        eventually(lambda: count_by_state(engine) == {"done": 3, "processing": 1})
 
-    eventually(lambda: states(engine) == {"done": 3, "canceled": 1})
-    assert {row(engine, job_id)["attempts"] for job_id in ids} == {1}
+    eventually(lambda: count_by_state(engine) == {"done": 3, "canceled": 1})
+    assert {job_row(engine, job_id)["attempts"] for job_id in ids} == {1}
 
 
 def test_an_outcome_whose_row_is_held_is_written_once_the_holder_lets_go(engine: Engine, make_queue: MakeQueue) -> None:
@@ -158,12 +161,12 @@ def test_an_outcome_whose_row_is_held_is_written_once_the_holder_lets_go(engine:
     with engine.begin() as connection:
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": job_id})
         recorder.leave.set()
-        assert recorder.ended.acquire(timeout=PATIENCE)
+        assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
         await_statements(queue._plain_source(), "outcome_id")  # the pump's tries
-        assert row(engine, job_id)["state"] == "processing"
+        assert job_row(engine, job_id)["state"] == "processing"
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["attempts"] == 1
+    assert job_row(engine, job_id)["attempts"] == 1
 
 
 def test_a_heartbeat_that_fails_for_a_whole_lease_ends_in_a_lost_lease_and_nothing_written(
@@ -176,15 +179,15 @@ def test_a_heartbeat_that_fails_for_a_whole_lease_ends_in_a_lost_lease_and_nothi
     with engine.begin() as connection:
         # Every statement of the worker's waits from now on, as on a frozen server.
         connection.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
-        assert recorder.ended.acquire(timeout=PATIENCE)
+        assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
 
     assert isinstance(recorder.causes[0], brooq.LeaseLost)
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"], found["last_error"]) == ("processing", 1, None)
 
 
 def test_an_execution_that_outlived_its_lease_can_not_touch_the_next_one(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     runs: list[brooq.Claim] = []
     first_may_end, second_may_end = threading.Event(), threading.Event()
     registry = CollectorRegistry()
@@ -192,9 +195,9 @@ def test_an_execution_that_outlived_its_lease_can_not_touch_the_next_one(engine:
     def handle(claim: brooq.Claim) -> None:
         runs.append(claim)
         if len(runs) == 1:
-            first_may_end.wait(PATIENCE)
+            first_may_end.wait(WAIT_TIMEOUT)
             return
-        second_may_end.wait(PATIENCE)
+        second_may_end.wait(WAIT_TIMEOUT)
         raise ValueError("B")
 
     queue = make_queue(engine, registry=registry, workers=2, lease="30s", backoff_base="1h", backoff_max="1h")
@@ -207,11 +210,11 @@ def test_an_execution_that_outlived_its_lease_can_not_touch_the_next_one(engine:
     eventually(lambda: len(runs) == 2)
     first_may_end.set()
     eventually(lambda: registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "lost"}) == 1)
-    assert row(engine, job_id)["state"] == "processing"
-    assert row(engine, job_id)["attempts"] == 2
+    assert job_row(engine, job_id)["state"] == "processing"
+    assert job_row(engine, job_id)["attempts"] == 2
     second_may_end.set()
 
-    found = eventually(lambda: (r := row(engine, job_id))["state"] == "failed" and r)
+    found = eventually(lambda: (r := job_row(engine, job_id))["state"] == "failed" and r)
     assert "B" in found["last_error"]
     assert registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "done"}) in (None, 0)
 
@@ -225,11 +228,11 @@ def test_a_graceful_drain_keeps_renewing(engine: Engine, make_queue: MakeQueue) 
     job_id = recorder.run(engine, queue)
     stopping = threading.Thread(target=queue.stop)
     stopping.start()
-    first = row(engine, job_id)["locked_until"]
+    first = job_row(engine, job_id)["locked_until"]
 
-    eventually(lambda: row(engine, job_id)["locked_until"] - first > SHORT_LEASE)
+    eventually(lambda: job_row(engine, job_id)["locked_until"] - first > SHORT_LEASE)
     recorder.leave.set()
-    stopping.join(PATIENCE)
+    stopping.join(WAIT_TIMEOUT)
 
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)

@@ -1,6 +1,4 @@
-"""
-A consumer's event loop that is closed under a started queue.
-"""
+"""A consumer's event loop that is closed under a started queue."""
 
 from __future__ import annotations
 
@@ -13,16 +11,16 @@ from prometheus_client import CollectorRegistry
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import Config, HandlerOptions
-from sqlalchemy_brooq.identity import new_id
-from sqlalchemy_brooq.metrics import Metrics
-from sqlalchemy_brooq.vocabulary import Event
-from sqlalchemy_brooq.worker.aioloop import HandlerLoop
+from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.util.uuid7 import new_id
 from sqlalchemy_brooq.worker.attempt import Attempt, Handler, outcome_of
-from sqlalchemy_brooq.worker.desk import Desk
+from sqlalchemy_brooq.worker.eventloop import HandlerLoop
+from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.journal import Journal
 from sqlalchemy_brooq.worker.results import Results
-from sqlalchemy_brooq.worker.running import Runner
+from sqlalchemy_brooq.worker.runner import Runner
+from sqlalchemy_brooq.worker.tracker import AttemptTracker
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -34,16 +32,16 @@ async def handle(_: brooq.Claim) -> None:
 def test_however_many_jobs_wait_for_a_loop_that_is_gone_each_is_given_back() -> None:
     loop = asyncio.new_event_loop()
     loop.close()
-    desk = Desk("w", Journal(Metrics(CollectorRegistry())))
-    runner = Runner(desk, cast(Any, None), Results(None))
-    executor = Executor(desk, runner, HandlerLoop(loop), slots=1, prefetch=3000)
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
+    runner = Runner(tracker, cast(Any, None), Results(None))
+    executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=3000)
     handler = Handler("t", handle, HandlerOptions().resolve(Config()), is_async=True)
     claims = [Claim(new_id(), "t", None, 1, 0, 0, NOW, NOW, NOW, "w", NOW) for _ in range(3000)]
     attempts = [Attempt(claim, handler, 0.0) for claim in claims]
 
     executor.submit(attempts)
 
-    assert len(desk.outbox) == 3000
+    assert len(tracker.outbox) == 3000
     assert {outcome_of(attempt).event for attempt in attempts} == {Event.REQUEUED}
     assert executor.running() == []
     assert executor.free() == 0

@@ -1,6 +1,4 @@
-"""
-Odd rows, odd surroundings and odd moments: each is settled somehow, and nothing else suffers.
-"""
+"""Odd rows, odd surroundings and odd moments: each is settled somehow, and nothing else suffers."""
 
 from __future__ import annotations
 
@@ -14,10 +12,10 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker import demand
-from tests.queues import MakeQueue, add, all_settled, states
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.handlers import both, register
+from sqlalchemy_brooq.worker import planner
+from tests.support.handlers import both, register
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 ODD = {
     "long ago": "available_at = '-infinity'",
@@ -30,10 +28,10 @@ ODD = {
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
 def test_a_row_that_plain_sql_made_odd_stops_nobody(engine: Engine, make_queue: MakeQueue, odd: str) -> None:
-    add(engine, brooq.Job("odd"))
+    add_jobs(engine, brooq.Job("odd"))
     with engine.begin() as connection:
         connection.execute(text(f"UPDATE job SET {odd}"))
-    add(engine, *(brooq.Job("t") for _ in range(5)))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
     queue = make_queue(engine)
     for topic in ("odd", "t"):
         queue.register(topic, lambda claim: None)
@@ -41,12 +39,12 @@ def test_a_row_that_plain_sql_made_odd_stops_nobody(engine: Engine, make_queue: 
     queue.start()
 
     eventually(all_settled(engine))
-    assert states(engine) == {"done": 6}
+    assert count_by_state(engine) == {"done": 6}
 
 
 @both
 def test_surroundings_that_swallow_are_a_failure_that_says_so(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1, options={"around": lambda: contextlib.suppress(ValueError)})
 
     def handle(claim: brooq.Claim) -> None:
@@ -56,7 +54,7 @@ def test_surroundings_that_swallow_are_a_failure_that_says_so(engine: Engine, ma
     queue.start()
 
     eventually(all_settled(engine))
-    assert "around swallowed" in row(engine, job_id)["last_error"]
+    assert "around swallowed" in job_row(engine, job_id)["last_error"]
 
 
 class Raising(logging.Filter):
@@ -76,7 +74,7 @@ def raising_filter() -> Iterator[None]:
 
 @pytest.mark.usefixtures("raising_filter")
 def test_a_log_filter_that_raises_loses_no_outcome(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
 
     @queue.handler("t")
@@ -86,11 +84,11 @@ def test_a_log_filter_that_raises_loses_no_outcome(engine: Engine, make_queue: M
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["last_error"] == "ValueError: no"
+    assert job_row(engine, job_id)["last_error"] == "ValueError: no"
 
 
 def test_a_task_of_a_handlers_own_that_exits_does_not_end_the_loop(engine: Engine, make_queue: MakeQueue) -> None:
-    add(engine, brooq.Job("t", 1), brooq.Job("t", 2))
+    add_jobs(engine, brooq.Job("t", 1), brooq.Job("t", 2))
     queue = make_queue(engine, workers=1)
 
     async def leaving() -> None:
@@ -106,14 +104,14 @@ def test_a_task_of_a_handlers_own_that_exits_does_not_end_the_loop(engine: Engin
     queue.start()
 
     eventually(all_settled(engine))
-    assert states(engine) == {"done": 2}
+    assert count_by_state(engine) == {"done": 2}
     health = queue.health()
     assert health is not None
     assert health.healthy
 
 
 def test_a_handler_that_stops_its_loop_stops_no_other(engine: Engine, make_queue: MakeQueue) -> None:
-    add(engine, *(brooq.Job("t", number) for number in range(6)))
+    add_jobs(engine, *(brooq.Job("t", number) for number in range(6)))
     queue = make_queue(engine, workers=2)
 
     @queue.handler("t")
@@ -126,12 +124,12 @@ def test_a_handler_that_stops_its_loop_stops_no_other(engine: Engine, make_queue
     eventually(all_settled(engine))
     report = queue.stop()
 
-    assert states(engine) == {"done": 6}
+    assert count_by_state(engine) == {"done": 6}
     assert report is not None
     assert report.clean
 
 
-@pytest.mark.parametrize("patience", [demand.PATIENCE, 0.0], ids=["soon", "late"])
+@pytest.mark.parametrize("patience", [planner.PATIENCE, 0.0], ids=["soon", "late"])
 @pytest.mark.parametrize("prefetch", [0, 5])
 def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
     engine: Engine,
@@ -141,7 +139,7 @@ def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
     prefetch: int,
     patience: float,
 ) -> None:
-    monkeypatch.setattr(demand, "PATIENCE", patience)
+    monkeypatch.setattr(planner, "PATIENCE", patience)
     caplog.set_level("INFO")
     queue = make_queue(engine, workers=4, prefetch=prefetch, poll_interval="10m", wakeup="poll")
     ran: list[object] = []
@@ -151,12 +149,12 @@ def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
     def late(connection: object, cursor: object, statement: str, *_: object) -> None:
         if "picked AS" in statement and getattr(cursor, "rowcount", 0) > 0:
             under_way.set()
-            go_on.wait(PATIENCE)
+            go_on.wait(WAIT_TIMEOUT)
 
     event.listen(engine, "after_cursor_execute", late)
     queue.start()
-    add(engine, *(brooq.Job("t") for _ in range(20)))  # a commit in this process: the pump looks at once
-    assert under_way.wait(PATIENCE)
+    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))  # a commit in this process: the pump looks at once
+    assert under_way.wait(WAIT_TIMEOUT)
     stopping = threading.Thread(target=queue.stop)
     stopping.start()
     eventually(lambda: "is stopping" in caplog.text)
@@ -167,7 +165,7 @@ def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT DISTINCT state, attempts FROM job")).all()
     assert {tuple(found) for found in rows} <= {("pending", 0), ("done", 1)}
-    assert states(engine).get("done", 0) == len(ran)
+    assert count_by_state(engine).get("done", 0) == len(ran)
 
 
 def test_a_worker_that_another_thread_stops_ends_its_run(engine: Engine, make_queue: MakeQueue) -> None:
@@ -183,7 +181,7 @@ def test_a_worker_that_another_thread_stops_ends_its_run(engine: Engine, make_qu
 def test_an_outcome_that_the_database_refuses_for_good_is_given_up(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (refused, fine) = add(engine, brooq.Job("refused"), brooq.Job("fine"))
+    (refused, fine) = add_jobs(engine, brooq.Job("refused"), brooq.Job("fine"))
     with engine.begin() as connection:
         connection.execute(
             text(
@@ -195,10 +193,10 @@ def test_an_outcome_that_the_database_refuses_for_good_is_given_up(
         queue.register(topic, lambda claim: None)
     queue.start()
 
-    eventually(lambda: row(engine, fine)["state"] == "done")
+    eventually(lambda: job_row(engine, fine)["state"] == "done")
     eventually(lambda: (h := queue.health()) is not None and h.leases == 0)
     eventually(lambda: "is given up, and its lease runs out" in caplog.text)
-    assert row(engine, refused)["state"] == "processing"
+    assert job_row(engine, refused)["state"] == "processing"
 
 
 def test_a_log_handler_that_raises_stops_no_job(
@@ -217,7 +215,7 @@ def test_a_log_handler_that_raises_stops_no_job(
     level = log.level
     log.setLevel(logging.DEBUG)
     try:
-        add(engine, *(brooq.Job("t", kind) for kind in ["even", "odd"] * 20))
+        add_jobs(engine, *(brooq.Job("t", kind) for kind in ["even", "odd"] * 20))
         queue = make_queue(engine)
         queue.register("t", handle)
         queue.start()
@@ -227,7 +225,7 @@ def test_a_log_handler_that_raises_stops_no_job(
         log.removeHandler(broken)
         log.setLevel(level)
 
-    assert states(engine) == {"done": 40}
+    assert count_by_state(engine) == {"done": 40}
     assert report is not None
     assert report.clean
     assert "the log is full" in capsys.readouterr().err

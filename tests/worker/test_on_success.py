@@ -1,6 +1,4 @@
-"""
-Callbacks for the moment when a job becomes done, in the transaction that writes it.
-"""
+"""Callbacks for the moment when a job becomes done, in the transaction that writes it."""
 
 from __future__ import annotations
 
@@ -17,25 +15,25 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.sides import MakeSide, only_async, write
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.attempts import ONCE, both_kinds_of_handler, levels, register, run_one
+from tests.support.attempts import ONCE, both_kinds_of_handler, levels, register, run_one
+from tests.support.sync_async import MakeHarness, only_async, write_effect
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 @levels
 @both_kinds_of_handler
 def test_callbacks_run_in_order_in_the_transaction_that_writes_done(
-    make_side: MakeSide, level: str | None, *, transactional: bool
+    make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
-    side = make_side(level=level, **ONCE)
+    harness = make_harness(level=level, **ONCE)
     called: list[str] = []
 
     def handle(claim: brooq.Claim) -> None:
         def first(session: Session) -> None:
-            assert (side.notes(), row(side.engine, claim.id)["state"]) == ([], "processing")
+            assert (harness.notes(), job_row(harness.engine, claim.id)["state"]) == ([], "processing")
             called.append("first")
-            write(session, 10)
-            claim.on_success(side.callback(third))
+            write_effect(session, 10)
+            claim.on_success(harness.callback(third))
             claim.chain(brooq.Job("next", "from a callback"))
 
         def second(session: Session) -> None:
@@ -46,27 +44,27 @@ def test_callbacks_run_in_order_in_the_transaction_that_writes_done(
             called.append("third")
             session.add(brooq.Job("next", "added"))
 
-        claim.on_success(side.callback(first))
-        claim.on_success(side.callback(second))
+        claim.on_success(harness.callback(first))
+        claim.on_success(harness.callback(second))
         claim.chain(brooq.Job("next", "chained"))
 
-    register(side, handle, transactional=transactional)
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    register(harness, handle, transactional=transactional)
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    assert side.reaches(job_id, "done", "failed")["state"] == "done"
+    assert harness.reaches(job_id, "done", "failed")["state"] == "done"
     assert called == ["first", "second", "third"]
-    assert side.notes() == ([1, 11] if transactional else [11])
-    assert {job.payload for job in side.jobs("next")} == {"chained", "from a callback", "added"}
-    assert side.labels("t") == {"done": 1}
+    assert harness.notes() == ([1, 11] if transactional else [11])
+    assert {job.payload for job in harness.jobs("next")} == {"chained", "from a callback", "added"}
+    assert harness.labels("t") == {"done": 1}
 
 
 @only_async
 @both_kinds_of_handler
 def test_a_callback_that_a_task_of_the_handler_adds_late_is_called_or_refused(
-    make_side: MakeSide, *, transactional: bool
+    make_harness: MakeHarness, *, transactional: bool
 ) -> None:
-    side = make_side(**ONCE)
+    harness = make_harness(**ONCE)
     added: list[int] = []
     called: list[int] = []
     left: list[asyncio.Task[None]] = []
@@ -75,7 +73,7 @@ def test_a_callback_that_a_task_of_the_handler_adds_late_is_called_or_refused(
         with contextlib.suppress(brooq.LifecycleError):
             while True:
                 number = len(added)
-                claim.on_success(side.callback(lambda _, n=number: called.append(n)))  # type: ignore[misc]
+                claim.on_success(harness.callback(lambda _, n=number: called.append(n)))  # type: ignore[misc]
                 added.append(number)
                 await asyncio.sleep(0)
 
@@ -83,35 +81,35 @@ def test_a_callback_that_a_task_of_the_handler_adds_late_is_called_or_refused(
         claim.chain(brooq.Job("next"))
         left.append(asyncio.get_running_loop().create_task(add_until_refused(claim)))
 
-    run_one(side, handle, transactional=transactional)
+    run_one(harness, handle, transactional=transactional)
 
     eventually(left[0].done)
     assert called == added
 
 
 def raises(session: Session) -> None:
-    write(session, 2)
+    write_effect(session, 2)
     raise ValueError("no")
 
 
 def fails_in_sql(session: Session) -> None:
-    write(session, 2)
+    write_effect(session, 2)
     session.execute(text("SELECT 1/0"))
 
 
 def swallows(session: Session) -> None:
-    write(session, 2)
+    write_effect(session, 2)
     with contextlib.suppress(Exception):
         session.execute(text("SELECT 1/0"))
 
 
 def commits(session: Session) -> None:
-    write(session, 2)
+    write_effect(session, 2)
     session.commit()
 
 
 def commits_underneath(session: Session) -> None:
-    write(session, 2)
+    write_effect(session, 2)
     session.connection().get_transaction().commit()  # type: ignore[union-attr] # there is one
 
 
@@ -120,7 +118,7 @@ def rolls_back(session: Session) -> None:
 
 
 def exits(session: Session) -> None:
-    write(session, 2)
+    write_effect(session, 2)
     raise SystemExit(4)
 
 
@@ -138,122 +136,118 @@ def exits(session: Session) -> None:
 )
 @both_kinds_of_handler
 def test_a_callback_that_goes_wrong_fails_the_attempt_and_nothing_of_it_commits(
-    make_side: MakeSide, callback: Callable[[Session], None], error: str, *, transactional: bool
+    make_harness: MakeHarness, callback: Callable[[Session], None], error: str, *, transactional: bool
 ) -> None:
-    side = make_side(**ONCE)
+    harness = make_harness(**ONCE)
 
     def handle(claim: brooq.Claim) -> None:
         claim.chain(brooq.Job("next"))
-        claim.on_success(side.callback(callback))
+        claim.on_success(harness.callback(callback))
 
-    found = run_one(side, handle, transactional=transactional)
+    found = run_one(harness, handle, transactional=transactional)
 
     assert found["state"] == "failed"
     assert found["last_error"].startswith(error)
-    assert side.jobs("next") == []
+    assert harness.jobs("next") == []
 
 
 @only_async
 def test_with_an_async_engine_an_async_handlers_callback_gets_an_async_session_in_the_loop(
-    make_side: MakeSide,
+    make_harness: MakeHarness,
 ) -> None:
-    side = make_side()
+    harness = make_harness()
     seen: list[Any] = []
 
-    @side.queue.handler("t")
+    @harness.queue.handler("t")
     async def handle(claim: brooq.Claim) -> None:
         async def call(session: AsyncSession) -> None:
-            seen.append((type(session), threading.current_thread() is side.loop_thread))
+            seen.append((type(session), threading.current_thread() is harness.loop_thread))
             await session.execute(text("INSERT INTO note VALUES (1)"))
 
         claim.on_success(call)
 
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    side.reaches(job_id, "done")
-    assert (seen, side.notes()) == ([(AsyncSession, True)], [1])
+    harness.reaches(job_id, "done")
+    assert (seen, harness.notes()) == ([(AsyncSession, True)], [1])
 
 
 @only_async
-def test_with_an_async_engine_a_plain_handlers_callback_gets_a_session_on_a_thread(make_side: MakeSide) -> None:
-    side = make_side()
+def test_with_an_async_engine_a_plain_handlers_callback_gets_a_session_on_a_thread(make_harness: MakeHarness) -> None:
+    harness = make_harness()
     seen: list[Any] = []
 
-    @side.queue.handler("t")
+    @harness.queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
         def call(session: Session) -> None:
-            seen.append((isinstance(session, Session), threading.current_thread() is side.loop_thread))
-            write(session, 1)
+            seen.append((isinstance(session, Session), threading.current_thread() is harness.loop_thread))
+            write_effect(session, 1)
 
         claim.on_success(call)
         claim.chain(brooq.Job("next"))
 
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    side.reaches(job_id, "done")
-    assert (seen, side.notes(), len(side.jobs("next"))) == ([(True, False)], [1], 1)
+    harness.reaches(job_id, "done")
+    assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
 
-@pytest.mark.parametrize("make_side", ["plain"], indirect=True)
+@pytest.mark.parametrize("make_harness", ["plain"], indirect=True)
 def test_with_a_plain_engine_an_async_handlers_callback_gets_a_session_on_a_thread_and_may_block(
-    make_side: MakeSide,
+    make_harness: MakeHarness,
 ) -> None:
-    side = make_side()
+    harness = make_harness()
     loops: list[threading.Thread] = []
     seen: list[Any] = []
     blocked, others_ran = threading.Event(), threading.Event()
 
-    @side.queue.handler("t")
+    @harness.queue.handler("t")
     async def handle(claim: brooq.Claim) -> None:
         loops.append(threading.current_thread())
 
         def call(session: Session) -> None:
             seen.append((isinstance(session, Session), threading.current_thread() in loops))
-            write(session, 1)
+            write_effect(session, 1)
             blocked.set()
-            others_ran.wait(PATIENCE)
+            others_ran.wait(WAIT_TIMEOUT)
 
         claim.on_success(call)
         claim.chain(brooq.Job("next"))
 
-    @side.queue.handler("other")
+    @harness.queue.handler("other")
     async def other(claim: brooq.Claim) -> None:
         while not blocked.is_set():
             await asyncio.sleep(0)
         others_ran.set()
 
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
-    assert blocked.wait(PATIENCE)
-    (other_id,) = side.add(brooq.Job("other"))
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+    assert blocked.wait(WAIT_TIMEOUT)
+    (other_id,) = harness.add(brooq.Job("other"))
 
-    side.reaches(other_id, "done")
-    side.reaches(job_id, "done")
+    harness.reaches(other_id, "done")
+    harness.reaches(job_id, "done")
     assert others_ran.is_set()
-    assert (seen, side.notes(), len(side.jobs("next"))) == ([(True, False)], [1], 1)
+    assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
 
 @both_kinds_of_handler
 def test_a_callback_of_the_wrong_kind_fails_the_attempt_with_a_word_about_it(
-    make_side: MakeSide, *, transactional: bool
+    make_harness: MakeHarness, *, transactional: bool
 ) -> None:
-    side = make_side(**ONCE)
+    harness = make_harness(**ONCE)
 
     async def coroutine(_: Any) -> None:
-        """
-        What a plain handler must not give.
-        """
+        """What a plain handler must not give."""
 
     def function(_: Any) -> None:
-        """
-        What an async one must not.
-        """
+        """What an async one must not."""
 
     found = run_one(
-        side,
-        lambda claim: claim.on_success(coroutine if side.kind == "plain" else function),
+        harness,
+        lambda claim: claim.on_success(coroutine if harness.kind == "plain" else function),
         transactional=transactional,
     )
 
@@ -261,7 +255,7 @@ def test_a_callback_of_the_wrong_kind_fails_the_attempt_with_a_word_about_it(
     assert found["last_error"].startswith("TypeError: on_success()")
 
 
-def test_the_surroundings_of_a_handler_are_those_of_its_callbacks(make_side: MakeSide) -> None:
+def test_the_surroundings_of_a_handler_are_those_of_its_callbacks(make_harness: MakeHarness) -> None:
     entered: list[bool] = []
 
     @contextmanager
@@ -270,33 +264,33 @@ def test_the_surroundings_of_a_handler_are_those_of_its_callbacks(make_side: Mak
         yield
         entered.clear()
 
-    side = make_side(queue_options={"around": around})
+    harness = make_harness(queue_options={"around": around})
     seen: list[bool] = []
 
     def handle(claim: brooq.Claim) -> None:
-        claim.on_success(side.callback(lambda _: seen.extend(entered)))
+        claim.on_success(harness.callback(lambda _: seen.extend(entered)))
 
-    side.ordinary("t", handle)
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    harness.ordinary("t", handle)
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    side.reaches(job_id, "done")
+    harness.reaches(job_id, "done")
     assert seen == [True]
 
 
 def test_surroundings_that_fail_after_the_commit_are_told_of_and_change_nothing(
-    make_side: MakeSide, caplog: pytest.LogCaptureFixture
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     @contextmanager
     def around() -> Any:
         yield
         raise ValueError("while leaving")
 
-    side = make_side(queue_options={"around": around})
-    side.transactional("t", lambda _, session: write(session, 1))
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    harness = make_harness(queue_options={"around": around})
+    harness.transactional("t", lambda _, session: write_effect(session, 1))
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    side.reaches(job_id, "done")
+    harness.reaches(job_id, "done")
     eventually(lambda: "while leaving" in caplog.text)
-    assert side.labels("t") == {"done": 1}
+    assert harness.labels("t") == {"done": 1}

@@ -1,6 +1,4 @@
-"""
-Outages of the database: the same process goes on, says little, and catches up.
-"""
+"""Outages of the database: the same process goes on, says little, and catches up."""
 
 from __future__ import annotations
 
@@ -13,12 +11,12 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.worker import pump
-from sqlalchemy_brooq.worker.loops import Loop
-from tests.queues import MakeQueue, add, all_settled, states
-from tests.waiting import PATIENCE, eventually, row
+from sqlalchemy_brooq.worker import dispatcher
+from sqlalchemy_brooq.worker.service import Loop
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 @pytest.fixture
@@ -50,18 +48,18 @@ def test_a_worker_outlives_a_server_that_is_away_and_catches_up(
     caplog: pytest.LogCaptureFixture,
     mode: str,
 ) -> None:
-    (running,) = add(engine, brooq.Job("long"))
+    (running,) = add_jobs(engine, brooq.Job("long"))
     started, leave = threading.Event(), threading.Event()
     queue = make_queue(engine, lease="60s")
 
     @queue.handler("long")
     def long(claim: brooq.Claim) -> None:
         started.set()
-        leave.wait(PATIENCE)
+        leave.wait(WAIT_TIMEOUT)
 
     queue.register("quick", lambda claim: None)
     queue.start()
-    started.wait(PATIENCE)
+    started.wait(WAIT_TIMEOUT)
 
     postgres_server.stop(mode)  # type: ignore[arg-type]
     with caplog.at_level(logging.INFO):
@@ -71,17 +69,17 @@ def test_a_worker_outlives_a_server_that_is_away_and_catches_up(
         threading.Event().wait(10)  # the outage itself
         lines = len(caplog.records)
     postgres_server.start()
-    ids = add(engine, *(brooq.Job("quick") for _ in range(5)))
+    ids = add_jobs(engine, *(brooq.Job("quick") for _ in range(5)))
 
-    eventually(lambda: all(row(engine, job_id)["state"] == "done" for job_id in ids), timeout=5)
+    eventually(lambda: all(job_row(engine, job_id)["state"] == "done" for job_id in ids), timeout=5)
     eventually(lambda: is_healthy(queue), timeout=5)
-    found = eventually(lambda: (r := row(engine, running))["state"] == "done" and r, timeout=5)
+    found = eventually(lambda: (r := job_row(engine, running))["state"] == "done" and r, timeout=5)
     assert (found["attempts"], found["requeues"]) == (1, 0)
     assert lines <= 50
 
 
 def test_a_storm_of_terminated_connections_loses_nothing(engine: Engine, make_queue: MakeQueue) -> None:
-    ids = add(engine, *(brooq.Job("t", n) for n in range(300)))
+    ids = add_jobs(engine, *(brooq.Job("t", n) for n in range(300)))
     runs: list[UUID] = []
     queue = make_queue(engine, workers=8, lease="2s")
 
@@ -96,7 +94,7 @@ def test_a_storm_of_terminated_connections_loses_nothing(engine: Engine, make_qu
             connection.execute(TERMINATE)
             threading.Event().wait(0.1)
 
-    assert states(engine) == {"done": 300}
+    assert count_by_state(engine) == {"done": 300}
     assert set(runs) == set(ids)
     eventually(lambda: is_healthy(queue), timeout=5)
 
@@ -107,7 +105,7 @@ def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_q
     queue.start()
     admin = create_engine(engine.url, isolation_level="AUTOCOMMIT")
     with admin.connect() as connection:
-        add(engine, brooq.Job("t"))
+        add_jobs(engine, brooq.Job("t"))
         eventually(all_settled(engine))
         # Every session from now on is as on a standby; those that are open are closed.
         connection.execute(text("ALTER ROLE postgres SET default_transaction_read_only = on"))
@@ -117,7 +115,7 @@ def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_q
         connection.execute(text("ALTER ROLE postgres RESET default_transaction_read_only"))
         connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
 
-    eventually(lambda: states(admin) == {"done": 2}, timeout=5)
+    eventually(lambda: count_by_state(admin) == {"done": 2}, timeout=5)
     eventually(lambda: is_healthy(queue), timeout=5)
     admin.dispose()
 
@@ -125,11 +123,11 @@ def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_q
 def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The statement committed, and nobody here knows of its jobs: without help they would wait for their lease's
+    end.
     """
-    The statement committed, and nobody here knows of its jobs: without help they would wait for their lease's end.
-    """
-    monkeypatch.setattr(pump, "SEARCH", 2_400)  # the second search would come after ten minutes
-    add(engine, *(brooq.Job("t") for _ in range(4)))
+    monkeypatch.setattr(dispatcher, "SEARCH", 2_400)  # the second search would come after ten minutes
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     queue = make_queue(engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
     lose_next_answer(queue)
@@ -144,8 +142,8 @@ def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
 def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_length(
     postgres_server: LocalPostgres, engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pump, "SEARCH", 0.2)
-    add(engine, *(brooq.Job("t") for _ in range(4)))
+    monkeypatch.setattr(dispatcher, "SEARCH", 0.2)
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     queue = make_queue(engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
     away = threading.Event()
@@ -156,7 +154,7 @@ def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_leng
 
     lose_next_answer(queue, meanwhile=stop)
     queue.start()
-    assert away.wait(PATIENCE)
+    assert away.wait(WAIT_TIMEOUT)
     threading.Event().wait(0.5)
     postgres_server.start()
 
@@ -168,7 +166,7 @@ def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_leng
 def test_a_claim_whose_answer_was_lost_and_that_can_not_be_given_back_stops_no_other(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
-    add(engine, brooq.Job("t"))
+    add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, lease="10m")
     queue.register("t", lambda claim: None)
 
@@ -179,16 +177,16 @@ def test_a_claim_whose_answer_was_lost_and_that_can_not_be_given_back_stops_no_o
 
     lose_next_answer(queue, meanwhile=refuse)
     queue.start()
-    eventually(lambda: states(engine) == {"processing": 1})
-    add(engine, brooq.Job("t"))
+    eventually(lambda: count_by_state(engine) == {"processing": 1})
+    add_jobs(engine, brooq.Job("t"))
 
-    eventually(lambda: states(engine) == {"done": 1, "processing": 1})
+    eventually(lambda: count_by_state(engine) == {"done": 1, "processing": 1})
 
 
 def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    add(engine, *(brooq.Job("t") for _ in range(4)))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     queue = make_queue(engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
     stopping = threading.Thread(target=queue.stop)
@@ -203,11 +201,11 @@ def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
         eventually(lambda: stopping.ident is not None)
         stopping.join()
 
-    assert states(engine) == {"pending": 4}
+    assert count_by_state(engine) == {"pending": 4}
 
 
 def test_what_one_pump_claims_is_not_given_back_by_a_search_of_the_other(engine: Engine, make_queue: MakeQueue) -> None:
-    add(engine, *(brooq.Job("t") for _ in range(4)))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     runs: list[UUID] = []
     searches: list[str] = []
     running = threading.Event()
@@ -235,7 +233,7 @@ def test_what_one_pump_claims_is_not_given_back_by_a_search_of_the_other(engine:
 
 
 def test_an_outcome_whose_answer_was_lost_is_counted_as_written(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, workers=1, lease="10m")
 
     @queue.handler("t")
@@ -248,13 +246,11 @@ def test_an_outcome_whose_answer_was_lost_is_counted_as_written(engine: Engine, 
     done = {"topic": "t", "outcome": "done"}
     eventually(lambda: queue.metrics.registry.get_sample_value("brooq_settle_total", done) == 1)
     assert queue.metrics.registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "lost"}) == 0
-    assert row(engine, job_id)["attempts"] == 1
+    assert job_row(engine, job_id)["attempts"] == 1
 
 
 def lose_next_answer(queue: brooq.Queue, meanwhile: Callable[[], None] = lambda: None) -> None:
-    """
-    Let the next statement of the pump's that changes a row commit, and its answer be lost on the way.
-    """
+    """Let the next statement of the pump's that changes a row commit, and its answer be lost on the way."""
     source = queue._plain_source()
 
     def lose(connection: object, cursor: object, statement: str, *_: object) -> None:
@@ -283,7 +279,7 @@ def test_a_body_that_raises_once_is_called_again() -> None:
         eventually(lambda: len(rounds) == 2 and loop.health().healthy)
     finally:
         loop.stop()
-        loop.join(PATIENCE)
+        loop.join(WAIT_TIMEOUT)
 
 
 def test_a_body_that_always_raises_is_never_healthy_for_long() -> None:
@@ -297,7 +293,7 @@ def test_a_body_that_always_raises_is_never_healthy_for_long() -> None:
         assert loop.health().alive
     finally:
         loop.stop()
-        loop.join(PATIENCE)
+        loop.join(WAIT_TIMEOUT)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -308,6 +304,6 @@ def test_a_loop_whose_thread_died_is_not_healthy() -> None:
     loop = Loop("test", body, period=10.0)
     loop.start()
 
-    assert loop.join(PATIENCE)
+    assert loop.join(WAIT_TIMEOUT)
     assert not loop.health().healthy
     assert not loop.health().alive

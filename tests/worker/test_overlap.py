@@ -1,6 +1,4 @@
-"""
-What two pumps and a claim that goes on where the last one ended must not cost.
-"""
+"""What two pumps and a claim that goes on where the last one ended must not cost."""
 
 from __future__ import annotations
 
@@ -21,16 +19,16 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.metrics import Metrics
-from sqlalchemy_brooq.worker import demand as demands
-from sqlalchemy_brooq.worker.demand import FROM_LEFT, Demand
-from sqlalchemy_brooq.worker.desk import Desk
-from sqlalchemy_brooq.worker.journal import Journal
-from sqlalchemy_brooq.worker.port import Exchanged, Fate, Reaped
-from sqlalchemy_brooq.worker.pump import Crew, Pump
-from sqlalchemy_brooq.worker.turns import Request, Turns
-from tests.queues import MakeQueue, all_settled, states
-from tests.waiting import PATIENCE, eventually
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.worker import planner as demands
+from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
+from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.planner import FROM_LEFT, ClaimPlanner
+from sqlalchemy_brooq.worker.port import ClaimStatus, Exchanged, Reaped
+from sqlalchemy_brooq.worker.tracker import AttemptTracker
+from sqlalchemy_brooq.worker.turns import Request, RoundRobin
+from tests.support.queues import MakeQueue, all_settled, count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 FILL = "INSERT INTO job (topic, payload) SELECT 't', to_jsonb(n) FROM generate_series(1, :jobs) AS n"
@@ -66,7 +64,7 @@ def test_two_pumps_run_each_job_once_and_never_more_at_a_time_than_there_are_slo
     assert {"pump", "pump-2"} <= {loop.name for loop in health.loops}
 
     eventually(all_settled(engine))
-    assert states(engine) == {"done": 6000}
+    assert count_by_state(engine) == {"done": 6000}
     assert set(runs.values()) == {1}
     assert len(runs) == 6000
     assert running[1] <= 300
@@ -106,9 +104,7 @@ def test_a_plain_handler_s_thread_runs_on_with_the_next_job(engine: Engine, make
 
 
 class Wire:
-    """
-    A pump's port without a database: each claim gets what it asks for.
-    """
+    """A pump's port without a database: each claim gets what it asks for."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -118,7 +114,7 @@ class Wire:
         self.asked += request is not None
         return Exchanged((), [], {})
 
-    def fates(self, _: object) -> list[Fate]:
+    def fates(self, _: object) -> list[ClaimStatus]:
         return []
 
     def release(self, _: object) -> list[Reaped]:
@@ -126,15 +122,13 @@ class Wire:
         return []
 
 
-def in_doubt() -> tuple[Crew, Wire, Pump, Request]:
-    """
-    Return a pump that has a claim to search for, and what the other pump has asked for and has no answer to.
-    """
-    demand = Demand(Turns(["t"]), 1000, lambda: 1000, 1.0)
-    desk = Desk("w", Journal(Metrics(CollectorRegistry())))
-    crew = Crew({}, demand, desk, lambda _: None, 30.0)
+def in_doubt() -> tuple[Crew, Wire, Dispatcher, Request]:
+    """Return a pump that has a claim to search for, and what the other pump has asked for and has no answer to."""
+    demand = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
+    crew = Crew({}, demand, tracker, lambda _: None, 30.0)
     wire = Wire()
-    pump = Pump(0, wire, crew)
+    pump = Dispatcher(0, wire, crew)
     of_the_other = take(demand, time.monotonic())
     crew.doubts.raise_at(time.monotonic())
     return crew, wire, pump, of_the_other
@@ -167,9 +161,7 @@ def test_a_search_that_is_given_up_before_its_turn_comes_stops_no_claim() -> Non
 
 
 def test_a_worker_that_stops_searches_once_more_before_it_ends() -> None:
-    """
-    The server may have committed the claim since the last search, and the next one is due in seconds.
-    """
+    """The server may have committed the claim since the last search, and the next one is due in seconds."""
     crew, wire, pump, of_the_other = in_doubt()
     crew.demand.done(of_the_other, [], time.monotonic(), time.monotonic())
     pump.round()
@@ -214,9 +206,7 @@ def test_the_pump_lets_the_server_plan_once_as_soon_as_its_session_is_known_to_b
 
 @contextmanager
 def claims_counted(engine: Engine) -> Iterator[list[bool]]:
-    """
-    Keep, for each claim that is sent, whether it began at the left.
-    """
+    """Keep, for each claim that is sent, whether it began at the left."""
     begins: list[bool] = []
 
     def look(_connection: object, _cursor: object, statement: str, parameters: object, *_: object) -> None:
@@ -253,17 +243,17 @@ def test_what_is_committed_behind_the_mark_waits_a_second_at_most(
                 text("INSERT INTO job (topic, payload, available_at) VALUES ('t', '\"late\"', now() - interval '1 h')")
             )
         before = time.monotonic()
-        assert late.wait(PATIENCE)
+        assert late.wait(WAIT_TIMEOUT)
         took = time.monotonic() - before
         queue.stop()
 
-    assert states(engine)["pending"] > 1000  # the backlog was not what was waited for
+    assert count_by_state(engine)["pending"] > 1000  # the backlog was not what was waited for
     assert took < FROM_LEFT + 2
     assert begins.count(True) * 5 < len(begins)
 
 
 def test_a_wake_up_lets_the_next_claim_begin_at_the_left() -> None:
-    demand = Demand(Turns(["t"]), 4, lambda: 4, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
     answer_in_full(demand, began)
     later = take(demand, began + 0.1)
@@ -275,7 +265,7 @@ def test_a_wake_up_lets_the_next_claim_begin_at_the_left() -> None:
 
 
 def test_a_short_answer_lets_the_next_claim_begin_at_the_left() -> None:
-    demand = Demand(Turns(["t"]), 4, lambda: 4, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
     answer_in_full(demand, began)
     request = take(demand, began + 0.1)
@@ -286,7 +276,7 @@ def test_a_short_answer_lets_the_next_claim_begin_at_the_left() -> None:
 
 
 def test_a_claim_begins_at_the_left_once_a_second() -> None:
-    demand = Demand(Turns(["t"]), 4, lambda: 4, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
     answer_in_full(demand, began)
     lefts = []
@@ -299,7 +289,7 @@ def test_a_claim_begins_at_the_left_once_a_second() -> None:
 
 
 def test_slots_that_are_spoken_for_are_not_asked_for_again() -> None:
-    demand = Demand(Turns(["t"]), 8, lambda: 8, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 8, lambda: 8, 1.0)
     first = take(demand, 1.0)
 
     assert first.want == 8
@@ -308,19 +298,19 @@ def test_slots_that_are_spoken_for_are_not_asked_for_again() -> None:
     assert take(demand, 3.0).want == 8
 
 
-def take(demand: Demand, now: float) -> Request:
+def take(demand: ClaimPlanner, now: float) -> Request:
     request = demand.take(now)
     assert request is not None
     return request
 
 
-def answer_in_full(demand: Demand, now: float, took: float = 0.01) -> None:
+def answer_in_full(demand: ClaimPlanner, now: float, took: float = 0.01) -> None:
     request = take(demand, now)
     demand.done(request, [claim(n) for n in range(request.want)], now, now + took)
 
 
 def test_where_the_left_is_quick_each_claim_begins_there() -> None:
-    demand = Demand(Turns(["t"]), 4, lambda: 4, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
     answer_in_full(demand, began, took=0.001)
 
@@ -332,7 +322,7 @@ def claim(number: int) -> Claim:
 
 
 def test_nothing_is_asked_for_after_the_end_and_a_claim_under_way_is_waited_for() -> None:
-    demand = Demand(Turns(["t"]), 4, lambda: 4, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     request = take(demand, 1.0)
     stopped = threading.Event()
 
@@ -345,14 +335,14 @@ def test_nothing_is_asked_for_after_the_end_and_a_claim_under_way_is_waited_for(
     eventually(lambda: not demand._claiming)
     assert not stopped.wait(0.05)
     demand.done(request, [], 1.0, 1.0)
-    assert stopped.wait(PATIENCE)
+    assert stopped.wait(WAIT_TIMEOUT)
     thread.join()
     assert demand.take(9.0) is None
 
 
 @pytest.mark.parametrize("held_first", [True, False])
 def test_a_search_and_a_claim_exclude_each_other(held_first: bool) -> None:
-    demand = Demand(Turns(["t"]), 4, lambda: 4, 1.0)
+    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     if held_first:
         assert demand.hold()
         assert demand.take(1.0) is None

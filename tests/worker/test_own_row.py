@@ -1,6 +1,4 @@
-"""
-A transactional handler and the connection it was lent: its own job's row changed in it, and its server frozen.
-"""
+"""A transactional handler and the connection it was lent: its own job's row changed in it, and its server frozen."""
 
 from __future__ import annotations
 
@@ -13,10 +11,10 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.demo.postgres import LocalPostgres
+from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
-from tests.queues import MakeQueue, add, all_settled, count, probe_table
-from tests.waiting import eventually, row
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, probe_table
+from tests.support.waiting import eventually, job_row
 
 DEEDS: dict[str, Callable[[Session, brooq.Claim], object]] = {
     "cancel": lambda session, claim: brooq.cancel(session, claim.id),
@@ -32,7 +30,7 @@ def test_a_handler_that_changes_its_own_row_is_rolled_back_and_told_what_to_do_i
     engine: Engine, make_queue: MakeQueue, name: str
 ) -> None:
     probe_table(engine)
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=2)
 
     @queue.handler("t", transactional=True)
@@ -43,10 +41,10 @@ def test_a_handler_that_changes_its_own_row_is_rolled_back_and_told_what_to_do_i
     queue.start()
 
     eventually(all_settled(engine))
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 2, 0)
     assert "raise brooq.CancelJob" in found["last_error"]
-    assert count(engine) == 0
+    assert count_rows(engine) == 0
 
 
 def test_a_server_that_freezes_while_it_settles_is_left_behind(
@@ -55,7 +53,7 @@ def test_a_server_that_freezes_while_it_settles_is_left_behind(
     # A server of its own: of another one, the number could be that of any process here.
     migrate(postgres_server.url())
     engine, worker_engine = (create_engine(postgres_server.url()) for _ in range(2))
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     frozen: list[int] = []
     queue = make_queue(worker_engine, lease="2s", max_attempts=5)
 
@@ -68,7 +66,7 @@ def test_a_server_that_freezes_while_it_settles_is_left_behind(
     queue.start()
     try:
         eventually(all_settled(engine))
-        found = row(engine, job_id)
+        found = job_row(engine, job_id)
         assert (found["state"], found["attempts"]) == ("done", 2)
         assert found["last_error"].startswith("OperationalError")
     finally:

@@ -1,6 +1,4 @@
-"""
-Behind a real PgBouncer in transaction mode: the whole worker works, and keeps nothing in a session.
-"""
+"""Behind a real PgBouncer in transaction mode: the whole worker works, and keeps nothing in a session."""
 
 from __future__ import annotations
 
@@ -22,13 +20,13 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.worker import demand
-from tests.commands import RunningWorker, shown
-from tests.pages import Reader
-from tests.queues import SHORT_LEASE, MakeQueue, all_settled, probe_table, states
-from tests.servers import ROOT
-from tests.waiting import eventually, row
-from tests.worker.poolers import SESSIONS, Pooled, needs_pgbouncer, pgbouncer
+from sqlalchemy_brooq.worker import planner
+from tests.support.commands import RunningWorker, render_url
+from tests.support.doc_pages import PageRunner
+from tests.support.pgbouncer import SESSIONS, Pooled, needs_pgbouncer, pgbouncer
+from tests.support.processes import ROOT
+from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled, count_by_state, probe_table
+from tests.support.waiting import eventually, job_row
 
 pytestmark = needs_pgbouncer
 
@@ -62,9 +60,7 @@ def pooled() -> Iterator[Pooled]:
 
 @pytest.fixture
 def engine(pooled: Pooled) -> Iterator[Engine]:
-    """
-    An engine that goes past the pooler, to look and to prepare; the table is empty.
-    """
+    """An engine that goes past the pooler, to look and to prepare; the table is empty."""
     migrate(pooled.direct)
     engine = create_engine(pooled.direct)
     with engine.begin() as connection:
@@ -96,9 +92,7 @@ def test_what_counts_as_session_state(statement: str, is_session_state: bool) ->
 
 
 def keeps_nothing(pooled: Pooled, begin: int, kind: str = "psycopg") -> None:
-    """
-    Fail where a statement used what lives in a session, but for what the consumer's own driver does.
-    """
+    """Fail where a statement used what lives in a session, but for what the consumer's own driver does."""
     statements = pooled.statements(begin)
     assert len(statements) > 100, "the log has not all statements"
     kept = {statement for _, statement in statements if SESSION_STATE.search(statement)}
@@ -111,9 +105,7 @@ def keeps_nothing(pooled: Pooled, begin: int, kind: str = "psycopg") -> None:
 
 @pytest.fixture
 def consumers(pooled: Pooled) -> Iterator[Callable[..., Any]]:
-    """
-    A function that makes engines on the pooler, as a consumer would.
-    """
+    """A function that makes engines on the pooler, as a consumer would."""
     made: list[Engine] = []
 
     def make(kind: str = "psycopg", **options: Any) -> Engine | AsyncEngine:
@@ -131,9 +123,7 @@ def consumers(pooled: Pooled) -> Iterator[Callable[..., Any]]:
 
 
 def produce(engine: Engine | AsyncEngine, jobs: Callable[[], list[brooq.Job]]) -> None:
-    """
-    Enqueue in a few transactions, in the ways that there are.
-    """
+    """Enqueue in a few transactions, in the ways that there are."""
     if isinstance(engine, Engine):
         for one in range(5):
             with Session(engine) as session, session.begin():
@@ -152,9 +142,7 @@ def produce(engine: Engine | AsyncEngine, jobs: Callable[[], list[brooq.Job]]) -
 
 
 def serve(queue: brooq.Queue, engine: Engine | AsyncEngine) -> None:
-    """
-    Register handlers of every kind.
-    """
+    """Register handlers of every kind."""
     failed: set[object] = set()
 
     @queue.handler("plain", keep_result=True)
@@ -215,7 +203,7 @@ def test_the_whole_worker_works_and_keeps_nothing_in_a_session(
             producer.start()
         for producer in producers:
             producer.join()
-        eventually(lambda: states(engine) == {"done": 2 * 5 * 45 + 5 + 100 + 1}, message="not all was done")
+        eventually(lambda: count_by_state(engine) == {"done": 2 * 5 * 45 + 5 + 100 + 1}, message="not all was done")
         eventually(lambda: not exists(engine, old), message="retention deleted nothing")
         eventually(lambda: registry.get_sample_value("brooq_jobs", {"topic": "plain", "state": "pending"}) is not None)
         health = queue.health()
@@ -224,7 +212,7 @@ def test_the_whole_worker_works_and_keeps_nothing_in_a_session(
     assert health is not None
     assert health.healthy, health
     assert [record.message for record in caplog.records if not record.message.startswith("JobFailed: again")] == []
-    assert row(engine, expired)["requeues"] == 1
+    assert job_row(engine, expired)["requeues"] == 1
     with engine.connect() as connection:
         attempts = connection.execute(text("SELECT topic, max(attempts - requeues) FROM job GROUP BY topic"))
         assert dict(attempts.all()) == {"plain": 1, "asynchronous": 1, "chained": 1, "transactional": 1, "again": 2}
@@ -234,9 +222,7 @@ def test_the_whole_worker_works_and_keeps_nothing_in_a_session(
 
 
 def expire_one(engine: Engine) -> Any:
-    """
-    Let a job be there whose worker died.
-    """
+    """Let a job be there whose worker died."""
     statement = """INSERT INTO job (topic, state, attempts, claimed_at, locked_by, locked_until)
     VALUES ('plain', 'processing', 1, now() - interval '1 h', 'gone', now() - interval '1 s') RETURNING id"""
     with engine.begin() as connection:
@@ -244,9 +230,7 @@ def expire_one(engine: Engine) -> Any:
 
 
 def cancel_one(engine: Engine) -> Any:
-    """
-    Let a job be there that is over for long.
-    """
+    """Let a job be there that is over for long."""
     statement = """INSERT INTO job (topic, state, updated_at) VALUES ('plain', 'canceled', now() - interval '1 h')
     RETURNING id"""
     with engine.begin() as connection:
@@ -274,12 +258,12 @@ def test_a_cancel_reaches_the_running_handler_and_a_stop_gives_its_job_back(
 
     with queue:
         first, second = queue.enqueue(brooq.Job("nap")).id, queue.enqueue(brooq.Job("nap")).id
-        eventually(lambda: states(engine) == {"processing": 2})
+        eventually(lambda: count_by_state(engine) == {"processing": 2})
         assert queue.cancel(first)
         eventually(lambda: causes == ["LeaseLost"])
 
     assert causes == ["LeaseLost", "Shutdown"]
-    assert (row(engine, second)["state"], row(engine, second)["attempts"]) == ("pending", 0)
+    assert (job_row(engine, second)["state"], job_row(engine, second)["attempts"]) == ("pending", 0)
 
 
 def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
@@ -305,7 +289,7 @@ def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
         health = queue.health()
     queue.close()
 
-    assert states(engine) == {"done": 200}
+    assert count_by_state(engine) == {"done": 200}
     assert health is not None
     assert health.healthy, health
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
@@ -317,7 +301,7 @@ def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
 def test_a_worker_whose_own_connections_go_past_the_pooler_is_woken_at_once(
     make_queue: MakeQueue, engine: Engine, consumers: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(demand, "LOOK_AGAIN", 0.0)  # or it might find the second job by itself
+    monkeypatch.setattr(planner, "LOOK_AGAIN", 0.0)  # or it might find the second job by itself
     behind = consumers()
     queue = make_queue(behind, options={"worker_engine": engine}, poll_interval="1h")
     queue.handler("t")(lambda _: None)
@@ -326,12 +310,12 @@ def test_a_worker_whose_own_connections_go_past_the_pooler_is_woken_at_once(
         eventually(lambda: heard(engine) == 1)
         with Session(behind) as session, session.begin():
             session.add(brooq.Job("t"))
-        eventually(lambda: states(engine) == {"done": 1})
+        eventually(lambda: count_by_state(engine) == {"done": 1})
         # Its own commits it hears of anyway, so one of somebody else's.
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
             connection.execute(text("SELECT pg_notify('brooq', 't')"))
-        eventually(lambda: states(engine) == {"done": 2})
+        eventually(lambda: count_by_state(engine) == {"done": 2})
 
 
 def heard(engine: Engine) -> int:
@@ -360,13 +344,13 @@ def test_the_command_works_behind_it_also_with_several_processes(
     with RunningWorker(
         *("shop:queue", "--processes", "2", "--workers", str(2 * SESSIONS)),
         cwd=tmp_path,
-        DATABASE_URL=shown(pooled.url),
+        DATABASE_URL=render_url(pooled.url),
         QUEUE_WAKEUP="poll",
     ) as worker:
         worker.announcement()
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO job (topic) SELECT 't' FROM generate_series(1, 100)"))
-        eventually(lambda: states(engine) == {"done": 100})
+        eventually(lambda: count_by_state(engine) == {"done": 100})
 
         assert worker.end() == 0
         assert "ERROR" not in worker.err
@@ -374,5 +358,5 @@ def test_the_command_works_behind_it_also_with_several_processes(
 
 
 def test_the_page_about_it_works_as_it_is_written(tmp_path: Path, pooled: Pooled, engine: Engine) -> None:
-    with Reader(tmp_path, pooled.url) as reader:
+    with PageRunner(tmp_path, pooled.url) as reader:
         reader.follow(ROOT / "docs/how-to/pgbouncer.md")

@@ -1,6 +1,4 @@
-"""
-The opt-in guard against a job that kills its worker each time.
-"""
+"""The opt-in guard against a job that kills its worker each time."""
 
 from __future__ import annotations
 
@@ -9,9 +7,9 @@ import signal
 from sqlalchemy import URL, Engine
 
 import sqlalchemy_brooq as brooq
-from tests.queues import MakeQueue, add, all_settled
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.programs import program
+from tests.support.programs import program
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 KILLER = """
     import os, signal, sys
@@ -32,10 +30,10 @@ KILLER = """
 def test_a_job_that_kills_its_worker_each_time_is_stopped_by_its_guard(
     engine: Engine, database_url: URL, make_queue: MakeQueue
 ) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     for _ in range(3):
         with program(KILLER, database_url) as process:
-            assert process.wait(PATIENCE) == -signal.SIGKILL
+            assert process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
 
     # The next worker's reaper judges the third expiry, before anybody runs the job a fourth time.
     queue = make_queue(engine, max_requeues=2)
@@ -43,6 +41,6 @@ def test_a_job_that_kills_its_worker_each_time_is_stopped_by_its_guard(
     queue.start()
 
     eventually(all_settled(engine))
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 3, 2)
     assert found["last_error"] == "lease expired 3 times"

@@ -1,6 +1,4 @@
-"""
-Retention: what is old and ended goes, oldest first; everything else stays.
-"""
+"""Retention: what is old and ended goes, oldest first; everything else stays."""
 
 from __future__ import annotations
 
@@ -16,13 +14,13 @@ import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import URL, Engine, create_engine, event, text
 
-from sqlalchemy_brooq import producer
-from sqlalchemy_brooq.statements.retention import FIRST, candidates, purge, purge_one
-from sqlalchemy_brooq.vocabulary import TERMINAL, JobState
-from sqlalchemy_brooq.worker.connection import PrivateConnection
+from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.sql.retention import FIRST, candidates, purge, purge_one
+from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.worker.retention import Batch, Retention, RetentionStore, lifetimes
-from tests.queues import MakeQueue, on, quick, states
-from tests.waiting import eventually
+from tests.support.queues import MakeQueue, count_by_state, fast_config, transactions_on
+from tests.support.waiting import eventually
 
 TTL = timedelta(days=30)
 
@@ -47,7 +45,7 @@ def retention(engine: Engine, batch: int = 10, deleted: Counter[str] | None = No
     def count(topic: str, number: int) -> None:
         counts[topic] += number
 
-    return Retention([RetentionStore(on(engine), TERMINAL, TTL, batch)], count, 60.0)
+    return Retention([RetentionStore(transactions_on(engine), TERMINAL, TTL, batch)], count, 60.0)
 
 
 def test_old_terminal_rows_go_and_active_ones_stay_however_old(engine: Engine) -> None:
@@ -57,7 +55,7 @@ def test_old_terminal_rows_go_and_active_ones_stay_however_old(engine: Engine) -
 
     retention(engine, deleted=deleted).round()
 
-    assert states(engine) == {"pending": 25, "processing": 25, "failed": 25}
+    assert count_by_state(engine) == {"pending": 25, "processing": 25, "failed": 25}
     assert deleted == {"t": 75}
 
 
@@ -66,26 +64,28 @@ def test_young_rows_stay(engine: Engine) -> None:
 
     retention(engine).round()
 
-    assert states(engine) == {"done": 5}
+    assert count_by_state(engine) == {"done": 5}
 
 
 def test_a_replay_stays_as_long_as_its_original_so_that_it_is_replayed_only_once(engine: Engine) -> None:
     (original,) = old_jobs(engine, "dead", 1)
     with engine.begin() as connection:
-        replay = producer.replay(connection, original)
+        replay = api.replay(connection, original)
         connection.execute(
             text("UPDATE job SET state = 'done', updated_at = now() - interval '50 days' WHERE id <> :id"),
             {"id": original},
         )
-    done_ones = Retention([RetentionStore(on(engine), {JobState.DONE}, TTL, 10)], lambda topic, number: None, 60.0)
+    done_ones = Retention(
+        [RetentionStore(transactions_on(engine), {JobState.DONE}, TTL, 10)], lambda topic, number: None, 60.0
+    )
 
     done_ones.round()
 
     with engine.begin() as connection:
-        assert producer.replay(connection, original) == (replay.id, False)
+        assert api.replay(connection, original) == (replay.id, False)
     retention(engine).round()
     retention(engine).round()
-    assert states(engine) == {}
+    assert count_by_state(engine) == {}
 
 
 def test_a_meta_that_plain_sql_has_written_stops_nothing(engine: Engine) -> None:
@@ -99,7 +99,7 @@ def test_a_meta_that_plain_sql_has_written_stops_nothing(engine: Engine) -> None
 
     retention(engine).round()
 
-    assert states(engine) == {}
+    assert count_by_state(engine) == {}
 
 
 @pytest.mark.parametrize("held", [False, True])
@@ -114,7 +114,7 @@ def test_a_moment_that_python_does_not_have_stops_nothing(database_url: URL, eng
     retention(american).round()
 
     american.dispose()
-    assert states(engine) == ({"done": 1} if held else {})
+    assert count_by_state(engine) == ({"done": 1} if held else {})
 
 
 def test_one_row_that_a_foreign_key_holds_stops_nothing_else(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
@@ -154,7 +154,7 @@ def test_more_held_rows_than_any_batch_end_the_round_all_the_same(
     sweeper.round()
     sweeper.round()
 
-    assert states(engine) == {"done": 250}
+    assert count_by_state(engine) == {"done": 250}
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
     own.close()
 
@@ -213,16 +213,16 @@ def test_a_row_that_somebody_holds_is_left_for_the_next_round(engine: Engine) ->
     with engine.begin() as connection:
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": ids[2]})
         sweeper.round()
-    assert states(engine) == {"dead": 1}
+    assert count_by_state(engine) == {"dead": 1}
     sweeper.round()
 
-    assert states(engine) == {}
+    assert count_by_state(engine) == {}
 
 
 def test_the_oldest_go_first(engine: Engine) -> None:
     ids = old_jobs(engine, "canceled", 20)
 
-    RetentionStore(on(engine), TERMINAL, TTL, 5).purge(FIRST)
+    RetentionStore(transactions_on(engine), TERMINAL, TTL, 5).purge(FIRST)
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[5:])
@@ -295,7 +295,7 @@ def test_a_batch_is_no_larger_than_it_says_under_any_plan(database_url: URL, eng
     ids = old_jobs(engine, "done", 60)
     planned = create_engine(database_url, connect_args={"options": f"-c {plan}"})
 
-    assert len(RetentionStore(on(planned), TERMINAL, TTL, 7).purge(FIRST).topics) == 7
+    assert len(RetentionStore(transactions_on(planned), TERMINAL, TTL, 7).purge(FIRST).topics) == 7
 
     planned.dispose()
     with engine.connect() as connection:
@@ -334,13 +334,13 @@ def test_a_reference_may_let_its_job_go(engine: Engine, rule: str) -> None:
         assert connection.execute(text("SELECT job_id FROM ref")).scalars().all() == (
             [None] * 3 if rule == "SET NULL" else []
         )
-    assert states(engine) == {}
+    assert count_by_state(engine) == {}
 
 
 def test_states_with_one_lifetime_share_a_statement_and_zero_keeps_for_good() -> None:
-    assert lifetimes(quick()) == {timedelta(days=30): TERMINAL}
-    assert lifetimes(quick(retention_ttl="0")) == {}
-    assert lifetimes(quick(retention_ttl="0", retention_ttl_dead="1d")) == {timedelta(days=1): {JobState.DEAD}}
+    assert lifetimes(fast_config()) == {timedelta(days=30): TERMINAL}
+    assert lifetimes(fast_config(retention_ttl="0")) == {}
+    assert lifetimes(fast_config(retention_ttl="0", retention_ttl_dead="1d")) == {timedelta(days=1): {JobState.DEAD}}
 
 
 def test_active_states_are_refused() -> None:
@@ -355,7 +355,7 @@ def test_a_worker_deletes_what_is_due(engine: Engine, make_queue: MakeQueue) -> 
     queue = make_queue(engine, registry=registry, retention_ttl_dead="0")
     queue.start()
 
-    eventually(lambda: states(engine) == {"dead": 30})
+    eventually(lambda: count_by_state(engine) == {"dead": 30})
     eventually(lambda: registry.get_sample_value("brooq_retention_deleted_total", {"topic": "t"}) == 30)
 
 

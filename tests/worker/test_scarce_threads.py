@@ -1,6 +1,4 @@
-"""
-A system that has no more threads for handlers: jobs wait, or are given back, and none is stuck.
-"""
+"""A system that has no more threads for handlers: jobs wait, or are given back, and none is stuck."""
 
 from __future__ import annotations
 
@@ -10,10 +8,10 @@ import pytest
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.threads import Threads
-from tests.queues import MakeQueue, add, all_settled, states
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.threads import no_thread_called
+from sqlalchemy_brooq.worker.executor import Threads
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.threads import no_thread_called
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 def test_work_that_gets_no_thread_waits_for_one_that_there_is(
@@ -23,7 +21,7 @@ def test_work_that_gets_no_thread_waits_for_one_that_there_is(
     leave, ran = threading.Event(), threading.Semaphore(0)
 
     def work() -> None:
-        leave.wait(PATIENCE)
+        leave.wait(WAIT_TIMEOUT)
         ran.release()
 
     threads.submit(work)
@@ -35,7 +33,7 @@ def test_work_that_gets_no_thread_waits_for_one_that_there_is(
     leave.set()
 
     for _ in range(3):
-        assert ran.acquire(timeout=PATIENCE)
+        assert ran.acquire(timeout=WAIT_TIMEOUT)
     assert caplog.text.count("only 1 threads can be had") == 1
     assert threads.close(10)
 
@@ -49,17 +47,17 @@ def test_threads_are_tried_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
     both = threading.Barrier(3)
 
     for _ in range(2):
-        threads.submit(lambda: both.wait(PATIENCE))
+        threads.submit(lambda: both.wait(WAIT_TIMEOUT))
 
-    both.wait(PATIENCE)
+    both.wait(WAIT_TIMEOUT)
     assert threads.close(10)
 
 
 def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    plain = add(engine, *(brooq.Job("plain") for _ in range(6)))
-    other = add(engine, brooq.Job("async"))
+    plain = add_jobs(engine, *(brooq.Job("plain") for _ in range(6)))
+    other = add_jobs(engine, brooq.Job("async"))
     queue = make_queue(engine, workers=2, prefetch=3)
     queue.register("plain", lambda claim: None)
 
@@ -71,12 +69,12 @@ def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(
         no_thread_called(patch, "brooq-handler-0")
         queue.start()
         eventually(lambda: caplog.text.count("can't start new thread") >= 2)
-        eventually(lambda: row(engine, other[0])["state"] == "done")
-        assert row(engine, plain[0])["state"] != "done"
+        eventually(lambda: job_row(engine, other[0])["state"] == "done")
+        assert job_row(engine, plain[0])["state"] != "done"
 
     eventually(all_settled(engine))
-    assert states(engine) == {"done": 7}
-    assert {row(engine, job_id)["attempts"] for job_id in plain} == {1}
+    assert count_by_state(engine) == {"done": 7}
+    assert {job_row(engine, job_id)["attempts"] for job_id in plain} == {1}
     eventually(lambda: (found := queue.health()) is not None and found.healthy and not found.leases)
     assert queue.stop() is not None
 
@@ -84,7 +82,7 @@ def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(
 def test_a_worker_that_gets_no_thread_for_its_listener_runs_no_job(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    add(engine, *(brooq.Job("t") for _ in range(4)))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     ran: list[brooq.Claim] = []
     queue = make_queue(engine)
     queue.register("t", ran.append)
@@ -95,4 +93,4 @@ def test_a_worker_that_gets_no_thread_for_its_listener_runs_no_job(
             queue.start()
 
     assert ran == []
-    assert states(engine) == {"pending": 4}
+    assert count_by_state(engine) == {"pending": 4}

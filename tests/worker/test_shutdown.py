@@ -1,6 +1,4 @@
-"""
-Shutting down: what finishes is settled, what obeys is given back, what ignores it keeps its lease.
-"""
+"""Shutting down: what finishes is settled, what obeys is given back, what ignores it keeps its lease."""
 
 from __future__ import annotations
 
@@ -13,11 +11,11 @@ import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
 import sqlalchemy_brooq as brooq
-from tests.deaf import muted
-from tests.queues import MakeQueue, add, all_settled, states
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.handlers import Recorder, both
-from tests.worker.programs import await_line, program
+from tests.support.handlers import Recorder, both
+from tests.support.programs import await_line, program
+from tests.support.proxies import muted
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.usefixtures("engine_kind")
 
@@ -26,8 +24,8 @@ pytestmark = pytest.mark.usefixtures("engine_kind")
 def test_an_interrupted_handler_that_obeys_is_given_back_as_if_nothing_had_been(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
-    before = row(engine, job_id)
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    before = job_row(engine, job_id)
     recorder = Recorder()
     queue = make_queue(engine, shutdown_grace="50ms")
     queue.register("t", recorder.of(kind))
@@ -39,13 +37,13 @@ def test_an_interrupted_handler_that_obeys_is_given_back_as_if_nothing_had_been(
     assert report is not None
     assert report.clean
     assert [type(cause) for cause in recorder.causes] == [brooq.Shutdown]
-    after = row(engine, job_id)
+    after = job_row(engine, job_id)
     changed = {name for name in before if before[name] != after[name]}
     assert changed == {"claimed_at", "updated_at"}
 
 
 def test_an_interrupted_handler_that_returns_has_succeeded(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     started = threading.Event()
     queue = make_queue(engine, shutdown_grace="50ms")
 
@@ -56,10 +54,10 @@ def test_an_interrupted_handler_that_returns_has_succeeded(engine: Engine, make_
             threading.Event().wait(0.01)
 
     queue.start()
-    started.wait(PATIENCE)
+    started.wait(WAIT_TIMEOUT)
     queue.stop()
 
-    assert row(engine, job_id)["state"] == "done"
+    assert job_row(engine, job_id)["state"] == "done"
 
 
 def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
@@ -74,16 +72,16 @@ def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
     assert report is not None
     assert (report.abandoned, report.clean) == (1, False)
     assert str(job_id) in caplog.text
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"]) == ("processing", 1)
     other = make_queue(engine)
     other.register("t", lambda claim: None)
     other.start()
     eventually(all_settled(engine))  # its lease ran out by itself
-    assert row(engine, job_id)["requeues"] == 1
+    assert job_row(engine, job_id)["requeues"] == 1
     recorder.leave.set()
-    assert recorder.ended.acquire(timeout=PATIENCE)
-    assert row(engine, job_id)["attempts"] == 2
+    assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
+    assert job_row(engine, job_id)["attempts"] == 2
     eventually(lambda: queue.metrics.registry.get_sample_value("brooq_worker_busy", {"topic": "t"}) == 0)
 
 
@@ -119,18 +117,18 @@ def test_ctrl_c_while_a_queue_stops_ends_the_grace_period_and_leaves_no_thread(
     with pytest.raises(KeyboardInterrupt):
         queue.stop()
 
-    assert row(engine, job_id)["state"] == "pending"
+    assert job_row(engine, job_id)["state"] == "pending"
     eventually(lambda: set(threading.enumerate()) <= before)
 
 
 def test_a_handler_that_stops_its_own_queue_is_told_why_it_can_not(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
     queue.register("t", lambda claim: queue.stop())
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["last_error"].startswith("LifecycleError: stop() in a handler")
+    assert job_row(engine, job_id)["last_error"].startswith("LifecycleError: stop() in a handler")
 
 
 def test_a_worker_that_drains_can_still_be_asked_how_it_is(
@@ -146,7 +144,7 @@ def test_a_worker_that_drains_can_still_be_asked_how_it_is(
 
     health = queue.health()
     recorder.leave.set()
-    stopping.join(PATIENCE)
+    stopping.join(WAIT_TIMEOUT)
 
     assert health is not None
     assert health.healthy
@@ -166,14 +164,14 @@ def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queu
     assert all(thread.is_alive() for thread in threads)
     recorder.leave.set()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
 
     assert not any(thread.is_alive() for thread in threads)
-    assert states(engine) == {"done": 1}
+    assert count_by_state(engine) == {"done": 1}
 
 
 def test_in_the_consumers_loop_jobs_are_given_back_too(engine: Engine, make_queue: MakeQueue) -> None:
-    add(engine, *(brooq.Job("t") for _ in range(3)))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
     recorder = Recorder()
 
     async def main() -> None:
@@ -185,13 +183,13 @@ def test_in_the_consumers_loop_jobs_are_given_back_too(engine: Engine, make_queu
 
     asyncio.run(main())
 
-    assert states(engine) == {"pending": 3}
+    assert count_by_state(engine) == {"pending": 3}
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0
 
 
 def test_when_a_program_fails_and_its_loop_ends_the_job_is_given_back(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
     recorder = Recorder()
     queue.register("t", recorder.coroutine)
@@ -208,11 +206,11 @@ def test_when_a_program_fails_and_its_loop_ends_the_job_is_given_back(engine: En
 
     assert report is not None
     assert report.clean
-    assert (row(engine, job_id)["state"], row(engine, job_id)["attempts"]) == ("pending", 0)
+    assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["attempts"]) == ("pending", 0)
 
 
 def test_a_handler_that_cancels_itself_has_failed(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
 
     @queue.handler("t")
@@ -224,12 +222,12 @@ def test_a_handler_that_cancels_itself_has_failed(engine: Engine, make_queue: Ma
 
     async def main() -> None:
         async with queue:
-            while row(engine, job_id)["state"] in ("pending", "processing"):
+            while job_row(engine, job_id)["state"] in ("pending", "processing"):
                 await asyncio.sleep(0.01)
 
     asyncio.run(main())
 
-    assert (row(engine, job_id)["state"], row(engine, job_id)["last_error"]) == ("dead", "CancelledError")
+    assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["last_error"]) == ("dead", "CancelledError")
 
 
 IGNORING = """
@@ -260,11 +258,11 @@ IGNORING = """
 def test_a_handler_that_ignores_everything_does_not_keep_the_process_alive(
     engine: Engine, database_url: URL, prefix: str, sleep: str
 ) -> None:
-    add(engine, brooq.Job("t"))
+    add_jobs(engine, brooq.Job("t"))
     with program(IGNORING.format(prefix=prefix, sleep=sleep), database_url) as process:
         await_line(process, "started")
         process.terminate()
-        out, _ = process.communicate(timeout=PATIENCE)
+        out, _ = process.communicate(timeout=WAIT_TIMEOUT)
 
     assert (process.returncode, out) == (0, "1\n")
-    assert states(engine) == {"processing": 1}
+    assert count_by_state(engine) == {"processing": 1}

@@ -1,6 +1,4 @@
-"""
-Timeouts, the watchdog and the causes of an interruption: whose timeout it was, and what it means for the job.
-"""
+"""Timeouts, the watchdog and the causes of an interruption: whose timeout it was, and what it means for the job."""
 
 from __future__ import annotations
 
@@ -15,9 +13,9 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from tests.queues import SHORT_LEASE, MakeQueue, add, all_settled
-from tests.waiting import PATIENCE, eventually, row
-from tests.worker.handlers import Recorder, both
+from tests.support.handlers import Recorder, both
+from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.usefixtures("engine_kind")
 
@@ -26,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("engine_kind")
 def test_an_attempt_that_runs_too_long_is_interrupted_and_fails(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     recorder = Recorder()
     queue = make_queue(engine, attempt_timeout="200ms", max_attempts=1)
     queue.register("t", recorder.of(kind))
@@ -34,7 +32,7 @@ def test_an_attempt_that_runs_too_long_is_interrupted_and_fails(
     queue.start()
 
     eventually(all_settled(engine))
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert found["state"] == "dead"
     assert found["last_error"] == "AttemptTimeout: the attempt ran for its attempt_timeout of 200ms"
     assert [type(cause) for cause in recorder.causes] == [brooq.AttemptTimeout]
@@ -42,7 +40,7 @@ def test_an_attempt_that_runs_too_long_is_interrupted_and_fails(
 
 @both
 def test_a_handlers_own_timeout_error_is_its_own(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
 
     def plain(claim: brooq.Claim) -> None:
@@ -56,13 +54,13 @@ def test_a_handlers_own_timeout_error_is_its_own(engine: Engine, make_queue: Mak
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["last_error"].startswith("TimeoutError")
+    assert job_row(engine, job_id)["last_error"].startswith("TimeoutError")
 
 
 def test_an_async_handler_that_swallows_its_interruption_and_returns_has_succeeded(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, attempt_timeout="100ms")
 
     @queue.handler("t")
@@ -75,14 +73,14 @@ def test_an_async_handler_that_swallows_its_interruption_and_returns_has_succeed
     queue.start()
 
     eventually(all_settled(engine))
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["attempts"]) == ("done", 1)
 
 
 def test_a_timeout_inside_a_handler_that_it_catches_itself_changes_nothing(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine)
 
     @queue.handler("t")
@@ -96,11 +94,11 @@ def test_a_timeout_inside_a_handler_that_it_catches_itself_changes_nothing(
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["state"] == "done"
+    assert job_row(engine, job_id)["state"] == "done"
 
 
 def test_a_canceled_child_of_the_handler_is_an_ordinary_failure(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
 
     @queue.handler("t")
@@ -113,12 +111,12 @@ def test_a_canceled_child_of_the_handler_is_an_ordinary_failure(engine: Engine, 
     queue.start()
 
     eventually(all_settled(engine))
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["last_error"]) == ("dead", "CancelledError")
 
 
 def test_another_exception_after_a_timeout_is_recorded_as_what_it_is(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, attempt_timeout="100ms", max_attempts=1)
 
     @queue.handler("t")
@@ -131,31 +129,31 @@ def test_another_exception_after_a_timeout_is_recorded_as_what_it_is(engine: Eng
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["last_error"] == "ConnectionError: half-way"
+    assert job_row(engine, job_id)["last_error"] == "ConnectionError: half-way"
 
 
 def test_a_deaf_handler_that_returns_late_is_done_and_was_told_and_counted_as_hung(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     registry = CollectorRegistry()
-    deaf, other = add(engine, brooq.Job("deaf"), brooq.Job("other"))
+    deaf, other = add_jobs(engine, brooq.Job("deaf"), brooq.Job("other"))
     recorder = Recorder(heed=False)
     queue = make_queue(engine, registry=registry, workers=2, watchdog_grace="200ms", lease=SHORT_LEASE)
     queue.register("deaf", recorder.plain, brooq.HandlerOptions(attempt_timeout="100ms"))
     queue.register("other", lambda claim: None)
     queue.start()
-    eventually(lambda: row(engine, other)["state"] == "done")
+    eventually(lambda: job_row(engine, other)["state"] == "done")
 
     eventually(lambda: registry.get_sample_value("brooq_hung_workers_total", {"topic": "deaf"}) == 1)
     health = queue.health()
     assert health is not None
     assert (health.healthy, health.busy, health.hung) == (True, 1, 1)
-    first = row(engine, deaf)["locked_until"]
-    eventually(lambda: row(engine, deaf)["locked_until"] - first > SHORT_LEASE)
+    first = job_row(engine, deaf)["locked_until"]
+    eventually(lambda: job_row(engine, deaf)["locked_until"] - first > SHORT_LEASE)
     recorder.leave.set()
     eventually(all_settled(engine))
 
-    found = row(engine, deaf)
+    found = job_row(engine, deaf)
     assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
     told = [getattr(record, "event", None) for record in caplog.records if record.levelno >= logging.WARNING]
     assert told == ["AttemptTimedOut", "HandlerHung"]
@@ -163,13 +161,13 @@ def test_a_deaf_handler_that_returns_late_is_done_and_was_told_and_counted_as_hu
 
 @both
 def test_the_ceiling_is_written_while_a_deaf_handler_goes_on(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     ends: list[int] = []
     leave = threading.Event()
 
     def plain(claim: brooq.Claim) -> None:
         if claim.attempt == 1:
-            leave.wait(PATIENCE)
+            leave.wait(WAIT_TIMEOUT)
             ends.append(claim.attempt)
 
     async def coroutine(claim: brooq.Claim) -> None:
@@ -185,30 +183,30 @@ def test_the_ceiling_is_written_while_a_deaf_handler_goes_on(engine: Engine, mak
     queue.register("t", plain if kind == "plain" else coroutine)
     queue.start()
 
-    found = eventually(lambda: (r := row(engine, job_id))["state"] == "done" and r)
+    found = eventually(lambda: (r := job_row(engine, job_id))["state"] == "done" and r)
     assert found["attempts"] == 2
     assert found["last_error"].startswith("MaxExecutionExceeded: ")
     assert ends == []
     leave.set()
     eventually(lambda: ends == [1])
     eventually(lambda: (h := queue.health()) is not None and h.leases == 0 and h.healthy)
-    assert row(engine, job_id) == found  # its late return wrote nothing
+    assert job_row(engine, job_id) == found  # its late return wrote nothing
 
 
 def test_the_ceiling_on_the_last_attempt_is_the_end(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     recorder = Recorder(heed=False)
     queue = make_queue(engine, attempt_timeout="50ms", max_execution_timeout="100ms", max_attempts=1)
     queue.register("t", recorder.plain)
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["state"] == "dead"
+    assert job_row(engine, job_id)["state"] == "dead"
     recorder.leave.set()
 
 
 def test_all_slots_hung_is_unhealthy(engine: Engine, make_queue: MakeQueue) -> None:
-    add(engine, brooq.Job("t"), brooq.Job("t"))
+    add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
     recorder = Recorder(heed=False)
     queue = make_queue(engine, workers=2, attempt_timeout="50ms", watchdog_grace="50ms")
     queue.register("t", recorder.plain)
@@ -220,7 +218,7 @@ def test_all_slots_hung_is_unhealthy(engine: Engine, make_queue: MakeQueue) -> N
 
 
 def test_a_hung_handler_uses_up_an_attempt_when_its_worker_stops(engine: Engine, make_queue: MakeQueue) -> None:
-    hangs, deaf = add(engine, brooq.Job("hangs"), brooq.Job("deaf"))
+    hangs, deaf = add_jobs(engine, brooq.Job("hangs"), brooq.Job("deaf"))
     recorder = Recorder(heed=False)
     queue = make_queue(engine, workers=2, watchdog_grace="50ms", shutdown_grace=0, lease="30s")
     queue.register("hangs", recorder.plain, brooq.HandlerOptions(attempt_timeout="50ms", max_attempts=1))
@@ -232,15 +230,15 @@ def test_a_hung_handler_uses_up_an_attempt_when_its_worker_stops(engine: Engine,
 
     assert report is not None
     assert (report.abandoned, report.unwritten) == (2, 0)
-    found = row(engine, hangs)
+    found = job_row(engine, hangs)
     assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 1, 0)
     assert found["last_error"].startswith("AttemptTimeout: the handler ignored its attempt_timeout")
-    assert row(engine, deaf)["state"] == "processing"  # until its lease expires
+    assert job_row(engine, deaf)["state"] == "processing"  # until its lease expires
     recorder.leave.set()
 
 
 def test_with_interrupt_raise_a_computing_handler_is_interrupted(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id, other) = add(engine, brooq.Job("t"), brooq.Job("other"))
+    (job_id, other) = add_jobs(engine, brooq.Job("t"), brooq.Job("other"))
     queue = make_queue(engine, workers=1, attempt_timeout="100ms", max_attempts=1)
 
     def compute(claim: brooq.Claim) -> None:
@@ -253,13 +251,13 @@ def test_with_interrupt_raise_a_computing_handler_is_interrupted(engine: Engine,
     queue.start()
 
     eventually(all_settled(engine))
-    found = row(engine, job_id)
+    found = job_row(engine, job_id)
     assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "AttemptTimeout")
-    assert row(engine, other)["state"] == "done"
+    assert job_row(engine, other)["state"] == "done"
 
 
 def test_an_interruption_is_not_eaten_by_except_exception(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add(engine, brooq.Job("t"))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, attempt_timeout="100ms", max_attempts=1)
 
     @queue.handler("t")
@@ -273,4 +271,4 @@ def test_an_interruption_is_not_eaten_by_except_exception(engine: Engine, make_q
     queue.start()
 
     eventually(all_settled(engine))
-    assert row(engine, job_id)["last_error"].startswith("AttemptTimeout")
+    assert job_row(engine, job_id)["last_error"].startswith("AttemptTimeout")

@@ -1,6 +1,4 @@
-"""
-What happens to a job while its transactional handler runs: canceled, held, taken away or interrupted.
-"""
+"""What happens to a job while its transactional handler runs: canceled, held, taken away or interrupted."""
 
 from __future__ import annotations
 
@@ -16,100 +14,94 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.queues import SHORT_LEASE
-from tests.recording import await_statements
-from tests.sides import IDLE, MakeSide, Side, only_async, only_plain, write
-from tests.waiting import PATIENCE, eventually, row
+from tests.support.queues import SHORT_LEASE
+from tests.support.recording import await_statements
+from tests.support.sync_async import IDLE, MakeHarness, QueueHarness, only_async, only_sync, write_effect
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 class Meanwhile:
-    """
-    One transactional job whose handler has had its effect, and now waits for the test.
-    """
+    """One transactional job whose handler has had its effect, and now waits for the test."""
 
-    def __init__(self, side: Side, **options: Any) -> None:
-        self.side = side
+    def __init__(self, harness: QueueHarness, **options: Any) -> None:
+        self.harness = harness
         self.running, self.go_on, self.over = threading.Event(), threading.Event(), threading.Event()
-        side.transactional("t", self._handle, **options)
-        side.transactional("innocent", lambda _, session: write(session, 2))
-        side.start()  # before the handler may block the loop
-        (self.job_id,) = side.add(brooq.Job("t"))
-        assert self.running.wait(PATIENCE)
+        harness.transactional("t", self._handle, **options)
+        harness.transactional("innocent", lambda _, session: write_effect(session, 2))
+        harness.start()  # before the handler may block the loop
+        (self.job_id,) = harness.add(brooq.Job("t"))
+        assert self.running.wait(WAIT_TIMEOUT)
 
     def _handle(self, claim: brooq.Claim, session: Session) -> None:
-        write(session, claim.attempt)
+        write_effect(session, claim.attempt)
         claim.chain(brooq.Job("follow-up"))
         self.running.set()
         try:
-            self.go_on.wait(PATIENCE)  # deaf to any interruption, in a loop as well
+            self.go_on.wait(WAIT_TIMEOUT)  # deaf to any interruption, in a loop as well
             session.execute(text("SELECT 1"))
         finally:
             self.over.set()
 
     def returns(self) -> None:
-        """
-        Let the handler return.
-        """
+        """Let the handler return."""
         self.go_on.set()
-        assert self.over.wait(PATIENCE)
+        assert self.over.wait(WAIT_TIMEOUT)
 
     def leaves_nothing(self, labels: dict[str, int]) -> None:
-        """
-        Check that it had no effect but the one label, and that the next job is run.
-        """
+        """Check that it had no effect but the one label, and that the next job is run."""
         self.returns()
-        (other,) = self.side.add(brooq.Job("innocent"))
-        self.side.reaches(other, "done")  # in the only slot, which the first one has left
-        assert self.side.notes() == [2]
-        assert self.side.labels("t") == labels
-        assert self.side.jobs("follow-up") == []
+        (other,) = self.harness.add(brooq.Job("innocent"))
+        self.harness.reaches(other, "done")  # in the only slot, which the first one has left
+        assert self.harness.notes() == [2]
+        assert self.harness.labels("t") == labels
+        assert self.harness.jobs("follow-up") == []
 
 
-def test_nothing_of_a_canceled_job_commits(make_side: MakeSide) -> None:
-    meanwhile = Meanwhile(side := make_side(workers=1))
-    with Session(side.engine) as session, session.begin():
+def test_nothing_of_a_canceled_job_commits(make_harness: MakeHarness) -> None:
+    meanwhile = Meanwhile(harness := make_harness(workers=1))
+    with Session(harness.engine) as session, session.begin():
         assert brooq.cancel(session, meanwhile.job_id)
-    before = row(side.engine, meanwhile.job_id)
+    before = job_row(harness.engine, meanwhile.job_id)
 
     meanwhile.leaves_nothing({"lost": 1})
 
-    assert row(side.engine, meanwhile.job_id) == before
+    assert job_row(harness.engine, meanwhile.job_id) == before
     assert before["state"] == "canceled"
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_cancel_that_is_not_committed_yet_is_waited_for(make_side: MakeSide, *, committed: bool) -> None:
-    meanwhile = Meanwhile(side := make_side(workers=1))
-    with Session(side.engine) as session:
+def test_a_cancel_that_is_not_committed_yet_is_waited_for(make_harness: MakeHarness, *, committed: bool) -> None:
+    meanwhile = Meanwhile(harness := make_harness(workers=1))
+    with Session(harness.engine) as session:
         assert brooq.cancel(session, meanwhile.job_id)
         meanwhile.returns()
         # It has tried, and asked why it could not.
-        eventually(lambda: side.scalar(IDLE + " AND query LIKE '%pg_locks%'"))
+        eventually(lambda: harness.scalar(IDLE + " AND query LIKE '%pg_locks%'"))
         session.commit() if committed else session.rollback()
 
     if committed:
         meanwhile.leaves_nothing({"lost": 1})
     else:
-        side.reaches(meanwhile.job_id, "done")
-        assert (side.notes(), side.labels("t")) == ([1], {"done": 1})
-        assert len(side.jobs("follow-up")) == 1
+        harness.reaches(meanwhile.job_id, "done")
+        assert (harness.notes(), harness.labels("t")) == ([1], {"done": 1})
+        assert len(harness.jobs("follow-up")) == 1
 
 
 @pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
 def test_a_row_that_a_consumer_has_locked_is_waited_for_without_an_error(
-    make_side: MakeSide, level: str | None, caplog: pytest.LogCaptureFixture
+    make_harness: MakeHarness, level: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    meanwhile = Meanwhile(side := make_side(workers=1, level=level))
-    with side.engine.begin() as connection:
+    meanwhile = Meanwhile(harness := make_harness(workers=1, level=level))
+    with harness.engine.begin() as connection:
         connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": meanwhile.job_id})
         meanwhile.returns()
-        await_statements(side.sync_engine, "pg_locks")  # it asks again and again, and waits for no lock
-        assert row(side.engine, meanwhile.job_id)["state"] == "processing"
-        assert side.scalar(LOCKED_OUT) == 0
+        await_statements(harness.sync_engine, "pg_locks")  # it asks again and again, and waits for no lock
+        assert job_row(harness.engine, meanwhile.job_id)["state"] == "processing"
+        assert harness.scalar(LOCKED_OUT) == 0
 
-    found = side.reaches(meanwhile.job_id, "done")
-    assert (found["attempts"], side.notes(), side.labels("t")) == (1, [1], {"done": 1})
-    assert side.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
+    found = harness.reaches(meanwhile.job_id, "done")
+    assert (found["attempts"], harness.notes(), harness.labels("t")) == (1, [1], {"done": 1})
+    assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
@@ -118,111 +110,111 @@ LOCKED_OUT = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_data
 
 @pytest.mark.parametrize("committed", [False, True])
 def test_a_consumer_who_holds_the_row_and_wants_what_the_handler_wrote_is_let_through(
-    make_side: MakeSide, *, committed: bool
+    make_harness: MakeHarness, *, committed: bool
 ) -> None:
-    meanwhile = Meanwhile(side := make_side(workers=1, backoff_base="1h", backoff_max="1h"))
-    with ThreadPoolExecutor(1) as pool, Session(side.engine) as session:
+    meanwhile = Meanwhile(harness := make_harness(workers=1, backoff_base="1h", backoff_max="1h"))
+    with ThreadPoolExecutor(1) as pool, Session(harness.engine) as session:
         assert brooq.cancel(session, meanwhile.job_id)
-        wanting = pool.submit(write, session, 1)
-        eventually(lambda: side.scalar(LOCKED_OUT) == 1)
+        wanting = pool.submit(write_effect, session, 1)
+        eventually(lambda: harness.scalar(LOCKED_OUT) == 1)
         meanwhile.returns()
-        wanting.result(PATIENCE)
+        wanting.result(WAIT_TIMEOUT)
         session.commit() if committed else session.rollback()
 
-    found = side.reaches(meanwhile.job_id, "canceled" if committed else "failed")
-    assert side.labels("t") == ({"lost": 1} if committed else {"failed": 1})
+    found = harness.reaches(meanwhile.job_id, "canceled" if committed else "failed")
+    assert harness.labels("t") == ({"lost": 1} if committed else {"failed": 1})
     assert (found["last_error"] or "").startswith("" if committed else "Standoff")
-    assert side.notes() == ([1] if committed else [])
-    assert side.jobs("follow-up") == []
-    assert side.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
+    assert harness.notes() == ([1] if committed else [])
+    assert harness.jobs("follow-up") == []
+    assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
 
 
 def test_a_row_that_is_held_beyond_the_lease_is_what_the_failure_names(
-    make_side: MakeSide, caplog: pytest.LogCaptureFixture
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = {"lease": SHORT_LEASE, "reaper_period": "1h", "backoff_base": "1h", "backoff_max": "1h"}
-    meanwhile = Meanwhile(side := make_side(workers=1, **settings))
-    with Session(side.engine) as session:
+    meanwhile = Meanwhile(harness := make_harness(workers=1, **settings))
+    with Session(harness.engine) as session:
         assert brooq.cancel(session, meanwhile.job_id)
         meanwhile.returns()
         eventually(lambda: "until its lease ran out" in caplog.text)
         session.rollback()
 
-    found = side.reaches(meanwhile.job_id, "failed")
+    found = harness.reaches(meanwhile.job_id, "failed")
     assert "was held by somebody else until its lease ran out" in found["last_error"]
-    assert side.notes() == []
+    assert harness.notes() == []
 
 
 @pytest.mark.parametrize("taken", ["locked_by = 'somebody else'", "claimed_at = clock_timestamp()"])
-def test_nothing_of_a_job_that_another_claim_has_taken_commits(make_side: MakeSide, taken: str) -> None:
-    meanwhile = Meanwhile(side := make_side(workers=1))
-    with side.engine.begin() as connection:
+def test_nothing_of_a_job_that_another_claim_has_taken_commits(make_harness: MakeHarness, taken: str) -> None:
+    meanwhile = Meanwhile(harness := make_harness(workers=1))
+    with harness.engine.begin() as connection:
         connection.execute(text(f"UPDATE job SET {taken}"))
-    before = row(side.engine, meanwhile.job_id)
+    before = job_row(harness.engine, meanwhile.job_id)
 
     meanwhile.leaves_nothing({"lost": 1})
 
-    assert row(side.engine, meanwhile.job_id) == before
+    assert job_row(harness.engine, meanwhile.job_id) == before
     assert before["state"] == "processing"
 
 
-def test_nothing_of_a_job_whose_lease_was_lost_commits(make_side: MakeSide) -> None:
-    meanwhile = Meanwhile(side := make_side(workers=1, lease=SHORT_LEASE))
-    with side.engine.begin() as connection:
+def test_nothing_of_a_job_whose_lease_was_lost_commits(make_harness: MakeHarness) -> None:
+    meanwhile = Meanwhile(harness := make_harness(workers=1, lease=SHORT_LEASE))
+    with harness.engine.begin() as connection:
         connection.execute(text("UPDATE job SET locked_by = 'somebody else', locked_until = now() + interval '1h'"))
-    eventually(side.settled)  # its heartbeat has noticed
+    eventually(harness.settled)  # its heartbeat has noticed
 
     meanwhile.leaves_nothing({"lost": 1})
 
 
-def test_nothing_of_a_job_that_went_on_to_its_max_execution_timeout_commits(make_side: MakeSide) -> None:
-    side = make_side(workers=1, backoff_base="1h", backoff_max="1h")
-    meanwhile = Meanwhile(side, attempt_timeout="2s", max_execution_timeout="2500ms")
-    found = side.reaches(meanwhile.job_id, "failed")
+def test_nothing_of_a_job_that_went_on_to_its_max_execution_timeout_commits(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
+    meanwhile = Meanwhile(harness, attempt_timeout="2s", max_execution_timeout="2500ms")
+    found = harness.reaches(meanwhile.job_id, "failed")
     assert found["last_error"].startswith("MaxExecutionExceeded")
 
     meanwhile.leaves_nothing({"failed": 1})
 
-    assert row(side.engine, meanwhile.job_id) == found
+    assert job_row(harness.engine, meanwhile.job_id) == found
 
 
 @only_async
-def test_a_statement_that_an_interruption_breaks_off_leaves_nothing_behind(make_side: MakeSide) -> None:
-    side = make_side(workers=1, backoff_base="1h", backoff_max="1h")
+def test_a_statement_that_an_interruption_breaks_off_leaves_nothing_behind(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
 
-    @side.queue.handler("t", transactional=True, attempt_timeout="200ms")
+    @harness.queue.handler("t", transactional=True, attempt_timeout="200ms")
     async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
         await session.execute(text("INSERT INTO note VALUES (1)"))
         await session.execute(text("SELECT pg_sleep(30)"))
 
-    side.transactional("innocent", lambda _, session: write(session, 2))
-    job_id, other = side.add(brooq.Job("t"), brooq.Job("innocent"))
-    side.start()
+    harness.transactional("innocent", lambda _, session: write_effect(session, 2))
+    job_id, other = harness.add(brooq.Job("t"), brooq.Job("innocent"))
+    harness.start()
 
-    assert side.reaches(job_id, "failed")["last_error"].startswith("AttemptTimeout")
-    side.reaches(other, "done")
-    assert side.notes() == [2]
-    assert side.labels("t") == {"failed": 1}
-    eventually(lambda: side.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
-    eventually(lambda: side.scalar(ASLEEP) == 0)
+    assert harness.reaches(job_id, "failed")["last_error"].startswith("AttemptTimeout")
+    harness.reaches(other, "done")
+    assert harness.notes() == [2]
+    assert harness.labels("t") == {"failed": 1}
+    eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
+    eventually(lambda: harness.scalar(ASLEEP) == 0)
 
 
 ASLEEP = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
 
-@only_plain
-def test_a_raising_interruption_rolls_back_what_the_handler_wrote(make_side: MakeSide) -> None:
-    side = make_side(workers=1, backoff_base="1h", backoff_max="1h")
+@only_sync
+def test_a_raising_interruption_rolls_back_what_the_handler_wrote(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
 
     def handle(claim: brooq.Claim, session: Session) -> None:
-        write(session, 1)
+        write_effect(session, 1)
         while not claim.interrupted:
             time.sleep(0.001)
         time.sleep(0.001)
 
-    side.transactional("t", handle, attempt_timeout="100ms", interrupt="raise")
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    harness.transactional("t", handle, attempt_timeout="100ms", interrupt="raise")
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    assert side.reaches(job_id, "failed", "done")["last_error"].startswith("AttemptTimeout")
-    assert (side.notes(), side.labels("t")) == ([], {"failed": 1})
+    assert harness.reaches(job_id, "failed", "done")["last_error"].startswith("AttemptTimeout")
+    assert (harness.notes(), harness.labels("t")) == ([], {"failed": 1})

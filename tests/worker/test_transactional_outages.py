@@ -1,6 +1,4 @@
-"""
-Transactional handlers whose connection or commit fails: the effect is there once, and so is the outcome.
-"""
+"""Transactional handlers whose connection or commit fails: the effect is there once, and so is the outcome."""
 
 from __future__ import annotations
 
@@ -21,17 +19,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.lending import Loan
-from tests.deaf import muted
-from tests.queues import SHORT_LEASE, MakeQueue, add, all_settled
-from tests.sides import LEVELS, MakeSide, only_async, write
-from tests.waiting import eventually, row
+from sqlalchemy_brooq.worker.transaction import GuardedSession
+from tests.support.proxies import muted
+from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
+from tests.support.sync_async import LEVELS, MakeHarness, only_async, write_effect
+from tests.support.waiting import eventually, job_row
 
 
 def end_backend(connection: Connection) -> None:
-    """
-    End the server's side of *connection*, and wait until it has noticed.
-    """
+    """End the server's side of *connection*, and wait until it has noticed."""
     pid = connection.connection.driver_connection.info.backend_pid  # type: ignore[union-attr]
     with contextlib.closing(psycopg.connect(_conninfo(connection), autocommit=True)) as other:
         other.execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
@@ -42,9 +38,7 @@ def _conninfo(connection: Connection) -> str:
 
 
 class AtFirstCommit:
-    """
-    Does something to the first connection on *engine* that commits after it has written an outcome.
-    """
+    """Does something to the first connection on *engine* that commits after it has written an outcome."""
 
     def __init__(self, engine: Engine, act: Callable[[Connection], object]) -> None:
         self._writers: set[Connection] = set()
@@ -65,63 +59,63 @@ class AtFirstCommit:
 
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_commit_that_fails_is_a_failed_attempt_and_the_effect_is_there_once(
-    make_side: MakeSide, level: str | None
+    make_harness: MakeHarness, level: str | None
 ) -> None:
-    side = make_side(workers=1, level=level)
-    commits = AtFirstCommit(side.sync_engine, end_backend)
-    side.transactional("t", lambda _, session: write(session, 1))
-    (job_id,) = side.add(brooq.Job("t"))
+    harness = make_harness(workers=1, level=level)
+    commits = AtFirstCommit(harness.sync_engine, end_backend)
+    harness.transactional("t", lambda _, session: write_effect(session, 1))
+    (job_id,) = harness.add(brooq.Job("t"))
 
-    side.start()
+    harness.start()
 
-    found = side.reaches(job_id, "done", "dead")
+    found = harness.reaches(job_id, "done", "dead")
     assert (found["state"], found["attempts"], commits.acted) == ("done", 2, 1)
     assert found["last_error"].startswith("OperationalError")
-    assert (side.notes(), side.labels("t")) == ([1], {"failed": 1, "done": 1})
+    assert (harness.notes(), harness.labels("t")) == ([1], {"failed": 1, "done": 1})
 
 
 @pytest.mark.parametrize("outage", [False, True])
-def test_a_commit_whose_answer_is_lost_is_found_out_about(make_side: MakeSide, *, outage: bool) -> None:
-    side = make_side(workers=1)
+def test_a_commit_whose_answer_is_lost_is_found_out_about(make_harness: MakeHarness, *, outage: bool) -> None:
+    harness = make_harness(workers=1)
 
     def commit_and_lose(connection: Connection) -> None:
         connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
         if outage:
-            with side.engine.begin() as other:
+            with harness.engine.begin() as other:
                 other.execute(text(END_PUMPS))
         raise OperationalError("COMMIT", {}, ConnectionError("no answer"))
 
-    commits = AtFirstCommit(side.sync_engine, commit_and_lose)
-    side.transactional("t", lambda _, session: write(session, 1))
-    (job_id,) = side.add(brooq.Job("t"))
+    commits = AtFirstCommit(harness.sync_engine, commit_and_lose)
+    harness.transactional("t", lambda _, session: write_effect(session, 1))
+    (job_id,) = harness.add(brooq.Job("t"))
 
-    side.start()
+    harness.start()
 
-    found = side.reaches(job_id, "done", "dead")
-    assert (side.notes(), side.labels("t"), commits.acted) == ([1], {"done": 1}, 1)
+    found = harness.reaches(job_id, "done", "dead")
+    assert (harness.notes(), harness.labels("t"), commits.acted) == ([1], {"done": 1}, 1)
     assert (found["state"], found["attempts"]) == ("done", 1)
 
 
 @only_async
 def test_a_task_that_is_canceled_during_the_commit_has_succeeded(
-    make_side: MakeSide, caplog: pytest.LogCaptureFixture
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    side = make_side(workers=1)
+    harness = make_harness(workers=1)
     tasks: list[asyncio.Task[Any]] = []
 
-    @side.queue.handler("t", transactional=True)
+    @harness.queue.handler("t", transactional=True)
     async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
         tasks.extend(filter(None, [asyncio.current_task()]))
         await session.execute(text("INSERT INTO note VALUES (1)"))
 
-    commits = AtFirstCommit(side.sync_engine, lambda _: tasks[0].cancel())
-    (job_id,) = side.add(brooq.Job("t"))
+    commits = AtFirstCommit(harness.sync_engine, lambda _: tasks[0].cancel())
+    (job_id,) = harness.add(brooq.Job("t"))
 
-    side.start()
+    harness.start()
 
-    found = side.reaches(job_id, "done", "dead")
-    eventually(lambda: side.labels("t") == {"done": 1})
-    assert (found["state"], found["attempts"], side.notes(), commits.acted) == ("done", 1, [1], 1)
+    found = harness.reaches(job_id, "done", "dead")
+    eventually(lambda: harness.labels("t") == {"done": 1})
+    assert (found["state"], found["attempts"], harness.notes(), commits.acted) == ("done", 1, [1], 1)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
@@ -131,22 +125,22 @@ END_PUMPS = (
 )
 
 
-def test_what_a_handler_raises_counts_although_its_connection_is_dead(make_side: MakeSide) -> None:
-    side = make_side(workers=1)
+def test_what_a_handler_raises_counts_although_its_connection_is_dead(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1)
 
     def handle(claim: brooq.Claim, session: Session) -> None:
-        write(session, 1)
+        write_effect(session, 1)
         end_backend(session.connection())
         raise brooq.CancelJob("not any more")
 
-    side.transactional("t", handle)
-    side.transactional("innocent", lambda _, session: write(session, 2))
-    job_id, other = side.add(brooq.Job("t"), brooq.Job("innocent"))
-    side.start()
+    harness.transactional("t", handle)
+    harness.transactional("innocent", lambda _, session: write_effect(session, 2))
+    job_id, other = harness.add(brooq.Job("t"), brooq.Job("innocent"))
+    harness.start()
 
-    assert side.reaches(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
-    side.reaches(other, "done")
-    assert side.notes() == [2]
+    assert harness.reaches(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
+    harness.reaches(other, "done")
+    assert harness.notes() == [2]
 
 
 drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncpg"])
@@ -156,10 +150,8 @@ drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncp
 def silenced(
     engine: Engine, make_queue: MakeQueue, driver: str, end: Callable[[Session], object], **changes: Any
 ) -> Iterator[UUID]:
-    """
-    Run a job whose transactional handler calls *end* when the server has fallen silent, and yield its id.
-    """
-    (job_id,) = add(engine, brooq.Job("t"))
+    """Run a job whose transactional handler calls *end* when the server has fallen silent, and yield its id."""
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
     with muted(engine.url) as (url, silent):
         port = int(str(url.query["port"]))
         address = url.set(drivername=f"postgresql+{driver}", host="127.0.0.1", port=port, query={})
@@ -202,7 +194,7 @@ def test_a_silent_server_does_not_change_what_a_handler_has_raised(
 
     with silenced(engine, make_queue, driver, end) as job_id:
         eventually(all_settled(engine))
-    assert row(engine, job_id)["last_error"] == "CancelJob: not any more"
+    assert job_row(engine, job_id)["last_error"] == "CancelJob: not any more"
 
 
 @drivers
@@ -222,7 +214,7 @@ def test_a_silent_server_does_not_keep_the_slot_of_a_handler_that_waits_for_it(
     with silenced(engine, make_queue, driver, end, **limits) as job_id:
         eventually(all_settled(engine))
         eventually(ended.is_set)
-    assert row(engine, job_id)["last_error"].startswith("MaxExecutionExceeded: ")
+    assert job_row(engine, job_id)["last_error"].startswith("MaxExecutionExceeded: ")
 
 
 def test_a_connection_is_not_broken_once_it_is_somebody_elses(
@@ -231,7 +223,7 @@ def test_a_connection_is_not_broken_once_it_is_somebody_elses(
     pool = create_engine(engine.url, pool_size=1, max_overflow=0)
     begun, taken, broken = threading.Event(), threading.Event(), threading.Event()
 
-    def break_late(loan: Loan) -> bool:
+    def break_late(loan: GuardedSession) -> bool:
         begun.set()
         taken.wait(0.5)
         done = break_off(loan)
@@ -241,12 +233,12 @@ def test_a_connection_is_not_broken_once_it_is_somebody_elses(
     def handle(claim: brooq.Claim, session: Session) -> None:
         begun.wait(10.0)  # ignores its interruption, and returns in the moment in which it is cut off
 
-    break_off = Loan.break_off
-    monkeypatch.setattr(Loan, "break_off", break_late)
+    break_off = GuardedSession.break_off
+    monkeypatch.setattr(GuardedSession, "break_off", break_late)
     limits: dict[str, Any] = {"attempt_timeout": "50ms", "max_execution_timeout": "100ms", "watchdog_grace": "50ms"}
     queue = make_queue(engine, options={"session_factory": sessionmaker(pool)}, workers=1, max_attempts=1, **limits)
     queue.register("t", handle, brooq.HandlerOptions(transactional=True))
-    add(engine, brooq.Job("t"))
+    add_jobs(engine, brooq.Job("t"))
 
     queue.start()
     assert begun.wait(10.0)

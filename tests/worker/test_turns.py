@@ -1,6 +1,4 @@
-"""
-From which topics and priorities a claim takes its jobs, and where it goes on.
-"""
+"""From which topics and priorities a claim takes its jobs, and where it goes on."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.worker.turns import Request, Turns
+from sqlalchemy_brooq.worker.turns import Request, RoundRobin
 
 Ready = Counter[tuple[int, str]]
 
@@ -25,9 +23,7 @@ def claim_of(priority: int, topic: str, number: int = 0) -> Claim:
 
 
 def served(request: Request, ready: Ready) -> list[Claim]:
-    """
-    Answer a request as the claim does: branch by branch, without the rows that were taken already.
-    """
+    """Answer a request as the claim does: branch by branch, without the rows that were taken already."""
     taken: list[tuple[int, str]] = []
     for priority, topic, limit, skip, _ in request.branches:
         kind = priority, topic
@@ -43,7 +39,7 @@ def test_every_topic_with_work_is_served_within_its_bound(
 ) -> None:
     names = [f"t{n}" for n in range(topics)]
     busy = names if overlapping else data.draw(st.lists(st.sampled_from(names), min_size=1, unique=True))
-    turns = Turns(names)
+    turns = RoundRobin(names)
     turns.learn(turns.request(slots), [claim_of(0, data.draw(st.sampled_from(names)))])
     ready = Counter({(0, name): 10_000 for name in busy})
     unserved = set(busy)
@@ -65,14 +61,14 @@ def test_every_topic_with_work_is_served_within_its_bound(
 
 @given(st.dictionaries(st.tuples(st.integers(-2, 2), st.sampled_from("abcde")), st.integers(1, 20)), st.integers(1, 30))
 def test_free_slots_are_filled_from_the_highest_priority_down(counts: dict[tuple[int, str], int], slots: int) -> None:
-    claims = served(Turns("abcde").request(slots), Counter(counts))
+    claims = served(RoundRobin("abcde").request(slots), Counter(counts))
 
     waiting = sorted((priority for (priority, _), number in counts.items() for _ in range(number)), reverse=True)
     assert sorted((claim.priority for claim in claims), reverse=True) == waiting[:slots]
 
 
 def test_topics_of_one_priority_take_turns_though_a_higher_one_interleaves() -> None:
-    turns = Turns(["a", "b", "c"])
+    turns = RoundRobin(["a", "b", "c"])
     ready: Ready = Counter({(0, "b"): 100, (0, "c"): 100})
     taken: list[str] = []
 
@@ -88,13 +84,13 @@ def test_topics_of_one_priority_take_turns_though_a_higher_one_interleaves() -> 
 
 
 def test_a_lone_busy_topic_among_many_gets_every_slot() -> None:
-    turns = Turns([f"t{n}" for n in range(50)])
+    turns = RoundRobin([f"t{n}" for n in range(50)])
 
     assert len(served(turns.request(100), Counter({(0, "t7"): 10_000}))) == 100
 
 
 def test_one_free_slot_asks_each_branch_once() -> None:
-    assert len(Turns([f"t{n}" for n in range(50)]).request(1).branches) == 5 * 50
+    assert len(RoundRobin([f"t{n}" for n in range(50)]).request(1).branches) == 5 * 50
 
 
 def marks(request: Request) -> set[tuple[int, str, int]]:
@@ -102,7 +98,7 @@ def marks(request: Request) -> set[tuple[int, str, int]]:
 
 
 def test_a_claim_goes_on_where_the_last_one_of_its_branch_ended() -> None:
-    turns = Turns(["a", "b"])
+    turns = RoundRobin(["a", "b"])
     turns.learn(turns.request(3), [claim_of(0, "a", 1), claim_of(0, "a", 4), claim_of(-1, "b", 2)])
 
     assert marks(turns.request(3, from_left=False)) == {(0, "a", 4), (-1, "b", 2)}
@@ -110,7 +106,7 @@ def test_a_claim_goes_on_where_the_last_one_of_its_branch_ended() -> None:
 
 
 def test_an_answer_that_comes_late_moves_no_mark_back_unless_it_looked_from_the_left() -> None:
-    turns = Turns(["a"])
+    turns = RoundRobin(["a"])
     turns.learn(turns.request(1), [claim_of(0, "a", 1)])
     early, late = turns.request(1, from_left=False), turns.request(1, from_left=False)
     turns.learn(late, [claim_of(0, "a", 8)])
@@ -123,7 +119,7 @@ def test_an_answer_that_comes_late_moves_no_mark_back_unless_it_looked_from_the_
 
 
 def test_what_was_forgotten_is_looked_for_from_the_left() -> None:
-    turns = Turns(["a"])
+    turns = RoundRobin(["a"])
     turns.learn(turns.request(1), [claim_of(0, "a", 1)])
     turns.forget()
 
@@ -131,7 +127,7 @@ def test_what_was_forgotten_is_looked_for_from_the_left() -> None:
 
 
 def test_with_many_topics_a_level_is_asked_only_where_something_is_ready() -> None:
-    few, many = Turns("abcd"), Turns("abcde")
+    few, many = RoundRobin("abcd"), RoundRobin("abcde")
     assert all(few.request(1).sure)
     assert not any(many.request(1).sure)
 

@@ -1,6 +1,4 @@
-"""
-Engines and databases with settings that most don't have.
-"""
+"""Engines and databases with settings that most don't have."""
 
 from __future__ import annotations
 
@@ -12,35 +10,33 @@ from psycopg import sql
 from sqlalchemy import URL, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
-from tests.commands import answered
-from tests.databases import Admin, fresh_database
-from tests.queues import MakeQueue, states
-from tests.sides import MakeSide
-from tests.waiting import eventually
+from tests.support.commands import invoke
+from tests.support.databases import Admin, fresh_database
+from tests.support.queues import MakeQueue, count_by_state
+from tests.support.sync_async import MakeHarness
+from tests.support.waiting import eventually
 
 
-def test_a_listener_may_set_something_on_each_new_connection(make_side: MakeSide) -> None:
-    side, zones = make_side(), []
+def test_a_listener_may_set_something_on_each_new_connection(make_harness: MakeHarness) -> None:
+    harness, zones = make_harness(), []
 
-    @event.listens_for(side.sync_engine, "connect")
+    @event.listens_for(harness.sync_engine, "connect")
     def set_zone(connection: Any, _: object) -> None:
         cursor = connection.cursor()
         cursor.execute("SET timezone = 'Asia/Tokyo'")  # in a transaction that it leaves open
         cursor.close()
 
-    side.transactional("t", lambda _, session: zones.append(session.scalar(text("SHOW timezone"))))
-    (job_id,) = side.add(brooq.Job("t"))
-    side.start()
+    harness.transactional("t", lambda _, session: zones.append(session.scalar(text("SHOW timezone"))))
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
 
-    side.reaches(job_id, "done")
+    harness.reaches(job_id, "done")
     assert zones == ["Asia/Tokyo"]
 
 
 @pytest.fixture(params=["DateStyle", "encoding"])
 def unusual(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -> Iterator[URL]:
-    """
-    A database from which psycopg can't read times, or not texts, unless it is told to.
-    """
+    """A database from which psycopg can't read times, or not texts, unless it is told to."""
     with fresh_database(admin, server_url, template="template0") as url:
         name = sql.Identifier(url.database or "")
         if request.param == "DateStyle":
@@ -54,7 +50,7 @@ def unusual(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -> It
 def test_jobs_run_and_are_shown_whatever_a_database_makes_of_times_and_texts(
     unusual: URL, make_queue: MakeQueue
 ) -> None:
-    assert answered("migrate", url=unusual).code == 0
+    assert invoke("migrate", url=unusual).code == 0
     engine = create_engine(unusual.update_query_dict({"client_encoding": "utf8"}))
     queue = make_queue(engine)
     queue.handler("t", keep_result=True)(lambda claim: [claim.payload, claim.created_at.isoformat()])
@@ -62,9 +58,9 @@ def test_jobs_run_and_are_shown_whatever_a_database_makes_of_times_and_texts(
         connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', '\"grün\"')"))
 
     with queue:
-        eventually(lambda: states(engine) == {"done": 1})
+        eventually(lambda: count_by_state(engine) == {"done": 1})
 
     engine.dispose()
     for command in ("jobs", "stats", "check"):
-        answer = answered(command, url=unusual)
+        answer = invoke(command, url=unusual)
         assert answer.code == 0, answer

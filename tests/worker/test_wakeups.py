@@ -1,6 +1,4 @@
-"""
-Wake-ups across processes: an idle worker starts at once, and a burst of jobs is not a burst of notifications.
-"""
+"""Wake-ups across processes: an idle worker starts at once, and a burst of jobs is not a burst of notifications."""
 
 from __future__ import annotations
 
@@ -14,14 +12,15 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, commits
-from sqlalchemy_brooq.commits import Announcement
-from sqlalchemy_brooq.worker.demand import LOOK_AGAIN
-from tests.doors import working_in
-from tests.queues import MakeQueue, all_settled
-from tests.recording import Heard, listening
-from tests.waiting import eventually
-from tests.worker.programs import await_line, program
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.producer.notify import Announcement
+from sqlalchemy_brooq.worker.planner import LOOK_AGAIN
+from tests.support.entry_points import working_in
+from tests.support.programs import await_line, program
+from tests.support.queues import MakeQueue, all_settled
+from tests.support.recording import Heard, listening
+from tests.support.waiting import eventually
 
 Enqueue = Callable[[Job], Any]
 
@@ -34,17 +33,13 @@ def heard(database_url: URL) -> Iterator[Heard]:
 
 @pytest.fixture
 def long_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """
-    Hold wake-ups back for so long that no test depends on its speed.
-    """
-    monkeypatch.setattr(commits, "QUIET", 600.0)
+    """Hold wake-ups back for so long that no test depends on its speed."""
+    monkeypatch.setattr(notify, "QUIET", 600.0)
 
 
 @pytest.fixture(params=["add", "enqueue", "connection", "queue"])
 def enqueue(request: pytest.FixtureRequest, engine: Engine, make_queue: MakeQueue) -> Enqueue:
-    """
-    What enqueues a job in a transaction of its own.
-    """
+    """What enqueues a job in a transaction of its own."""
     return doors(engine, make_queue(engine))[request.param]
 
 
@@ -84,7 +79,7 @@ def test_after_the_quiet_time_it_is_announced_again(
     enqueue: Enqueue, heard: Heard, long_quiet: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enqueue(Job("a"))
-    monkeypatch.setattr(commits, "QUIET", 0.0)
+    monkeypatch.setattr(notify, "QUIET", 0.0)
     enqueue(Job("a"))
 
     assert heard() == ["a", "a"]
@@ -169,7 +164,7 @@ def test_a_cancel_is_never_held_back(session: Session, heard: Heard, long_quiet:
 
 
 def test_a_transaction_that_takes_long_to_commit_is_announced(engine: Engine) -> None:
-    recent, now = commits._Recent(), time.monotonic()
+    recent, now = notify._Recent(), time.monotonic()
     recent.note(Announcement(engine.dialect, frozenset({"quick"}), decided=now))
     recent.note(Announcement(engine.dialect, frozenset({"slow"}), decided=now - 1))
 
@@ -179,13 +174,13 @@ def test_a_transaction_that_takes_long_to_commit_is_announced(engine: Engine) ->
 def test_topics_are_remembered_for_a_moment_however_many_they_are(
     engine: Engine, long_quiet: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recent, now = commits._Recent(), time.monotonic()
+    recent, now = notify._Recent(), time.monotonic()
     topics = {f"topic.{n}" for n in range(3_000)}
     for topic in topics:
         recent.note(Announcement(engine.dialect, frozenset({topic}), decided=now))
     assert recent.due(engine.dialect, topics, now) == set()
 
-    monkeypatch.setattr(commits, "QUIET", 0.0)
+    monkeypatch.setattr(notify, "QUIET", 0.0)
     recent.note(Announcement(engine.dialect, frozenset({"another"}), decided=now))
     assert len(recent._sent[engine.dialect]) == 1
 
@@ -227,7 +222,7 @@ def test_what_is_held_back_is_found_by_a_worker_of_another_process_before_it_pol
 
 
 def test_a_woken_worker_looks_for_longer_than_a_producer_holds_back() -> None:
-    assert commits.QUIET < LOOK_AGAIN
+    assert notify.QUIET < LOOK_AGAIN
 
 
 def test_an_idle_worker_of_another_process_starts_a_job_long_before_it_polls(
@@ -236,6 +231,6 @@ def test_an_idle_worker_of_another_process_starts_a_job_long_before_it_polls(
     with program(WORKER, database_url, "10m", str(LOOK_AGAIN)) as worker:
         await_line(worker, "ready")
         for n in range(3):
-            time.sleep(commits.QUIET)  # so that each is announced
+            time.sleep(notify.QUIET)  # so that each is announced
             enqueue(Job("t", n))
             eventually(all_settled(engine))

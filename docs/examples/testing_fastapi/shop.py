@@ -1,6 +1,4 @@
-"""
-A FastAPI application on an `AsyncEngine`, and its jobs.
-"""
+"""A FastAPI application on an `AsyncEngine`, and its jobs."""
 
 from __future__ import annotations
 

@@ -28,9 +28,7 @@ def client(brooq_session: Session) -> FlaskClient:
 
 @pytest.fixture
 def charged(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """
-    The payments that were made, by their keys.
-    """
+    """The payments that were made, by their keys."""
     made: dict[str, str] = {}
     monkeypatch.setattr(payments, "charge", lambda customer, *, key: made.setdefault(key, customer))
     return made

@@ -1,6 +1,4 @@
-"""
-A Flask application, its jobs, and a payment that must not be made twice.
-"""
+"""A Flask application, its jobs, and a payment that must not be made twice."""
 
 from __future__ import annotations
 

@@ -1,3 +1,1 @@
-"""
-The shipped revisions; alembic loads them by path, nothing imports them.
-"""
+"""The shipped revisions; alembic loads them by path, nothing imports them."""

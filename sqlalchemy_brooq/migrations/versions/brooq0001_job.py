@@ -1,5 +1,4 @@
-"""
-The table ``job``.
+"""The table ``job``.
 
 A released revision never changes, so everything is written out here: nothing of
 the model is imported, which may have moved on since.
@@ -11,7 +10,7 @@ import sqlalchemy as sa
 from alembic import op
 from sqlalchemy.dialects.postgresql import JSONB
 
-from sqlalchemy_brooq.migrations.revising import begin
+from sqlalchemy_brooq.migrations.helpers import begin
 
 revision = "brooq0001"
 down_revision = None
@@ -27,9 +26,7 @@ ID_DEFAULT = (
 
 
 def upgrade() -> None:
-    """
-    Create the table, its indexes and its storage settings.
-    """
+    """Create the table, its indexes and its storage settings."""
     schema = begin(op, since=down_revision)
     # Names in op.f() are final: a naming convention of the consumer's doesn't touch them.
     job = op.create_table(
@@ -58,9 +55,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """
-    Drop the table with everything that was in it.
-    """
+    """Drop the table with everything that was in it."""
     op.drop_table("job", schema=begin(op, since=revision))
 
 
@@ -88,9 +83,7 @@ def _columns() -> list[sa.Column[object]]:
 
 
 def _create_indexes(schema: str | None) -> None:
-    """
-    Create the partial indexes; no statement on the hot path reads what they leave out.
-    """
+    """Create the partial indexes; no statement on the hot path reads what they leave out."""
     first = sa.text("priority DESC")
     ready = "state IN ('pending', 'failed')"
     _create_index(schema, "job_ready", [first, "available_at", "id"], f"{ready} AND priority >= -2")

@@ -1,5 +1,4 @@
-"""
-The pytest plugin with the fixtures for `sqlalchemy_brooq.testing`.
+"""The pytest plugin with the fixtures for `sqlalchemy_brooq.testing`.
 
 pytest imports this file in every run wherever the library is installed. So it is outside of the package, whose import
 would load SQLAlchemy, and imports the package only for a test that uses a fixture.
@@ -20,17 +19,14 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def brooq_queue() -> Queue:
-    """
-    Return the application's queue. Define a fixture with this name that does so.
-    """
+    """Return the application's queue. Define a fixture with this name that does so."""
     text = "brooq_session needs to know your queue: define a fixture brooq_queue in your conftest.py that returns it"
     pytest.fail(text, pytrace=False)
 
 
 @pytest.fixture
 def brooq_session(brooq_queue: Queue) -> Iterator[Session]:
-    """
-    Yield a session in a transaction that is rolled back after the test, with everything that the application has
+    """Yield a session in a transaction that is rolled back after the test, with everything that the application has
     written.
     """
     from sqlalchemy_brooq.testing import rolled_back

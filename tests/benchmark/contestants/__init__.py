@@ -1,5 +1,4 @@
-"""
-What takes part in the benchmark: ours, and what it is held against.
+"""What takes part in the benchmark: ours, and what it is held against.
 
 A module here is a contestant, or several: `find` gives it what stands behind the colon of a name. One that lives
 elsewhere is named by its whole path, ``package.module:variant``. It is imported by the parent and by its own processes,
@@ -18,15 +17,14 @@ from tests.benchmark.marks import Marks
 from tests.benchmark.orders import Bulk, Single, Work
 
 Kind = Literal["async", "threads", "loop", "command", "peer", "producer"]
-"""
-What runs the jobs: ours on an event loop or on threads, a plain loop, ours by its command; another queue; or another
-one of which the bulk enqueue alone takes part.
+"""What runs the jobs: ours on an event loop or on threads, a plain loop, ours by its command; another queue; or
+another one of which the bulk enqueue alone takes part.
 """
 
 
 class Rates(NamedTuple):
-    """
-    Jobs that are done in a second, about: measurements of contestants that differ a hundredfold shall take as long.
+    """Jobs that are done in a second, about: measurements of contestants that differ a hundredfold shall take as
+    long.
     """
 
     bulk: int
@@ -35,23 +33,17 @@ class Rates(NamedTuple):
 
 
 class Gate(Protocol):
-    """
-    The parent, as a process of a measurement sees it.
-    """
+    """The parent, as a process of a measurement sees it."""
 
     ended: threading.Event
     """Set when the measurement is over."""
 
     def wait(self) -> None:
-        """
-        Say that everything is ready, and wait for the start.
-        """
+        """Say that everything is ready, and wait for the start."""
 
 
 class Contestant(Protocol):
-    """
-    A queue, as the benchmark sees it.
-    """
+    """A queue, as the benchmark sees it."""
 
     name: str
     """As it stands in the tables."""
@@ -64,56 +56,41 @@ class Contestant(Protocol):
 
     @property
     def python(self) -> str:
-        """
-        The Python that runs its processes.
-        """
+        """The Python that runs its processes."""
 
     unsettled: str
     """SQL whose answer is a row while a job that has begun isn't over; cheap."""
 
     def versions(self) -> Mapping[str, str]:
-        """
-        Return what it is made of, and in which version.
-        """
+        """Return what it is made of, and in which version."""
 
     # -- in the parent
 
     def set_up(self, url: str) -> None:
-        """
-        Have the tables made in an empty database.
-        """
+        """Have the tables made in an empty database."""
 
     def fill(self, url: str, kind: Stock, count: int) -> None:
-        """
-        Have *count* jobs of a *kind* put into the tables.
-        """
+        """Have *count* jobs of a *kind* put into the tables."""
 
     def stock(self, kind: Stock, count: int) -> str:
-        """
-        Return the SQL that does the same, where there is such a thing.
-        """
+        """Return the SQL that does the same, where there is such a thing."""
 
     # -- in a process of its own
 
     def prepare(self, url: str) -> None:
-        """
-        Make the tables in an empty database.
-        """
+        """Make the tables in an empty database."""
 
     def work(self, order: Work, marks: Marks, gate: Gate) -> None:
-        """
-        Run jobs until the gate says that it is over; mark each, by the ``n`` of its payload, where its handler begins.
+        """Run jobs until the gate says that it is over; mark each, by the ``n`` of its payload, where its handler
+        begins.
         """
 
     def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        """
-        Enqueue jobs one by one, numbered from 0, and return the ``seconds`` that it took.
-        """
+        """Enqueue jobs one by one, numbered from 0, and return the ``seconds`` that it took."""
 
     def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        """
-        Enqueue jobs and return the ``seconds`` that it took, and, where there is such a thing, ``building``: those that
-        it took before to make the objects.
+        """Enqueue jobs and return the ``seconds`` that it took, and, where there is such a thing, ``building``:
+        those that it took before to make the objects.
         """
 
 
@@ -124,9 +101,7 @@ DEFAULT: tuple[str, ...] = ("ours:async", "ours:threads", "bare")
 
 
 def find(spec: str) -> Contestant:
-    """
-    Return the contestant that *spec* names.
-    """
+    """Return the contestant that *spec* names."""
     module, _, variant = spec.partition(":")
     path = module if "." in module else f"{__name__}.{module}"
     contestant = cast(Contestant, import_module(path).make(variant))
@@ -135,9 +110,7 @@ def find(spec: str) -> Contestant:
 
 
 class InOurTable:
-    """
-    A contestant whose jobs are rows of the table ``job``.
-    """
+    """A contestant whose jobs are rows of the table ``job``."""
 
     spec = ""
     tables = "ours"

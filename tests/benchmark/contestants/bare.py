@@ -1,5 +1,4 @@
-"""
-The yardstick: ``bare``, psycopg alone on the same table; ``bare:100`` claims a hundred rows at a time.
+"""The yardstick: ``bare``, psycopg alone on the same table; ``bare:100`` claims a hundred rows at a time.
 
 It claims k rows in one statement, settles them in another, and each commits by itself: what is left when everything is
 taken away that makes a queue of it. One topic, one order and one index for that; no lease is renewed, nothing is tried
@@ -17,8 +16,8 @@ from typing import Any, Final
 import psycopg
 from psycopg.types.json import Jsonb
 
-from sqlalchemy_brooq.identity import new_id
-from sqlalchemy_brooq.model import JOB, metadata
+from sqlalchemy_brooq.models import JOB, metadata
+from sqlalchemy_brooq.util.uuid7 import new_id
 from tests.benchmark.contestants import Contestant, Gate, InOurTable, Kind, Rates
 from tests.benchmark.contestants.ours import batches
 from tests.benchmark.marks import Marks
@@ -51,8 +50,7 @@ INSERT_KEYED: Final = """
 
 
 class Bare(InOurTable):
-    """
-    psycopg, and nothing else.
+    """psycopg, and nothing else.
 
     Args:
         batch: How many rows it claims at a time, whatever it is told.
@@ -117,16 +115,12 @@ class Bare(InOurTable):
 
 
 def connected(url: str) -> psycopg.Connection[tuple[Any, ...]]:
-    """
-    Return a connection that commits each statement by itself, and has it prepared by the server.
-    """
+    """Return a connection that commits each statement by itself, and has it prepared by the server."""
     return psycopg.connect(conninfo(url), autocommit=True, prepare_threshold=1)
 
 
 def _round(cursor: psycopg.Cursor[tuple[Any, ...]], limit: int, mark: Callable[[int], None]) -> bool:
-    """
-    Claim, run and settle; return whether there was anything.
-    """
+    """Claim, run and settle; return whether there was anything."""
     rows = cursor.execute(CLAIM, {"limit": limit}).fetchall()
     for _, payload, _ in rows:
         mark(payload["n"])
@@ -136,9 +130,7 @@ def _round(cursor: psycopg.Cursor[tuple[Any, ...]], limit: int, mark: Callable[[
 
 
 def _await_wakeup(connection: psycopg.Connection[tuple[Any, ...]], gate: Gate) -> None:
-    """
-    Wait for a notification, for a second at most.
-    """
+    """Wait for a notification, for a second at most."""
     for _ in range(round(POLL / TICK)):
         if gate.ended.is_set() or [*connection.notifies(timeout=TICK, stop_after=1)]:
             return
@@ -158,7 +150,5 @@ def _insert_keyed(connection: psycopg.Connection[tuple[Any, ...]], numbers: rang
 
 
 def make(variant: str) -> Contestant:
-    """
-    Return the contestant, which claims as many rows at a time as the variant says, or the worker's slots.
-    """
+    """Return the contestant, which claims as many rows at a time as the variant says, or the worker's slots."""
     return Bare(int(variant) if variant else None)

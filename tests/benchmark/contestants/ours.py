@@ -1,6 +1,5 @@
-"""
-Ours: ``ours:async`` with ``async def`` handlers, ``ours:threads`` with plain ones on eight threads and prefetch; and
-``ours:command``, which is the first one by ``brooq-worker run``.
+"""Ours: ``ours:async`` with ``async def`` handlers, ``ours:threads`` with plain ones on eight threads and prefetch;
+and ``ours:command``, which is the first one by ``brooq-worker run``.
 
 All settings but the number of slots, and of jobs that wait for one, are the defaults; where jobs fail, so is not the
 pause before the next attempt.
@@ -24,7 +23,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.model import metadata
+from sqlalchemy_brooq.models import metadata
 from tests.benchmark.contestants import Contestant, Gate, InOurTable, Kind, Rates
 from tests.benchmark.marks import Marks
 from tests.benchmark.orders import TOPIC, Bulk, Single, Work
@@ -41,9 +40,7 @@ COMMAND: Final = (sys.executable, "-c", "from sqlalchemy_brooq.cli import main; 
 
 
 class Ours(InOurTable):
-    """
-    This library.
-    """
+    """This library."""
 
     rates = Rates(100_000, 2_800, 42_000)
 
@@ -77,7 +74,7 @@ class Ours(InOurTable):
         for number in range(order.count):
             if order.pause:
                 time.sleep(max(0.0, began + number * order.pause - time.perf_counter()))
-            if order.door == "enqueue":
+            if order.entry_point == "enqueue":
                 queue.enqueue(brooq.Job(TOPIC, {"n": number}))
             else:
                 with Session(engine) as session:
@@ -111,8 +108,7 @@ class Ours(InOurTable):
 
 
 def make_queue(order: Work, marks: Marks, *, plain: bool = False) -> brooq.Queue:
-    """
-    Return the queue that *order* asks for.
+    """Return the queue that *order* asks for.
 
     Args:
         order: What is to be done.
@@ -130,9 +126,7 @@ def make_queue(order: Work, marks: Marks, *, plain: bool = False) -> brooq.Queue
 
 
 def step_topic(step: int) -> str:
-    """
-    Return the topic of a chain's step, counted from 1.
-    """
+    """Return the topic of a chain's step, counted from 1."""
     return TOPIC if step == 1 else f"{TOPIC}.{step}"
 
 
@@ -145,9 +139,7 @@ def _config(order: Work, *, plain: bool) -> brooq.Config:
 
 
 def _async(order: Work, mark: Callable[[int], None]) -> Callable[[brooq.Claim], Awaitable[None]]:
-    """
-    Return the handler; what it isn't asked to do doesn't cost it a look.
-    """
+    """Return the handler; what it isn't asked to do doesn't cost it a look."""
     if not order.seconds and not order.failing:
 
         async def handle(claim: brooq.Claim) -> None:
@@ -203,17 +195,13 @@ def _run_command(order: Work, gate: Gate) -> None:
 
 
 def batches(count: int) -> Iterator[range]:
-    """
-    Yield the numbers below *count*, so many at a time as go into a transaction.
-    """
+    """Yield the numbers below *count*, so many at a time as go into a transaction."""
     for begin in range(0, count, BATCH):
         yield range(begin, min(begin + BATCH, count))
 
 
 def make(variant: str) -> Contestant:
-    """
-    Return the contestant with ``async``, ``threads`` or ``command``.
-    """
+    """Return the contestant with ``async``, ``threads`` or ``command``."""
     if variant not in {"async", "threads", "command"}:
         raise ValueError(f"ours:{variant} is no contestant: there are ours:async, ours:threads and ours:command")
     return Ours(cast(Variant, variant))

@@ -1,5 +1,4 @@
-"""
-Other queues in Python: ``peers:pgqueuer-asyncpg`` and so on, each in an environment of its own.
+"""Other queues in Python: ``peers:pgqueuer-asyncpg`` and so on, each in an environment of its own.
 
 What a peer is made of, how it is set up and why; `tests.benchmark.peers` has what runs in its environment. Settings are
 the best that its documentation leads to, for the measurement at hand: default ones where a worker is idle, and those
@@ -36,8 +35,7 @@ PSYCOPG: Final = "psycopg[binary,pool]==3.3.9"
 
 @dataclass(frozen=True)
 class Setup:
-    """
-    How a peer takes part.
+    """How a peer takes part.
 
     Args:
         label: As it stands in the tables.
@@ -136,9 +134,7 @@ SETUPS: Final[Mapping[str, Setup]] = {
 
 
 class Peer:
-    """
-    A queue of others.
-    """
+    """A queue of others."""
 
     spec = ""
 
@@ -153,9 +149,7 @@ class Peer:
 
     @property
     def python(self) -> str:
-        """
-        The Python of its environment, which is made where there is none yet.
-        """
+        """The Python of its environment, which is made where there is none yet."""
         return self.setup.environment.python()
 
     def versions(self) -> Mapping[str, str]:
@@ -209,9 +203,7 @@ class Peer:
 
 
 class _LastGate:
-    """
-    A gate that ends the process when the measurement is over: how long a peer takes to stop is not measured.
-    """
+    """A gate that ends the process when the measurement is over: how long a peer takes to stop is not measured."""
 
     def __init__(self, gate: Gate) -> None:
         self.ended = gate.ended
@@ -227,9 +219,7 @@ class _LastGate:
 
 
 def make(variant: str) -> Contestant:
-    """
-    Return the peer that *variant* names.
-    """
+    """Return the peer that *variant* names."""
     if variant not in SETUPS:
         raise ValueError(f"peers:{variant} is no contestant: there are {', '.join(f'peers:{name}' for name in SETUPS)}")
     return cast(Contestant, Peer(variant))

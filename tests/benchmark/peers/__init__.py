@@ -1,5 +1,4 @@
-"""
-The peers' halves that run in their own environments: a module for each, which is imported nowhere else.
+"""The peers' halves that run in their own environments: a module for each, which is imported nowhere else.
 
 A module has ``prepare(url)``, ``work(order, mark, gate)``, ``single(order, marks, gate)`` and ``bulk(order, gate)``, as
 `Contestant` has them. The standard library and the peer are all that may be imported: the environment has nothing else.
@@ -27,9 +26,7 @@ BATCH: Final = 1_000
 
 
 class Half(Protocol):
-    """
-    A module of this package.
-    """
+    """A module of this package."""
 
     def prepare(self, url: str) -> None: ...
 
@@ -41,33 +38,25 @@ class Half(Protocol):
 
 
 def conninfo(url: str) -> str:
-    """
-    Return the URL as drivers read it, rather than SQLAlchemy.
-    """
+    """Return the URL as drivers read it, rather than SQLAlchemy."""
     return url.replace("postgresql+psycopg://", "postgresql://", 1)
 
 
 def batches(count: int, size: int = BATCH) -> Iterator[range]:
-    """
-    Yield the numbers below *count*, *size* at a time.
-    """
+    """Yield the numbers below *count*, *size* at a time."""
     for begin in range(0, count, size):
         yield range(begin, min(begin + size, count))
 
 
 async def until_over(gate: Gate) -> None:
-    """
-    Wait until the measurement is over.
-    """
+    """Wait until the measurement is over."""
     await asyncio.get_running_loop().run_in_executor(None, gate.ended.wait)
 
 
 async def one_by_one(
     enqueue: Callable[[int], Awaitable[Any]], order: Single, marks: Marks | None, gate: Gate
 ) -> dict[str, float]:
-    """
-    Enqueue the jobs of *order* at their pace, and return what it took.
-    """
+    """Enqueue the jobs of *order* at their pace, and return what it took."""
     gate.wait()
     began = time.perf_counter()
     for number in range(order.count):

@@ -1,6 +1,4 @@
-"""
-awa, whose core is in Rust: its bulk enqueue, by COPY. It takes part in that alone.
-"""
+"""awa, whose core is in Rust: its bulk enqueue, by COPY. It takes part in that alone."""
 
 from __future__ import annotations
 
@@ -26,9 +24,7 @@ class Noop:
 
 
 class Awa:
-    """
-    awa, as far as it takes part.
-    """
+    """awa, as far as it takes part."""
 
     def prepare(self, url: str) -> None:
         async def prepared() -> None:
@@ -62,9 +58,7 @@ class Awa:
 
 
 def _address(url: str) -> str:
-    """
-    Return the URL as its driver reads it: a socket's folder stands where the host does.
-    """
+    """Return the URL as its driver reads it: a socket's folder stands where the host does."""
     parts = urlsplit(conninfo(url))
     query = dict(parse_qsl(parts.query))
     if "host" not in query:
@@ -74,7 +68,5 @@ def _address(url: str) -> str:
 
 
 def make(_variant: str) -> Half:
-    """
-    Return it.
-    """
+    """Return it."""
     return Awa()

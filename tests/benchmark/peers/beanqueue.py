@@ -1,6 +1,4 @@
-"""
-beanqueue: rows through SQLAlchemy's ORM, a savepoint for each job, a batch in a transaction.
-"""
+"""beanqueue: rows through SQLAlchemy's ORM, a savepoint for each job, a batch in a transaction."""
 
 from __future__ import annotations
 
@@ -24,9 +22,7 @@ from tests.benchmark.peers import Half, Mark, batches
 
 @dataclass
 class _Handling:
-    """
-    What the handler does. It is found by its module's name, so it can't be a closure.
-    """
+    """What the handler does. It is found by its module's name, so it can't be a closure."""
 
     mark: Mark = lambda _number: None
     seconds: float = 0.0
@@ -46,9 +42,7 @@ def handle(n: int) -> None:
 
 
 class BeanQueue:
-    """
-    beanqueue with psycopg2, the driver that its documentation names.
-    """
+    """beanqueue with psycopg2, the driver that its documentation names."""
 
     def prepare(self, url: str) -> None:
         engine = create_engine(_url(url))
@@ -93,9 +87,7 @@ class BeanQueue:
 
 
 def _settings(order: Work) -> tuple[dict[str, Any], dict[str, Any]]:
-    """
-    Return what its configuration is given, and its engine.
-    """
+    """Return what its configuration is given, and its engine."""
     if order.slots is not None and order.seconds:
         return {"MAX_WORKER_THREADS": order.slots}, {"pool_size": order.slots + 5}
     batch = {} if order.slots is None else {"BATCH_SIZE": BEANQUEUE_BATCH}
@@ -107,7 +99,5 @@ def _url(url: str) -> str:
 
 
 def make(_variant: str) -> Half:
-    """
-    Return it.
-    """
+    """Return it."""
     return BeanQueue()

@@ -1,6 +1,4 @@
-"""
-chancy: jobs are claimed in batches, and what came of them is written once a second.
-"""
+"""chancy: jobs are claimed in batches, and what came of them is written once a second."""
 
 from __future__ import annotations
 
@@ -21,9 +19,7 @@ from tests.benchmark.peers import Half, Mark, conninfo, one_by_one
 
 @dataclass
 class _Handling:
-    """
-    What the handler does. It is found by its module's name, so it can't be a closure.
-    """
+    """What the handler does. It is found by its module's name, so it can't be a closure."""
 
     mark: Mark = lambda _number: None
     seconds: float = 0.0
@@ -40,9 +36,7 @@ async def handle(*, n: int) -> None:
 
 
 class Chancy:
-    """
-    chancy with its async executor.
-    """
+    """chancy with its async executor."""
 
     def prepare(self, url: str) -> None:
         async def prepared() -> None:
@@ -96,7 +90,5 @@ def _job(number: int) -> Any:
 
 
 def make(_variant: str) -> Half:
-    """
-    Return it.
-    """
+    """Return it."""
     return Chancy()

@@ -1,6 +1,4 @@
-"""
-oban: jobs are claimed in batches, and settled one by one.
-"""
+"""oban: jobs are claimed in batches, and settled one by one."""
 
 from __future__ import annotations
 
@@ -25,9 +23,7 @@ from tests.benchmark.peers import Half, Mark, batches, conninfo, one_by_one, unt
 
 @dataclass
 class _Handling:
-    """
-    What the handler does. It is found by its module's name, so it can't be a closure.
-    """
+    """What the handler does. It is found by its module's name, so it can't be a closure."""
 
     mark: Mark = lambda _number: None
     seconds: float = 0.0
@@ -47,9 +43,7 @@ class Handle:
 
 
 class Oban:
-    """
-    oban for Python.
-    """
+    """oban for Python."""
 
     def prepare(self, url: str) -> None:
         async def prepared() -> None:
@@ -103,7 +97,5 @@ async def _pool(url: str, connections: int = 4) -> AsyncIterator[Any]:
 
 
 def make(_variant: str) -> Half:
-    """
-    Return it.
-    """
+    """Return it."""
     return Oban()

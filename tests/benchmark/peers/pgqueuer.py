@@ -1,6 +1,4 @@
-"""
-pgqueuer, on asyncpg or psycopg: batches of jobs are claimed and settled, rows are moved to a log.
-"""
+"""pgqueuer, on asyncpg or psycopg: batches of jobs are claimed and settled, rows are moved to a log."""
 
 from __future__ import annotations
 
@@ -24,9 +22,7 @@ from tests.benchmark.peers import Half, Mark, batches, conninfo, one_by_one
 
 
 class PgQueuer:
-    """
-    pgqueuer on one of its drivers.
-    """
+    """pgqueuer on one of its drivers."""
 
     def __init__(self, driver: str) -> None:
         self._driver = driver
@@ -100,7 +96,5 @@ class PgQueuer:
 
 
 def make(driver: str) -> Half:
-    """
-    Return it on *driver*.
-    """
+    """Return it on *driver*."""
     return PgQueuer(driver)

@@ -1,6 +1,4 @@
-"""
-procrastinate: a row for each job and rows for its events, claimed one by one.
-"""
+"""procrastinate: a row for each job and rows for its events, claimed one by one."""
 
 from __future__ import annotations
 
@@ -18,9 +16,7 @@ from tests.benchmark.peers import Half, Mark, batches, conninfo, one_by_one
 
 
 class Procrastinate:
-    """
-    procrastinate with psycopg's pool.
-    """
+    """procrastinate with psycopg's pool."""
 
     def prepare(self, url: str) -> None:
         async def prepared() -> None:
@@ -78,7 +74,5 @@ def _app(url: str, connections: int = 4, mark: Mark = lambda _number: None, seco
 
 
 def make(_variant: str) -> Half:
-    """
-    Return it.
-    """
+    """Return it."""
     return Procrastinate()

@@ -1,6 +1,4 @@
-"""
-What is measured: a module for each scenario, and what they have in common.
-"""
+"""What is measured: a module for each scenario, and what they have in common."""
 
 from __future__ import annotations
 
@@ -14,8 +12,7 @@ from tests.benchmark.servers import Lab
 
 @dataclass(frozen=True)
 class Case:
-    """
-    One form of a scenario: a row of its table.
+    """One form of a scenario: a row of its table.
 
     Args:
         name: As it stands in the table.
@@ -30,8 +27,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Figure:
-    """
-    What a scenario measures: a column of its table.
+    """What a scenario measures: a column of its table.
 
     Args:
         name: As it stands in the table, with its unit.
@@ -43,9 +39,7 @@ class Figure:
 
 
 class Scenario(Protocol):
-    """
-    A measurement, and the forms that it has.
-    """
+    """A measurement, and the forms that it has."""
 
     name: str
     """For the command line, and the JSON."""
@@ -56,13 +50,10 @@ class Scenario(Protocol):
     """The first one is the one that is compared."""
 
     def cases(self) -> Sequence[Case]:
-        """
-        Return its forms, in the order in which they take turns.
-        """
+        """Return its forms, in the order in which they take turns."""
 
     def measure(self, lab: Lab, contestant: Contestant, case: Case, scale: float) -> Mapping[str, float]:
-        """
-        Measure once, and return the figures by their names; NaN is one that there isn't.
+        """Measure once, and return the figures by their names; NaN is one that there isn't.
 
         Args:
             lab: Where.
@@ -73,16 +64,12 @@ class Scenario(Protocol):
 
 
 def scaled(count: int, scale: float, *, least: int = 20) -> int:
-    """
-    Return *count* at *scale*.
-    """
+    """Return *count* at *scale*."""
     return max(round(count * scale), least)
 
 
 def everything() -> dict[str, Scenario]:
-    """
-    Return all scenarios by their names.
-    """
+    """Return all scenarios by their names."""
     from tests.benchmark.scenarios import (
         backlog,
         bulk,

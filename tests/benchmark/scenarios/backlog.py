@@ -1,5 +1,5 @@
-"""
-A drain of one topic with a million rows in the table that are none of the worker's business: other topics, and later.
+"""A drain of one topic with a million rows in the table that are none of the worker's business: other topics, and
+later.
 """
 
 from __future__ import annotations
@@ -12,9 +12,7 @@ from tests.benchmark.scenarios.surroundings import Among, Surroundings
 
 
 class Backlog(Among):
-    """
-    What a backlog costs that others are to run. Bare SQL has no topics.
-    """
+    """What a backlog costs that others are to run. Bare SQL has no topics."""
 
     name = "backlog"
     title = "Drain beside a backlog of 1,000,000 rows"

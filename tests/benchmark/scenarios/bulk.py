@@ -1,6 +1,4 @@
-"""
-Enqueuing many jobs at a time, in the fastest way that there is: with ours and bare SQL 10,000 in a transaction.
-"""
+"""Enqueuing many jobs at a time, in the fastest way that there is: with ours and bare SQL 10,000 in a transaction."""
 
 from __future__ import annotations
 
@@ -25,9 +23,8 @@ class _Case(Case):
 
 
 class Bulk:
-    """
-    Jobs per second, of objects that are there, and with the making of the objects; where there are none, or they are
-    made by the call itself, the two are one.
+    """Jobs per second, of objects that are there, and with the making of the objects; where there are none, or they
+    are made by the call itself, the two are one.
     """
 
     name = "bulk"

@@ -1,5 +1,5 @@
-"""
-Chains of three jobs, each enqueued by `claim.chain` of the one before: in the transaction that writes that one as done.
+"""Chains of three jobs, each enqueued by `claim.chain` of the one before: in the transaction that writes that one as
+done.
 """
 
 from __future__ import annotations
@@ -27,9 +27,7 @@ class _Case(Case):
 
 
 class Chains:
-    """
-    Chains per second of a backlog; and milliseconds from a chain's enqueuing to the start of its last handler.
-    """
+    """Chains per second of a backlog; and milliseconds from a chain's enqueuing to the start of its last handler."""
 
     name = "chains"
     title = "Chains of three jobs, 100 slots"

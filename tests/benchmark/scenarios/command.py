@@ -1,6 +1,4 @@
-"""
-``brooq-worker run --processes 2``, beside one process: a backlog that arrives when all processes are at work.
-"""
+"""``brooq-worker run --processes 2``, beside one process: a backlog that arrives when all processes are at work."""
 
 from __future__ import annotations
 
@@ -34,9 +32,7 @@ class _Case(Case):
 
 
 class Command:
-    """
-    Jobs per second, from the commit of the backlog on.
-    """
+    """Jobs per second, from the commit of the backlog on."""
 
     name = "command"
     title = "brooq-worker run, 1,000 slots in each process"
@@ -59,9 +55,7 @@ class Command:
 
 
 def _await_processes(database: Database, processes: int) -> None:
-    """
-    Wait until so many processes are connected, and idle.
-    """
+    """Wait until so many processes are connected, and idle."""
     limit = time.monotonic() + PATIENCE
     while database.sessions() < processes * CONNECTIONS:
         if time.monotonic() > limit:
@@ -71,9 +65,7 @@ def _await_processes(database: Database, processes: int) -> None:
 
 
 def _put(database: Database, contestant: Contestant, count: int) -> None:
-    """
-    Put in the jobs; the last one as a producer does, whose commit wakes all processes.
-    """
+    """Put in the jobs; the last one as a producer does, whose commit wakes all processes."""
     engine = create_engine(database.url)
     with Session(engine) as session:
         session.execute(text(contestant.stock("ready", count - 1)))

@@ -1,5 +1,4 @@
-"""
-A server whose commits take long, as on a network's disk or with a replica that has to confirm.
+"""A server whose commits take long, as on a network's disk or with a replica that has to confirm.
 
 It is simulated by PostgreSQL's own ``commit_delay``, which makes whoever writes the log sleep before it is synced, with
 ``commit_siblings = 0``, so that it always does. As with a slow disk, others that commit meanwhile wait and are then
@@ -34,9 +33,7 @@ class _Case(Case):
 
 
 class Commits:
-    """
-    Jobs per second of a drain, and of a client that enqueues one by one.
-    """
+    """Jobs per second of a drain, and of a client that enqueues one by one."""
 
     name = "commits"
     title = "Commits that take long"
@@ -62,9 +59,7 @@ class Commits:
 
 
 def _commit_takes(database: Database) -> float:
-    """
-    Return the milliseconds that a commit of one row takes, the usual one of many.
-    """
+    """Return the milliseconds that a commit of one row takes, the usual one of many."""
     database.put("CREATE TABLE bench_probe (n int)")
     times = []
     with database.connected() as connection:  # a new one, to which the settings apply

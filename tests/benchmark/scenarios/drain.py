@@ -1,6 +1,4 @@
-"""
-A backlog of jobs that do nothing: what the queue itself costs.
-"""
+"""A backlog of jobs that do nothing: what the queue itself costs."""
 
 from __future__ import annotations
 
@@ -25,9 +23,7 @@ SIZES: Final = {1: 5_000, 10: 30_000, 200: 120_000, 1_000: 150_000}
 
 
 class Drain:
-    """
-    Jobs per second, by slots and processes.
-    """
+    """Jobs per second, by slots and processes."""
 
     name = "drain"
     title = "Drain of a backlog"

@@ -1,6 +1,4 @@
-"""
-Running down a backlog: what several scenarios do in different surroundings.
-"""
+"""Running down a backlog: what several scenarios do in different surroundings."""
 
 from __future__ import annotations
 
@@ -27,9 +25,7 @@ Watch = Callable[[Marks, Child], None]
 
 
 class Handling(TypedDict, total=False):
-    """
-    What handlers do besides marking their job; see `Work`.
-    """
+    """What handlers do besides marking their job; see `Work`."""
 
     seconds: float
     failing: int
@@ -38,9 +34,7 @@ class Handling(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Drained:
-    """
-    What a backlog took.
-    """
+    """What a backlog took."""
 
     rate: float
     """Jobs per second, from the first one's start until all are settled."""
@@ -50,11 +44,9 @@ class Drained:
 
 @contextmanager
 def marks_for(count: int) -> Iterator[tuple[str, Marks]]:
-    """
-    Open marks for *count* jobs, with the file that the processes are told.
-    """
-    with tempfile.TemporaryDirectory(prefix="brooq-bench-") as folder:
-        path = Path(folder) / "marks"
+    """Open marks for *count* jobs, with the file that the processes are told."""
+    with tempfile.TemporaryDirectory(prefix="brooq-bench-") as directory:
+        path = Path(directory) / "marks"
         with Marks(path, count) as marks:
             yield str(path), marks
 
@@ -68,8 +60,7 @@ def drain(
     watch: Watch = lambda _marks, _child: None,
     **handling: Unpack[Handling],
 ) -> Drained:
-    """
-    Let workers run the *count* jobs that are ready in *database*.
+    """Let workers run the *count* jobs that are ready in *database*.
 
     Args:
         database: Where they are.
@@ -98,8 +89,7 @@ def finish(
     children: Sequence[Child],
     watch: Watch = lambda _marks, _child: None,
 ) -> Drained:
-    """
-    Wait until all *count* jobs are settled, and return what it took.
+    """Wait until all *count* jobs are settled, and return what it took.
 
     Args:
         before: The write-ahead log at the beginning.

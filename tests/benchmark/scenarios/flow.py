@@ -1,5 +1,5 @@
-"""
-A producer that enqueues 1,000 jobs a second, each in a transaction of its own, and a worker that runs them meanwhile.
+"""A producer that enqueues 1,000 jobs a second, each in a transaction of its own, and a worker that runs them
+meanwhile.
 """
 
 from __future__ import annotations
@@ -19,9 +19,7 @@ SLOTS: Final = 100
 
 
 class Flow:
-    """
-    Milliseconds from the commit's return in the producer to the handler's start; and what the producer reached.
-    """
+    """Milliseconds from the commit's return in the producer to the handler's start; and what the producer reached."""
 
     name = "flow"
     title = "Pickup while 1,000 jobs arrive in a second"

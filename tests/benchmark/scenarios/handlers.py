@@ -1,5 +1,5 @@
-"""
-Handlers that wait for something: 5 ms, as for a query or a cache, and 100 ms, as for a call of somebody's interface.
+"""Handlers that wait for something: 5 ms, as for a query or a cache, and 100 ms, as for a call of somebody's
+interface.
 """
 
 from __future__ import annotations
@@ -23,9 +23,7 @@ class _Case(Case):
 
 
 class Handlers:
-    """
-    Jobs per second, and the part of what a hundred handlers at a time could do if the queue cost nothing.
-    """
+    """Jobs per second, and the part of what a hundred handlers at a time could do if the queue cost nothing."""
 
     name = "handlers"
     title = "Handlers that wait, 100 at a time in one process"

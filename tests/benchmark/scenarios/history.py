@@ -1,6 +1,4 @@
-"""
-A drain with a million jobs in the table that are over.
-"""
+"""A drain with a million jobs in the table that are over."""
 
 from __future__ import annotations
 
@@ -11,9 +9,7 @@ from tests.benchmark.scenarios.surroundings import Among, Surroundings
 
 
 class History(Among):
-    """
-    What history costs.
-    """
+    """What history costs."""
 
     name = "history"
     title = "Drain with 1,000,000 jobs that are over"

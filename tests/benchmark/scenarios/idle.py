@@ -1,6 +1,4 @@
-"""
-What a worker with nothing to do asks of the server.
-"""
+"""What a worker with nothing to do asks of the server."""
 
 from __future__ import annotations
 
@@ -26,9 +24,7 @@ class _Case(Case):
 
 
 class Idle:
-    """
-    Statements per second, of each worker; BEGIN and COMMIT are two of them.
-    """
+    """Statements per second, of each worker; BEGIN and COMMIT are two of them."""
 
     name = "idle"
     title = "An idle worker, default settings"

@@ -1,6 +1,4 @@
-"""
-The memory of a worker with 1,000 slots, over a million jobs. Read from Linux's ``/proc``.
-"""
+"""The memory of a worker with 1,000 slots, over a million jobs. Read from Linux's ``/proc``."""
 
 from __future__ import annotations
 
@@ -24,9 +22,7 @@ EARLY: Final = 0.1
 
 
 class Memory:
-    """
-    Megabytes after a tenth of the jobs, and at the end.
-    """
+    """Megabytes after a tenth of the jobs, and at the end."""
 
     name = "memory"
     title = "Memory of a worker with 1,000 slots"
@@ -56,9 +52,7 @@ class Memory:
 
 
 class _Readings:
-    """
-    What the process held when the first *threshold* jobs had begun, and what it held last.
-    """
+    """What the process held when the first *threshold* jobs had begun, and what it held last."""
 
     def __init__(self, threshold: int) -> None:
         self._threshold = threshold
@@ -73,8 +67,6 @@ class _Readings:
 
 
 def resident(pid: int) -> float:
-    """
-    Return the resident memory of a process, in megabytes.
-    """
+    """Return the resident memory of a process, in megabytes."""
     found = re.search(r"^VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
     return int(found[1]) / 1024 if found else math.nan

@@ -1,6 +1,4 @@
-"""
-How long an idle worker takes to notice a job that another process has enqueued. All settings are the defaults.
-"""
+"""How long an idle worker takes to notice a job that another process has enqueued. All settings are the defaults."""
 
 from __future__ import annotations
 
@@ -31,9 +29,7 @@ class _Case(Case):
 
 
 class Pickup:
-    """
-    Milliseconds from the commit's return in the producer to the handler's start.
-    """
+    """Milliseconds from the commit's return in the producer to the handler's start."""
 
     name = "pickup"
     title = "Pickup by an idle worker, default settings"
@@ -51,9 +47,7 @@ class Pickup:
 
 
 def spread(milliseconds: Sequence[float]) -> dict[str, float]:
-    """
-    Return the figures of latencies.
-    """
+    """Return the figures of latencies."""
     return {
         "p50 ms": median(milliseconds),
         "p99 ms": quantiles(milliseconds, n=100, method="inclusive")[-1],
@@ -64,8 +58,8 @@ def spread(milliseconds: Sequence[float]) -> dict[str, float]:
 def measure_waits(
     lab: Lab, contestant: Contestant, count: int, pause: float, slots: int | None = None, steps: int = 1
 ) -> tuple[Sequence[float], float]:
-    """
-    Let a worker run jobs that arrive one by one; return the milliseconds that each waited, and the jobs per second.
+    """Let a worker run jobs that arrive one by one; return the milliseconds that each waited, and the jobs per
+    second.
 
     Args:
         lab: Where.
@@ -90,9 +84,7 @@ def measure_waits(
 
 
 def await_calm(database: Database) -> None:
-    """
-    Wait until the worker is connected and has done what it does at its start.
-    """
+    """Wait until the worker is connected and has done what it does at its start."""
     while not database.sessions():
         time.sleep(0.05)
     time.sleep(CALM)

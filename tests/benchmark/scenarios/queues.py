@@ -1,5 +1,5 @@
-"""
-A backlog run by each queue as fast as it goes: with the best settings of each, and as many jobs as take some seconds.
+"""A backlog run by each queue as fast as it goes: with the best settings of each, and as many jobs as take some
+seconds.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ class _Case(Case):
 
 
 class Queues:
-    """
-    Jobs per second, by processes.
-    """
+    """Jobs per second, by processes."""
 
     name = "queues"
     title = "Drain of a backlog, each queue at its best"

@@ -1,6 +1,4 @@
-"""
-A backlog of which a tenth fails, once: each of these is written as failed with its error, waits, and runs again.
-"""
+"""A backlog of which a tenth fails, once: each of these is written as failed with its error, waits, and runs again."""
 
 from __future__ import annotations
 
@@ -23,9 +21,7 @@ class _Case(Case):
 
 
 class Retries:
-    """
-    Jobs per second, until the last retry is done.
-    """
+    """Jobs per second, until the last retry is done."""
 
     name = "retries"
     title = "Failures, with 0.1 s until the next attempt"

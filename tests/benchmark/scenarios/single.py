@@ -1,6 +1,4 @@
-"""
-Enqueuing jobs one by one, each in a transaction of its own, by one client.
-"""
+"""Enqueuing jobs one by one, each in a transaction of its own, by one client."""
 
 from __future__ import annotations
 
@@ -20,13 +18,11 @@ SECONDS: Final = 1.5
 
 @dataclass(frozen=True)
 class _Case(Case):
-    door: Door = "enqueue"
+    entry_point: Door = "enqueue"
 
 
 class Single:
-    """
-    Jobs per second. Bare SQL has one way only, an INSERT that commits by itself, and the peers have their own.
-    """
+    """Jobs per second. Bare SQL has one way only, an INSERT that commits by itself, and the peers have their own."""
 
     name = "single"
     title = "Single enqueue"
@@ -34,7 +30,7 @@ class Single:
     figures: Sequence[Figure] = (Figure("jobs/s"), Figure("WAL B/job"))
 
     def cases(self) -> Sequence[Case]:
-        return [_Case("queue.enqueue"), _Case("session.add, commit", door="session", peers=False)]
+        return [_Case("queue.enqueue"), _Case("session.add, commit", entry_point="session", peers=False)]
 
     def measure(self, lab: Lab, contestant: Contestant, case: Case, scale: float) -> Mapping[str, float]:
         assert isinstance(case, _Case)
@@ -42,6 +38,6 @@ class Single:
         with lab.database(contestant) as database:
             database.settle_down()
             before = database.wal()
-            took = carry_out(contestant, Order(database.url, count, case.door))
+            took = carry_out(contestant, Order(database.url, count, case.entry_point))
             wal = (database.wal() - before) / count
         return {"jobs/s": count / took["seconds"], "WAL B/job": wal}

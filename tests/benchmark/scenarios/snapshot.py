@@ -1,6 +1,4 @@
-"""
-A drain while somebody holds a snapshot: no row that was changed since can be cleared away.
-"""
+"""A drain while somebody holds a snapshot: no row that was changed since can be cleared away."""
 
 from __future__ import annotations
 
@@ -21,9 +19,7 @@ HELD: Final = Case("a held snapshot", FREE.name)
 
 
 class Snapshot:
-    """
-    What a forgotten transaction costs. Bare SQL walks over the dead rows, and would take minutes.
-    """
+    """What a forgotten transaction costs. Bare SQL walks over the dead rows, and would take minutes."""
 
     name = "snapshot"
     title = "Drain of 300,000 jobs under a held snapshot"
@@ -45,9 +41,7 @@ class Snapshot:
 
 
 def held(database: Database) -> psycopg.Connection[tuple[object, ...]]:
-    """
-    Return a connection whose transaction has taken a snapshot.
-    """
+    """Return a connection whose transaction has taken a snapshot."""
     connection = psycopg.connect(conninfo(database.url))
     connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
     connection.execute("SELECT 1")

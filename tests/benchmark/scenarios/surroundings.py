@@ -1,6 +1,4 @@
-"""
-A drain with something else in the table, against one without: the base of the scenarios that tell what it costs.
-"""
+"""A drain with something else in the table, against one without: the base of the scenarios that tell what it costs."""
 
 from __future__ import annotations
 
@@ -19,17 +17,13 @@ COUNT: Final = 120_000
 
 @dataclass(frozen=True)
 class Surroundings(Case):
-    """
-    What else is in the table, by its kind.
-    """
+    """What else is in the table, by its kind."""
 
     stock: Mapping[Stock, int] = field(default_factory=dict)
 
 
 class Among:
-    """
-    Jobs per second among other rows, and without.
-    """
+    """Jobs per second among other rows, and without."""
 
     figures: Sequence[Figure] = (Figure("jobs/s"),)
     kinds: frozenset[Kind] = frozenset({"async", "loop"})

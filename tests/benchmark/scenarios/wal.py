@@ -1,6 +1,4 @@
-"""
-What a job leaves in the write-ahead log, from the producer's commit to the outcome.
-"""
+"""What a job leaves in the write-ahead log, from the producer's commit to the outcome."""
 
 from __future__ import annotations
 
@@ -19,9 +17,7 @@ COUNT: Final = 120_000
 
 
 class Wal:
-    """
-    Bytes for each job, with the images of whole pages that follow a checkpoint.
-    """
+    """Bytes for each job, with the images of whole pages that follow a checkpoint."""
 
     name = "wal"
     title = "Write-ahead log"

@@ -1,0 +1,1 @@
+"""Listings, statistics, bulk actions and checks, shared by the CLI and the dashboard."""

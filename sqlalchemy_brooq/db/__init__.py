@@ -1,0 +1,1 @@
+"""Database access: engines, connections, the schema check and all SQL statements."""

@@ -1,0 +1,1 @@
+"""A local PostgreSQL server for the demo, development and tests."""

@@ -1,0 +1,1 @@
+"""Enqueue, cancel and replay jobs in the application's transaction."""

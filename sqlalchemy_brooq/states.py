@@ -1,0 +1,173 @@
+"""The states and events of jobs, and the rules for moves between states. Imports the standard library only.
+
+`TRANSITIONS` is the only such list. The SQL statements, the checks in Python, the documentation and the tests use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import StrEnum
+from types import MappingProxyType
+from typing import Final, NamedTuple
+from uuid import UUID
+
+
+class JobState(StrEnum):
+    """The state of a job."""
+
+    PENDING = "pending"
+    """Waits for its first attempt, or was requeued."""
+    PROCESSING = "processing"
+    """Claimed by a worker, which has a lease on it."""
+    FAILED = "failed"
+    """An attempt has failed. The job waits for the next one."""
+    DONE = "done"
+    """The job has succeeded."""
+    DEAD = "dead"
+    """The job has failed, and has no attempts left."""
+    CANCELED = "canceled"
+    """Canceled by its handler, or with `cancel`."""
+
+
+class Event(StrEnum):
+    """What can happen to a job after it was enqueued."""
+
+    CLAIMED = "JobClaimed"
+    DONE = "JobDone"
+    FAILED = "JobFailed"
+    DEAD = "JobDead"
+    CANCELED = "JobCanceled"
+    REQUEUED = "JobRequeued"
+
+
+class LogEvent(StrEnum):
+    """Other events in a worker's log, which don't change the state of a job."""
+
+    WORKER_STARTED = "WorkerStarted"
+    WORKER_STOPPING = "WorkerStopping"
+    WORKER_STOPPED = "WorkerStopped"
+    LEASE_LOST = "LeaseLost"
+    LEASES_EXPIRED = "LeasesExpired"
+    ANSWER_LOST = "AnswerLost"
+    HANDLER_RAISED = "HandlerRaised"
+    ATTEMPT_TIMED_OUT = "AttemptTimedOut"
+    HANDLER_HUNG = "HandlerHung"
+    SLOTS_HUNG = "SlotsHung"
+    HANDLER_ABANDONED = "HandlerAbandoned"
+    DELAY_CUT = "DelayCut"
+    JOB_REFUSED = "JobRefused"
+    OUTCOME_REFUSED = "OutcomeRefused"
+    RESULT_LEFT_OUT = "ResultLeftOut"
+    JOBS_DELETED = "JobsDeleted"
+    ROWS_HELD = "RowsHeld"
+    LOOP_FAILED = "LoopFailed"
+    LOOP_RECOVERED = "LoopRecovered"
+    EVENTS_DROPPED = "EventsDropped"
+    CALLBACK_RAISED = "CallbackRaised"
+
+
+CLAIMABLE: Final = frozenset({JobState.PENDING, JobState.FAILED})
+HELD: Final = frozenset({JobState.PROCESSING})
+TERMINAL: Final = frozenset({JobState.DONE, JobState.DEAD, JobState.CANCELED})
+
+#: event -> (states it may leave, state it enters). There is no other list of moves.
+TRANSITIONS: Final[Mapping[Event, tuple[frozenset[JobState], JobState]]] = MappingProxyType(
+    {
+        Event.CLAIMED: (CLAIMABLE, JobState.PROCESSING),
+        Event.DONE: (HELD, JobState.DONE),
+        Event.FAILED: (HELD, JobState.FAILED),
+        Event.DEAD: (HELD, JobState.DEAD),
+        Event.CANCELED: (CLAIMABLE | HELD, JobState.CANCELED),
+        Event.REQUEUED: (HELD, JobState.PENDING),
+    }
+)
+
+PRIORITIES: Final = range(-2, 3)
+MAX_NAME_LENGTH: Final = 255
+"""The most characters of a topic, and of an idempotency key."""
+MAX_ERROR_LENGTH: Final = 4_000
+"""The most characters of ``last_error``."""
+REPLAY_KEY_PREFIX: Final = "replay:"
+"""The beginning of the idempotency key of a replay. The id of the replayed job follows."""
+CHANNEL: Final = "brooq"
+"""The ``NOTIFY`` channel that wakes workers. Its payload is a topic, or `CANCEL_PREFIX` and the name of a worker."""
+CANCEL_PREFIX: Final = "cancel:"
+"""Begins the notification that one of a worker's jobs was canceled. No topic has a colon."""
+
+
+class Enqueued(NamedTuple):
+    """The result of enqueuing a job."""
+
+    id: UUID
+    """The id of the job's row. If the idempotency key existed already, it is that of the existing job."""
+    created: bool
+    """False if a job with this topic and idempotency key existed already."""
+
+
+class JobEvent(NamedTuple):
+    """An event of a job, as the callbacks of `Queue.on` get it."""
+
+    event: Event
+    """The event. It compares equal to a text such as ``"JobDead"``."""
+    job_id: UUID
+    """The job's ``id``."""
+    topic: str
+    """The job's topic."""
+    attempt: int
+    """The number of the attempt, from 1."""
+    error: str | None = None
+    """The error message, as in ``last_error``; ``None`` if there was no error."""
+
+
+class Lease(NamedTuple):
+    """Which worker holds a job, and until when."""
+
+    worker: str
+    """The worker's name, as it is stored in ``locked_by``."""
+    until: datetime
+    """When the lease expires, by the database's clock, unless it is renewed."""
+
+
+class OutcomeLabel(StrEnum):
+    """How an attempt has ended: the label ``outcome`` of the metric `brooq_settle_total`."""
+
+    DONE = "done"
+    FAILED = "failed"
+    DEAD = "dead"
+    CANCELED = "canceled"
+    PRESERVED = "preserved"
+    REQUEUED = "requeued"
+    LOST = "lost"
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of an attempt, as it is to be written."""
+
+    event: Event
+    delay: timedelta = timedelta(0)
+    """How long a failed job waits before its next attempt."""
+    refund: bool = False
+    """Whether the attempt is subtracted from ``attempts`` again."""
+    error: str | None = None
+    """The new ``last_error``; ``None`` keeps the old one."""
+    result: str | None = None
+    """The handler's return value as JSON text; ``None`` if it is not stored."""
+
+    @property
+    def state(self) -> JobState:
+        """The job's state after this outcome."""
+        return TRANSITIONS[self.event][1]
+
+    @property
+    def label(self) -> OutcomeLabel:
+        """The value of the label ``outcome`` in the metrics."""
+        if self.event is Event.REQUEUED:
+            return OutcomeLabel.REQUEUED
+        return OutcomeLabel.PRESERVED if self.refund else OutcomeLabel(self.state.value)
+
+
+SUCCESS: Final = Outcome(Event.DONE)
+"""The outcome of a job that has succeeded, without a result. Most attempts end with this object."""

@@ -1,0 +1,48 @@
+"""All private names of SQLAlchemy, alembic and Python that we use, since there is no public way.
+
+No other module uses such names. A test checks that they exist in the installed versions, so that a release which
+renames one is noticed here.
+"""
+
+from __future__ import annotations
+
+import atexit
+from collections.abc import Callable
+from typing import Any, Final
+
+from sqlalchemy import Dialect
+from sqlalchemy.orm import Session
+
+INSTANCE_STATE: Final = "_sa_instance_state"
+"""The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
+
+WRAPPED: Final = "_connection"
+"""The attribute of an async dialect's DBAPI connection that has the driver's connection."""
+
+FILTERS: Final = "_object_filters"
+"""The attribute of alembic's `AutogenContext` with the filters that exclude objects from a comparison."""
+
+
+def is_flushing(session: Session) -> bool:
+    """Return whether a flush of *session* is running. Then another flush can't be started."""
+    return session._flushing  # noqa: SLF001 - see above
+
+
+def add_quietly(session: Session, instance: object) -> None:
+    """Add *instance* to *session*, without SQLAlchemy's warning about objects that are added while a flush executes."""
+    session.add(instance, _warn=False)
+
+
+def json_serializer(dialect: Dialect) -> Callable[[Any], str] | None:
+    """Return the ``json_serializer`` of the engine with this *dialect*; ``None`` if it has none."""
+    return getattr(dialect, "_json_serializer", None)
+
+
+def json_deserializer(dialect: Dialect) -> Callable[[Any], Any] | None:
+    """Return the ``json_deserializer`` of the engine with this *dialect*; ``None`` if it has none."""
+    return getattr(dialect, "_json_deserializer", None)
+
+
+def run_exit_functions() -> None:
+    """Call the functions that are registered with `atexit`, as Python does at its end."""
+    atexit._run_exitfuncs()  # noqa: SLF001 - see above

@@ -1,0 +1,29 @@
+"""The engine's logger. It never raises, even if a log handler or filter of the program does.
+
+Otherwise an error while logging could lose a job that was just claimed, or an outcome that was just written.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import traceback
+from typing import Any, Final
+
+
+class SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger that never raises. Exceptions of log handlers and filters are printed to stderr, as `logging` does."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        """Log a message. All other methods, such as `info`, call this one."""
+        if not self.logger.isEnabledFor(level):
+            return
+        try:
+            self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
+        except Exception:  # noqa: BLE001 - the program's, and no reason to drop a job
+            if logging.raiseExceptions:
+                with contextlib.suppress(Exception):  # what was raised may not let itself be printed either
+                    traceback.print_exc()
+
+
+log: Final = SafeLogger(logging.getLogger("sqlalchemy_brooq.worker"))

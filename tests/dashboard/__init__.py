@@ -1,3 +1,0 @@
-"""
-The web application: its API, its pages and who may see them.
-"""

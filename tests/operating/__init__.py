@@ -1,3 +1,0 @@
-"""
-Looking at jobs and changing many of them.
-"""

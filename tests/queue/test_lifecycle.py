@@ -1,0 +1,452 @@
+"""Building, starting, stopping and closing a queue: in every order, and with nothing left over."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from prometheus_client import CollectorRegistry
+from sqlalchemy import URL, Engine, StaticPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker.worker import StopReport
+from tests.support.handlers import outlive_lease
+from tests.support.programs import await_line, program
+from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state, fast_config
+from tests.support.recording import await_statements
+from tests.support.threads import no_thread_called, our_threads
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+
+def clients(engine: Engine, name: str = "%") -> int:
+    """Return how many clients the test's database has; within one transaction the answer would never change."""
+    with engine.connect() as connection:
+        found = connection.execute(
+            text(
+                "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
+                " AND backend_type = 'client backend' AND application_name LIKE :name"
+            ),
+            {"name": name},
+        )
+        return int(found.scalar_one())
+
+
+def test_importing_it_imports_no_driver_and_starts_nothing() -> None:
+    code = """
+        import sys, threading, signal
+        before = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+        import sqlalchemy_brooq
+        assert not {"psycopg", "psycopg2", "asyncpg", "sqlalchemy_brooq.demo"} & sys.modules.keys(), sys.modules.keys()
+        assert threading.active_count() == 1
+        assert before == (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT))
+    """
+    subprocess.run([sys.executable, "-W", "error", "-c", textwrap.dedent(code)], check=True)
+
+
+def test_building_a_queue_touches_no_database_and_starts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUEUE_WORKERS", "7")
+    engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
+    before = threading.active_count()
+
+    queue = brooq.Queue(engine, registry=CollectorRegistry())
+    queue.register("t", lambda claim: None)
+
+    assert queue.config.workers == 2
+    assert queue.health() is None
+    assert threading.active_count() == before
+    queue.close()
+
+
+def test_close_leaves_no_thread_and_no_connection(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
+    add_jobs(engine, *(brooq.Job("plain") for _ in range(20)), *(brooq.Job("async") for _ in range(20)))
+    worker_engine = create_engine(database_url)
+    queue = make_queue(worker_engine)
+
+    @queue.handler("plain")
+    def plain(claim: brooq.Claim) -> None:
+        pass
+
+    @queue.handler("async")
+    async def coroutine(claim: brooq.Claim) -> None:
+        await asyncio.sleep(0)
+
+    with queue:
+        eventually(all_settled(engine))
+        assert our_threads()
+
+    assert our_threads() == set()
+    assert queue.health() is None
+    worker_engine.dispose()
+    eventually(lambda: clients(engine) == 1)
+
+
+def test_stop_gives_back_what_was_claimed_ahead_and_lets_a_running_handler_finish(
+    engine: Engine, make_queue: MakeQueue
+) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(6)))
+    started, leave = threading.Event(), threading.Event()
+
+    def handle(claim: brooq.Claim) -> None:
+        started.set()
+        leave.wait(WAIT_TIMEOUT)
+
+    queue = make_queue(engine, workers=1, prefetch=5)
+    queue.register("t", handle)
+    queue.start()
+    started.wait(WAIT_TIMEOUT)
+    eventually(lambda: count_by_state(engine) == {"processing": 6})
+    with ThreadPoolExecutor(1) as pool:
+        stopping = pool.submit(queue.stop)
+        eventually(lambda: count_by_state(engine) == {"processing": 1, "pending": 5})
+        leave.set()
+
+    assert stopping.result() == StopReport(0, 0)
+    with engine.connect() as connection:
+        rows = connection.execute(text("SELECT state, attempts, requeues FROM job ORDER BY state")).all()
+    assert [tuple(found) for found in rows] == [("done", 1, 0)] + [("pending", 0, 0)] * 5
+
+
+def test_stop_and_close_are_harmless_in_any_order(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    assert queue.stop() is None
+    queue.start()
+    assert queue.stop() is not None
+    assert queue.stop() is None
+    queue.start()
+    queue.close()
+    queue.close()
+    with pytest.raises(brooq.LifecycleError, match="closed"):
+        queue.start()
+
+
+def test_a_worker_has_a_new_identity_at_every_start(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    names = set()
+    for _ in range(3):
+        queue.start()
+        health = queue.health()
+        assert health is not None
+        names.add(health.worker)
+        queue.stop()
+
+    assert len(names) == 3
+    assert all(f":{os.getpid()}:" in name for name in names)
+
+
+def test_starting_twice_is_an_error_and_changes_nothing(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.start()
+
+    with pytest.raises(brooq.LifecycleError, match="running already"):
+        queue.start()
+
+    health = queue.health()
+    assert health is not None
+    assert health.healthy
+
+
+def test_a_missing_table_is_one_clear_error(empty_database_url: URL) -> None:
+    engine = create_engine(empty_database_url)
+    queue = brooq.Queue(engine, fast_config(), registry=CollectorRegistry())
+    queue.register("t", lambda claim: None)
+
+    with pytest.raises(brooq.SchemaMismatch, match="brooq-worker migrate") as caught:
+        queue.start()
+
+    assert "\n" not in str(caught.value)
+    assert our_threads() == set()
+    assert not list(engine.dialect.dispatch.do_connect)  # nothing is left on the consumer's engine
+    queue.close()
+    engine.dispose()
+
+
+@pytest.mark.parametrize("name", ["brooq-loop", "brooq-hooks", "brooq-heartbeat", "brooq-sampler"])
+def test_a_start_that_gets_no_thread_leaves_nothing_behind(
+    database_url: URL, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    engine = create_engine(database_url)
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    queue.on("JobDone", lambda event: None)
+
+    with monkeypatch.context() as patch:
+        no_thread_called(patch, name)
+        with pytest.raises(RuntimeError, match="can't start new thread"):
+            queue.start()
+
+    assert our_threads() == set()
+    assert not list(engine.dialect.dispatch.do_connect)
+    queue.start()
+    assert queue.stop() == StopReport(0, 0)
+    engine.dispose()
+
+
+def test_a_queue_that_is_being_closed_can_not_be_started_meanwhile(engine: Engine, make_queue: MakeQueue) -> None:
+    add_jobs(engine, brooq.Job("t"))
+    started, leave = threading.Event(), threading.Event()
+    queue = make_queue(engine)
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> None:
+        started.set()
+        leave.wait(WAIT_TIMEOUT)
+
+    queue.start()
+    assert started.wait(WAIT_TIMEOUT)
+    with ThreadPoolExecutor(2) as pool:
+        closing = pool.submit(queue.close)
+        eventually(lambda: "closed" in repr(queue))
+        starting = pool.submit(queue.start)
+        leave.set()
+        closing.result(WAIT_TIMEOUT)
+        with pytest.raises(brooq.LifecycleError, match="closed"):
+            starting.result(WAIT_TIMEOUT)
+
+    assert our_threads() == set()
+
+
+def test_only_postgresql_engines_are_taken() -> None:
+    with pytest.raises(TypeError, match="sqlite"):
+        brooq.Queue(create_engine("sqlite://"))
+    with pytest.raises(TypeError, match="not str"):
+        brooq.Queue("postgresql://")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("make", [create_engine, create_async_engine])
+def test_an_engine_that_has_one_connection_for_all_threads_is_refused_at_the_start(
+    database_url: URL, make_queue: MakeQueue, make: Callable[..., Engine | AsyncEngine]
+) -> None:
+    engine = make(database_url, poolclass=StaticPool)
+    queue = make_queue(engine)
+
+    with pytest.raises(brooq.LifecycleError, match="StaticPool gives all threads the same connection"):
+        queue.start()
+
+    assert our_threads() == set()
+
+
+def test_the_workers_own_connections_are_made_like_the_engines(database_url: URL, make_queue: MakeQueue) -> None:
+    engine = create_engine(database_url, connect_args={"application_name": "shop"})
+    connected: list[object] = []
+    event.listen(engine, "connect", lambda connection, record: connected.append(connection))
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+
+    with queue:
+        eventually(lambda: clients(engine, "shop") >= 3)
+
+    assert len(connected) >= 3
+    engine.dispose()
+
+
+def test_handlers_that_take_every_pooled_connection_stop_nothing(database_url: URL, make_queue: MakeQueue) -> None:
+    engine = create_engine(database_url, pool_size=2, max_overflow=0, pool_timeout=0.5)
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
+    together = threading.Barrier(3)
+
+    def handle(claim: brooq.Claim) -> None:
+        with engine.connect() as connection:
+            connection.execute(text("SELECT 1"))
+            together.wait(WAIT_TIMEOUT)
+            outlive_lease(claim, claim.wait)
+
+    observer = create_engine(database_url)
+    queue = make_queue(engine, workers=2, lease=SHORT_LEASE)
+    queue.register("t", handle)
+    queue.start()
+    together.wait(WAIT_TIMEOUT)
+    together.wait(WAIT_TIMEOUT)
+    eventually(all_settled(observer))
+
+    with observer.connect() as connection:
+        rows = connection.execute(text("SELECT state, attempts, requeues FROM job")).all()
+    assert {tuple(found) for found in rows} == {("done", 1, 0)}
+    queue.close()
+    observer.dispose()
+    engine.dispose()
+
+
+# -- event loops
+
+
+def test_inside_a_running_loop_async_handlers_run_in_it(engine: Engine, make_queue: MakeQueue) -> None:
+    add_jobs(engine, brooq.Job("t"))
+    loops: list[object] = []
+
+    async def main() -> None:
+        queue = make_queue(engine)
+
+        @queue.handler("t")
+        async def handle(claim: brooq.Claim) -> None:
+            loops.append(asyncio.get_running_loop())
+
+        async with queue:
+            while not loops:
+                await asyncio.sleep(0.01)
+            with pytest.raises(brooq.LifecycleError, match="astop"):
+                queue.stop()
+        assert loops == [asyncio.get_running_loop()]
+
+    asyncio.run(main())
+    assert count_by_state(engine) == {"done": 1}
+    assert our_threads() == set()
+
+
+def test_a_start_that_is_canceled_leaves_no_worker_behind(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    connecting, go_on = threading.Event(), threading.Event()
+
+    def delay(_connection: object, _record: object) -> None:
+        connecting.set()
+        go_on.wait(WAIT_TIMEOUT)
+
+    async def main() -> None:
+        starting = asyncio.create_task(queue.astart())
+        await asyncio.to_thread(connecting.wait, 30)
+        starting.cancel()
+        await asyncio.sleep(0.1)
+        go_on.set()
+        with pytest.raises(asyncio.CancelledError):
+            await starting
+        await asyncio.to_thread(eventually, lambda: not our_threads())
+
+    event.listen(engine, "connect", delay)
+    asyncio.run(main())
+
+    assert queue.health() is None
+
+
+def test_a_queue_whose_loop_ended_claims_nothing_and_is_not_healthy(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+
+    @queue.handler("t")
+    async def handle(claim: brooq.Claim) -> None: ...
+
+    asyncio.run(queue.astart())  # and nobody awaits astop()
+    add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
+
+    eventually(lambda: (h := queue.health()) is not None and not h.healthy)
+    await_statements(engine, "guard_limit")  # the reaper goes on
+    assert count_by_state(engine) == {"pending": 3}
+    with engine.connect() as connection:
+        assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0
+    queue.stop()
+
+
+def test_an_async_engine_runs_plain_and_async_handlers(
+    engine: Engine, async_engine_url: URL, make_queue: MakeQueue
+) -> None:
+    add_jobs(engine, *(brooq.Job(topic) for topic in ("plain", "async") for _ in range(10)))
+    seen: list[str] = []
+
+    async def main() -> None:
+        async_engine = create_async_engine(async_engine_url)
+        queue = make_queue(async_engine)
+
+        @queue.handler("plain")
+        def plain(claim: brooq.Claim) -> None:
+            seen.append(claim.topic)
+
+        @queue.handler("async")
+        async def coroutine(claim: brooq.Claim) -> None:
+            async with async_engine.connect() as connection:
+                await connection.execute(text("SELECT 1"))
+            seen.append(claim.topic)
+
+        async with queue:
+            while len(seen) < 20:
+                await asyncio.sleep(0.01)
+        await async_engine.dispose()
+
+    asyncio.run(main())
+    assert count_by_state(engine) == {"done": 20}
+
+
+def test_a_handler_that_blocks_its_loop_keeps_its_lease(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, lease=SHORT_LEASE)
+
+    @queue.handler("t")
+    async def handle(claim: brooq.Claim) -> None:
+        outlive_lease(claim, time.sleep)  # the fault itself
+
+    queue.start()
+    eventually(all_settled(engine))
+
+    found = job_row(engine, job_id)
+    assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
+
+
+# -- run()
+
+RUN = """
+    import logging, signal, sys, time
+    import sqlalchemy as sa
+    import sqlalchemy_brooq as brooq
+
+    logging.basicConfig(stream=sys.stdout, level=logging.INFO)
+    queue = brooq.Queue(sa.create_engine(sys.argv[1]), brooq.Config(poll_interval="50ms", shutdown_grace=sys.argv[2]))
+
+    @queue.handler("t")
+    def handle(claim):
+        print("started", flush=True)
+        claim.wait(30)
+
+    before = signal.getsignal(signal.SIGTERM)
+    report = queue.run()
+    assert signal.getsignal(signal.SIGTERM) is before
+    print(report, flush=True)
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_run_gives_interrupted_jobs_back_and_ends(engine: Engine, database_url: URL, number: signal.Signals) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    with program(RUN, database_url, "100ms") as process:
+        await_line(process, "started")
+        process.send_signal(number)
+        out, _ = process.communicate(timeout=WAIT_TIMEOUT)
+
+    assert process.returncode == 0
+    assert "abandoned=0" in out
+    found = job_row(engine, job_id)
+    assert (found["state"], found["attempts"], found["requeues"], found["last_error"]) == ("pending", 0, 0, None)
+
+
+def test_a_second_signal_ends_the_grace_period(engine: Engine, database_url: URL) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    with program(RUN, database_url, "10m") as process:
+        await_line(process, "started")
+        process.send_signal(signal.SIGTERM)
+        await_line(process, "is stopping")
+        process.send_signal(signal.SIGTERM)
+        process.communicate(timeout=WAIT_TIMEOUT)
+
+    assert process.returncode == 0
+    assert job_row(engine, job_id)["state"] == "pending"
+
+
+def test_run_is_for_the_main_thread(engine: Engine, make_queue: MakeQueue) -> None:
+    errors: list[BaseException] = []
+
+    def run() -> None:
+        try:
+            make_queue(engine).run()
+        except brooq.LifecycleError as error:
+            errors.append(error)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    thread.join(WAIT_TIMEOUT)
+
+    assert "main thread" in str(errors[0])

@@ -1,3 +1,0 @@
-"""
-Settings, in code and from the environment.
-"""

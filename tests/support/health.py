@@ -1,0 +1,57 @@
+"""The service surface without a worker: a queue's stand-in, and a client of its server."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field
+from http.client import HTTPConnection
+from typing import NamedTuple
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.telemetry.server import HealthServer
+from sqlalchemy_brooq.worker.service import LoopHealth
+from sqlalchemy_brooq.worker.worker import Health
+
+WELL = LoopHealth("pump", alive=True, failures=0, age=0.25, healthy=True)
+HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, loops=(WELL,), busy=2)
+
+
+@dataclass
+class StandIn:
+    """Stands for a queue: a health of the test's choice, and metrics of its own."""
+
+    config: Config = field(default_factory=Config)
+    metrics: Metrics = field(default_factory=lambda: Metrics(CollectorRegistry()))
+    answer: Health | Exception | None = HEALTHY
+
+    def health(self) -> Health | None:
+        if isinstance(self.answer, Exception):
+            raise self.answer
+        return self.answer
+
+
+class Reply(NamedTuple):
+    status: str
+    headers: dict[str, str]
+    body: bytes
+
+    @property
+    def code(self) -> int:
+        return int(self.status.split()[0])
+
+
+@pytest.fixture
+def served() -> StandIn:
+    return StandIn()
+
+
+def get(server: HealthServer, path: str = "/healthz", method: str = "GET", body: bytes | None = None) -> Reply:
+    connection = HTTPConnection(*server.address, timeout=10)
+    with contextlib.closing(connection):
+        connection.request(method, path, body)
+        response = connection.getresponse()
+        return Reply(f"{response.status} {response.reason}", dict(response.getheaders()), response.read())

@@ -1,0 +1,299 @@
+"""The metrics: their names and labels, what they count, and how queues and processes share them."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.states import OutcomeLabel
+from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
+from sqlalchemy_brooq.worker.events import EventReporter
+from tests.support.commands import RunningWorker, http_get, render_url
+from tests.support.metrics import ages, counted, values
+from tests.support.queues import count_by_state
+from tests.support.waiting import eventually
+
+#: The contract: name, type and labels of every metric.
+CONTRACT = {
+    "brooq_jobs": ("gauge", {"topic", "state"}),
+    "brooq_ready_oldest_age_seconds": ("gauge", {"topic"}),
+    "brooq_enqueued": ("counter", {"topic", "created"}),
+    "brooq_claimed": ("counter", {"topic"}),
+    "brooq_settle": ("counter", {"topic", "outcome"}),
+    "brooq_attempt_duration_seconds": ("summary", {"topic"}),
+    "brooq_requeued": ("counter", {"topic", "reason"}),
+    "brooq_worker_busy": ("gauge", {"topic"}),
+    "brooq_workers": ("gauge", set()),
+    "brooq_hung_workers": ("counter", {"topic"}),
+    "brooq_retention_deleted": ("counter", {"topic"}),
+    "brooq_http_requests": ("counter", {"path", "code"}),
+    "brooq_events_dropped": ("counter", {"event"}),
+}
+
+
+class Commits:
+    """What metrics subscribe to."""
+
+    def __init__(self) -> None:
+        self.callbacks: list[Callable[[Any], object]] = []
+
+    def subscribe(self, callback: Callable[[Any], object]) -> Callable[[], None]:
+        self.callbacks.append(callback)
+        return lambda: self.callbacks.remove(callback)
+
+    def commit(self, **counts: int) -> None:
+        note = SimpleNamespace(counts={("t", name == "created"): count for name, count in counts.items()})
+        for callback in self.callbacks:
+            callback(note)
+
+
+def test_every_metric_has_the_name_the_type_and_the_labels_of_the_contract(registry: CollectorRegistry) -> None:
+    commits = Commits()
+    metrics = Metrics(registry)
+    metrics.count_enqueued(commits.subscribe)
+    commits.commit(created=2)
+    metrics.claimed("t", 2)
+    metrics.settled("t", OutcomeLabel.DONE)
+    metrics.attempted("t", 0.5)
+    metrics.requeued("t", "shutdown", 1)
+    metrics.busy("t", 1)
+    metrics.workers(4)
+    metrics.hung("t")
+    metrics.deleted("t", 7)
+    metrics.requested("/metrics", "200")
+    metrics.event_dropped("JobDone")
+    metrics.watch.show(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
+    metrics.watch.show(SampleKind.READY_AGES, ages(t=1.5))
+
+    found = {
+        family.name: (family.type, {label for sample in family.samples for label in sample.labels})
+        for family in registry.collect()
+    }
+
+    assert found == CONTRACT
+    assert all(family.documentation.endswith(".") for family in registry.collect())
+
+
+def test_two_queues_of_one_registry_count_a_commit_once(registry: CollectorRegistry) -> None:
+    commits = Commits()
+    for _ in range(2):
+        Metrics(registry).count_enqueued(commits.subscribe)
+
+    commits.commit(created=3)
+
+    assert values(registry, "brooq_enqueued_total") == {("t", "true"): 3}
+
+
+def test_counters_count_what_they_are_told(registry: CollectorRegistry) -> None:
+    metrics = Metrics(registry)
+    commits = Commits()
+    metrics.count_enqueued(commits.subscribe)
+    commits.commit(created=2, existing=1)
+    metrics.claimed("t", 2)
+    metrics.claimed("u", 3)
+    metrics.settled("t", OutcomeLabel.PRESERVED)
+    metrics.settled("t", OutcomeLabel.LOST)
+    metrics.requeued("t", "lease_expired", 5)
+    metrics.attempted("t", 0.5)
+    metrics.attempted("t", 1.0)
+    metrics.busy("t", 1)
+    metrics.busy("t", 1)
+    metrics.busy("t", -1)
+
+    assert values(registry, "brooq_enqueued_total") == {("t", "true"): 2, ("t", "false"): 1}
+    assert values(registry, "brooq_claimed_total") == {("t",): 2, ("u",): 3}
+    assert values(registry, "brooq_settle_total") == {("t", "preserved"): 1, ("t", "lost"): 1}
+    assert values(registry, "brooq_requeued_total") == {("t", "lease_expired"): 5}
+    assert values(registry, "brooq_attempt_duration_seconds_count") == {("t",): 2}
+    assert values(registry, "brooq_attempt_duration_seconds_sum") == {("t",): 1.5}
+    assert values(registry, "brooq_worker_busy") == {("t",): 1}
+
+
+def test_several_queues_on_one_registry_share_its_metrics(registry: CollectorRegistry) -> None:
+    one, other = Metrics(registry), Metrics(registry)
+
+    one.claimed("t", 1)
+    other.claimed("t", 2)
+    one.workers(4)
+    other.workers(3)
+    one.workers(-4)
+
+    assert values(registry, "brooq_claimed_total") == {("t",): 3}
+    assert values(registry, "brooq_workers") == {(): 3}
+
+
+def test_queues_on_two_registries_share_nothing(registry: CollectorRegistry) -> None:
+    elsewhere = CollectorRegistry()
+    Metrics(registry).claimed("t", 1)
+    Metrics(elsewhere).claimed("t", 2)
+
+    assert values(registry, "brooq_claimed_total") == {("t",): 1}
+    assert values(elsewhere, "brooq_claimed_total") == {("t",): 2}
+
+
+def test_the_global_registry_is_the_default() -> None:
+    assert Metrics().registry is REGISTRY
+    assert Metrics().registry is REGISTRY
+
+
+def test_queues_built_at_once_on_many_threads_find_one_set_of_metrics(registry: CollectorRegistry) -> None:
+    together = threading.Barrier(8)
+    built: list[Metrics] = []
+
+    def build() -> None:
+        together.wait()
+        built.append(Metrics(registry))
+        built[-1].claimed("t", 1)
+
+    threads = [threading.Thread(target=build) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+    assert len(built) == 8
+    assert values(registry, "brooq_claimed_total") == {("t",): 8}
+
+
+def test_a_registry_that_nobody_holds_any_more_is_let_go() -> None:
+    registry = CollectorRegistry()
+    metrics = Metrics(registry)
+    metrics.claimed("t", 1)
+    left = weakref.ref(registry)
+
+    del registry, metrics
+    gc.collect()
+
+    assert left() is None
+
+
+def test_a_queue_that_nobody_holds_any_more_takes_its_samples_with_it(registry: CollectorRegistry) -> None:
+    metrics = Metrics(registry)
+    metrics.watch.show(SampleKind.READY_AGES, ages(t=3))
+    assert values(registry, "brooq_ready_oldest_age_seconds") == {("t",): 3}
+
+    del metrics
+    gc.collect()
+
+    assert values(registry, "brooq_ready_oldest_age_seconds") == {}
+
+
+def test_any_topic_that_plain_sql_can_write_is_valid_exposition(
+    registry: CollectorRegistry, watching: Callable[[], SampleCache]
+) -> None:
+    hostile = ['a"b', "back\\slash", "line\nbreak", "ünï", "{}", ""]
+    watching().show(SampleKind.READY_AGES, Sample("db", {(topic,): 1.0 for topic in hostile}))
+
+    families = text_string_to_metric_families(generate_latest(registry).decode())
+
+    assert {sample.labels["topic"] for family in families for sample in family.samples} == set(hostile)
+
+
+def test_counters_of_served_topics_begin_at_0(registry: CollectorRegistry) -> None:
+    Metrics(registry).serve(["t"])
+
+    outcomes = values(registry, "brooq_settle_total")
+    assert outcomes == {("t", label): 0.0 for label in OutcomeLabel if label is not OutcomeLabel.REQUEUED}
+    assert values(registry, "brooq_claimed_total") == {("t",): 0.0}
+    assert ("t", "lease_expired") in values(registry, "brooq_requeued_total")
+
+
+def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
+    engine: Engine, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    program = (
+        "import os, sqlalchemy as sa, sqlalchemy_brooq as brooq\n"
+        "queue = brooq.Queue(sa.create_engine(os.environ['SHOP_URL']), brooq.Config(poll_interval='50ms'))\n"
+        "queue.register('t', lambda claim: None)\n"
+    )
+    url, shared = render_url(engine.url), str(tmp_path_factory.mktemp("shared"))
+    folders = [tmp_path / "one", tmp_path / "two"]
+    for directory in folders:
+        directory.mkdir()
+        (directory / "shop.py").write_text(program)
+    with Session(engine) as session, session.begin():
+        session.add_all([*(Job("t") for _ in range(20)), *(Job("elsewhere") for _ in range(3))])
+    in_table = 'brooq_jobs{state="pending",topic="elsewhere"} 3.0'
+    totals = {
+        in_table,
+        "brooq_workers 4.0",
+        'brooq_claimed_total{topic="t"} 20.0',
+        'brooq_settle_total{outcome="done",topic="t"} 20.0',
+    }
+
+    with (
+        RunningWorker("shop:queue", cwd=folders[0], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as one,
+        RunningWorker("shop:queue", cwd=folders[1], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as two,
+    ):
+        eventually(lambda: count_by_state(engine) == {"done": 20, "pending": 3})
+        for worker in (one, two):
+            metrics = worker.url("/metrics")
+            eventually(lambda at=metrics: totals <= set(http_get(at)[1].splitlines()))  # type: ignore[misc]
+            lines = http_get(metrics)[1].splitlines()
+            assert [lines.count(line) for line in totals] == [1] * 4
+            assert [line for line in lines if "elsewhere" in line and "pending" in line] == [in_table]
+        one.end()
+        assert "brooq_workers 2.0" in http_get(two.url("/metrics"))[1]
+        two.end()
+
+
+def test_what_was_counted_and_what_was_sampled_can_be_asked_for_apart() -> None:
+    metrics = Metrics(CollectorRegistry())
+    metrics.watch.show(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
+    metrics.claimed("t", 3)
+    scrapes: list[None] = []
+    metrics.watch.on_scrape = lambda: scrapes.append(None)
+
+    counted = {family.name for family in metrics.counted()}
+    sampled = {family.name for family in metrics.sampled()}
+
+    assert "brooq_claimed" in counted
+    assert sampled == {"brooq_jobs", "brooq_ready_oldest_age_seconds"}
+    assert not counted & sampled
+    assert len(scrapes) == 1
+    assert metrics.registry.get_sample_value("brooq_ready_oldest_age_seconds", {"topic": "t"}) == 2.5
+
+
+def test_a_handler_never_counts_as_ended_before_it_has_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+    metrics = Metrics(CollectorRegistry())
+    reporter, claim = EventReporter(metrics), cast("Claim", SimpleNamespace(topic="t"))
+    lowest, now = 0, 0
+
+    def busy(_topic: str, change: int) -> None:
+        nonlocal lowest, now
+        now += change
+        lowest = min(lowest, now)
+
+    def work() -> None:
+        for _ in range(20_000):
+            reporter.began([claim])
+            reporter.attempted(claim, 0.0)
+
+    monkeypatch.setattr(metrics, "busy", busy)
+    worker = threading.Thread(target=work)
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        worker.start()
+        while worker.is_alive():
+            reporter.flush()
+    finally:
+        sys.setswitchinterval(interval)
+        worker.join()
+    reporter.flush()
+
+    assert (lowest, now) == (0, 0)

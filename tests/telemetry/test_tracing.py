@@ -1,0 +1,325 @@
+"""OpenTelemetry: the span that enqueues a job is linked to by the spans of its attempts, and tracing never breaks a
+job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import (
+    StatusCode,
+    get_current_span,
+)
+from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from tests.support.doc_pages import read_table
+from tests.support.processes import ROOT
+from tests.support.queues import MakeQueue, all_settled
+from tests.support.recording import committed_jobs
+from tests.support.spans import Caller, attempts, attributes, links
+from tests.support.sync_async import MakeHarness, QueueHarness
+from tests.support.waiting import eventually
+
+PAGE = ROOT / "docs/how-to/tracing.md"
+
+
+KINDS = pytest.mark.parametrize("kind", ["ordinary", "transactional"])
+
+
+def body(kind: str, work: Any) -> Any:
+    return work if kind == "ordinary" else lambda claim, _session: work(claim)
+
+
+@KINDS
+def test_an_attempt_has_a_span_that_is_current_in_its_handler_and_links_to_the_enqueuing_one(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, caller: Caller, kind: str
+) -> None:
+    seen: list[int] = []
+    harness = make_harness()
+    getattr(harness, kind)("mail", body(kind, lambda _: seen.append(get_current_span().get_span_context().span_id)))
+    with Session(harness.engine) as session, session.begin(), caller:
+        job_id = brooq.enqueue(session, Job("mail")).id
+    harness.start()
+    eventually(all_settled(harness.engine))
+
+    (span,) = eventually(lambda: attempts(exporter))
+    assert span.name == "process mail"
+    assert span.context is not None
+    assert seen == [span.context.span_id]
+    assert caller.context is not None
+    assert span.context.trace_id != caller.context.trace_id
+    assert span.parent is None
+    assert links(span) == [caller.traceparent[3:-3]]
+    assert span.status.status_code is StatusCode.UNSET
+    assert span.events == ()
+    assert attributes(span) == {
+        "messaging.system": "brooq",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": "mail",
+        "messaging.message.id": str(job_id),
+        "brooq.attempt": 1,
+        "brooq.outcome": "done",
+    }
+
+
+@KINDS
+def test_each_attempt_has_a_span_of_its_own_and_a_failed_one_says_why(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, caller: Caller, kind: str
+) -> None:
+    def work(claim: brooq.Claim) -> None:
+        if claim.attempt == 1:
+            raise LookupError("no such: order")
+
+    harness = make_harness()
+    getattr(harness, kind)("t", body(kind, work))
+    with Session(harness.engine) as session, session.begin(), caller:
+        brooq.enqueue(session, Job("t"))
+    harness.start()
+    eventually(lambda: len(attempts(exporter)) == 2)
+
+    failed, done = attempts(exporter)
+    assert links(failed) == links(done) == [caller.traceparent[3:-3]]
+    assert [attributes(span)["brooq.attempt"] for span in (failed, done)] == [1, 2]
+    assert attributes(done)["brooq.outcome"] == "done"
+    assert attributes(failed)["brooq.outcome"] == "failed"
+    assert attributes(failed)["error.type"] == "LookupError"
+    assert failed.status.status_code is StatusCode.ERROR
+    assert failed.status.description == "LookupError: no such: order"
+    (happened,) = failed.events
+    raised = dict(happened.attributes or {})
+    assert happened.name == "exception"
+    assert "in work" in str(raised.pop("exception.stacktrace"))
+    assert raised == {"exception.type": "LookupError", "exception.message": "no such: order"}
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome", "is_error"),
+    [
+        (brooq.CancelJob("enough"), "canceled", False),
+        (brooq.PreserveAttempt("later"), "preserved", True),
+        (brooq.RetryLater(timedelta(hours=1)), "failed", True),
+        (SystemExit(2), "failed", True),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_span_tells_the_outcome(
+    make_harness: MakeHarness,
+    exporter: InMemorySpanExporter,
+    provider: Any,
+    error: BaseException,
+    outcome: str,
+    is_error: bool,
+) -> None:
+    def work(_: brooq.Claim) -> None:
+        raise error
+
+    harness = make_harness(backoff_base="1h", backoff_max="1h")
+    harness.ordinary("t", work)
+    harness.add(Job("t"))
+    harness.start()
+    (span,) = eventually(lambda: attempts(exporter))
+
+    assert attributes(span)["brooq.outcome"] == outcome
+    assert (span.status.status_code is StatusCode.ERROR) is is_error
+
+
+@KINDS
+def test_an_interrupted_attempts_span_names_the_cause(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any, kind: str
+) -> None:
+    harness = make_harness(max_attempts=1)
+    options = {"attempt_timeout": "50ms"}
+    getattr(harness, kind)("t", body(kind, lambda claim: until_interrupted(harness, claim)), **options)
+    harness.add(Job("t"))
+    harness.start()
+    (span,) = eventually(lambda: attempts(exporter))
+
+    assert attributes(span)["brooq.outcome"] == "dead"
+    assert attributes(span)["error.type"] == "AttemptTimeout"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_attempt_that_is_given_back_at_a_shutdown_is_no_failure(
+    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: Any, is_async: bool
+) -> None:
+    running = threading.Event()
+
+    def plain(claim: brooq.Claim) -> None:
+        running.set()
+        claim.wait(60)
+
+    async def in_loop(_: brooq.Claim) -> None:
+        running.set()
+        await asyncio.sleep(60)
+
+    queue = make_queue(engine, shutdown_grace="0")
+    queue.register("t", in_loop if is_async else plain)
+    queue.enqueue(Job("t"))
+    queue.start()
+    eventually(running.is_set)
+    queue.stop()
+
+    (span,) = attempts(exporter)
+    assert attributes(span)["brooq.outcome"] == "requeued"
+    assert span.status.status_code is StatusCode.UNSET
+
+
+def until_interrupted(harness: QueueHarness, claim: brooq.Claim) -> None:
+    eventually(lambda: claim.interrupted)
+    claim.check()
+
+
+def test_the_surroundings_of_a_handler_are_part_of_its_span(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
+) -> None:
+    seen: list[int] = []
+
+    @contextmanager
+    def around() -> Iterator[None]:
+        seen.append(get_current_span().get_span_context().span_id)
+        yield
+        raise LookupError
+
+    harness = make_harness(max_attempts=1, queue_options={"around": around})
+    harness.ordinary("t", lambda _: None)
+    harness.add(Job("t"))
+    harness.start()
+    (span,) = eventually(lambda: attempts(exporter))
+
+    assert span.context is not None
+    assert seen == [span.context.span_id]
+    assert attributes(span)["error.type"] == "LookupError"
+    assert sorted(attributes(span)) == sorted(name.strip("`") for name, _ in read_table(PAGE, "Attribute"))
+
+
+def test_a_span_has_no_values_of_a_database_error(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
+) -> None:
+    secret = str(uuid4())
+
+    def work(_: brooq.Claim, session: Session) -> None:
+        session.execute(text("INSERT INTO note VALUES (7, :secret), (7, :secret)"), {"secret": secret})
+
+    harness = make_harness(max_attempts=1)
+    harness.transactional("t", work)
+    harness.add(Job("t"))
+    harness.start()
+    (span,) = eventually(lambda: attempts(exporter))
+
+    assert attributes(span)["brooq.outcome"] == "dead"
+    assert attributes(span)["error.type"] == "IntegrityError"
+    assert secret not in span.to_json()
+    assert "(7)" not in span.to_json()
+
+
+@KINDS
+def test_a_claim_that_is_lost_is_no_failure_of_its_span(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any, kind: str
+) -> None:
+    def work(claim: brooq.Claim) -> None:
+        with Session(harness.engine) as session, session.begin():
+            brooq.cancel(session, claim.id)
+        if kind == "ordinary":
+            claim.chain(Job("never"))  # settles in a transaction of its own
+
+    harness = make_harness()
+    getattr(harness, kind)("t", body(kind, work))
+    harness.add(Job("t"))
+    harness.start()
+    (span,) = eventually(lambda: attempts(exporter))
+
+    assert attributes(span)["brooq.outcome"] == "lost"
+    assert span.status.status_code is StatusCode.UNSET
+
+
+def test_a_commit_that_fails_is_the_spans_failure(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
+) -> None:
+    def work(_: brooq.Claim, session: Session) -> None:
+        session.execute(text("INSERT INTO once VALUES (1), (1)"))
+
+    harness = make_harness(max_attempts=1)
+    with harness.engine.begin() as connection:
+        connection.execute(text("CREATE TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
+    harness.transactional("t", work)
+    harness.add(Job("t"))
+    harness.start()
+    (span,) = eventually(lambda: attempts(exporter))
+
+    assert attributes(span)["brooq.outcome"] == "dead"
+    (happened,) = span.events
+    assert "exception.stacktrace" in dict(happened.attributes or {})
+
+
+@KINDS
+def test_a_chained_job_links_to_the_attempt_that_chained_it(
+    make_harness: MakeHarness, exporter: InMemorySpanExporter, caller: Caller, kind: str
+) -> None:
+    harness = make_harness()
+    getattr(harness, kind)(
+        "first", body(kind, lambda claim: claim.chain(Job("second"), Job("third", idempotency_key="k")))
+    )
+    harness.ordinary("second", lambda _: None)
+    harness.ordinary("third", lambda _: None)
+    with Session(harness.engine) as session, session.begin(), caller:
+        first = brooq.enqueue(session, Job("first")).id
+    harness.start()
+    eventually(lambda: len(attempts(exporter)) == 3)
+
+    spans = {span.name: span for span in attempts(exporter)}
+    context = spans["process first"].context
+    assert context is not None
+    for name in ("process second", "process third"):
+        assert links(spans[name]) == [f"{context.trace_id:032x}-{context.span_id:016x}"]
+    assert {job.meta.get("chained_by") for job in committed_jobs(harness.engine)} == {None, str(first)}
+
+
+def test_a_span_ends_with_its_attempt_and_the_next_one_in_its_slot_knows_nothing_of_it(
+    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: TracerProvider
+) -> None:
+    queue = make_queue(engine, workers=1, prefetch=5)
+    current: list[int] = []
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> None:
+        current.append(get_current_span().get_span_context().span_id)
+        # Entered and never left, as careless code does.
+        provider.get_tracer("test").start_as_current_span("left open").__enter__()
+
+    with engine.begin() as connection:
+        brooq.enqueue_many(connection, [Job("t") for _ in range(6)])
+    with Caller(provider):  # which the handlers inherit, as all that is in the context at the start
+        queue.start()
+    eventually(all_settled(engine))
+    queue.close()
+
+    assert [span.context.span_id for span in attempts(exporter) if span.context] == current
+    assert all(span.parent is None for span in attempts(exporter))
+
+
+def test_while_tracing_is_off_a_handler_has_no_span(
+    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, caller: Caller
+) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    with caller:
+        queue.enqueue(Job("t"))
+    brooq.tracing.disable()
+    queue.start()
+    eventually(all_settled(engine))
+    queue.close()
+
+    assert attempts(exporter) == []

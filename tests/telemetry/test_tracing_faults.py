@@ -1,0 +1,225 @@
+"""Tracing that is wrong, broken, sampled out or not there breaks no job."""
+
+from __future__ import annotations
+
+import json
+import logging
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
+from opentelemetry.trace import (
+    INVALID_SPAN_CONTEXT,
+    NonRecordingSpan,
+    NoOpTracer,
+    NoOpTracerProvider,
+    Span,
+    Tracer,
+    get_current_span,
+)
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.telemetry.spans import FORMAT
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.recording import committed_jobs
+from tests.support.spans import SPAN, TRACE, TRACEPARENT, attempts, insert, links
+from tests.support.sync_async import MakeHarness
+from tests.support.waiting import eventually
+
+
+@pytest.mark.parametrize(
+    "noted",
+    [
+        "1",
+        "[]",
+        "null",
+        "{}",
+        '{"traceparent": 1}',
+        '{"traceparent": null}',
+        '{"traceparent": ["00"]}',
+        '{"traceparent": "00-zz-zz-01"}',
+        f'{{"traceparent": "00-{"0" * 32}-{SPAN}-01"}}',
+        json.dumps({"traceparent": "0" * 100_000, "tracestate": "=" * 10_000}),
+        f'{{"traceparent": {"9" * 5_000}}}',
+        "[" * 6_000 + "]" * 6_000,
+    ],
+    ids=range(12),
+)
+def test_what_names_no_span_is_no_link(
+    engine: Engine,
+    make_queue: MakeQueue,
+    exporter: InMemorySpanExporter,
+    provider: Any,
+    caplog: pytest.LogCaptureFixture,
+    noted: str,
+) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    insert(engine, "t", noted)
+    queue.start()
+    eventually(all_settled(engine))
+    queue.close()
+
+    (span,) = attempts(exporter)
+    assert links(span) == []
+    assert [line for line in caplog.records if line.levelno >= logging.WARNING and "brooq" in line.name] == []
+
+
+def test_plain_sql_can_name_a_span(
+    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: Any
+) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    insert(engine, "t", json.dumps({"traceparent": TRACEPARENT, "tracestate": "!"}))
+    queue.start()
+    eventually(all_settled(engine))
+    queue.close()
+
+    assert [links(span) for span in attempts(exporter)] == [[f"{TRACE}-{SPAN}"]]
+
+
+class BrokenAtStart(NoOpTracer):
+    def start_span(self, *_: Any, **__: Any) -> Span:
+        raise RuntimeError("no start")
+
+
+class BrokenAtEnd(NoOpTracer):
+    def start_span(self, *_: Any, **__: Any) -> Span:
+        return EndlessSpan(INVALID_SPAN_CONTEXT)
+
+
+class EndlessSpan(NonRecordingSpan):
+    def end(self, *_: Any, **__: Any) -> None:
+        raise RuntimeError("no end")
+
+
+class BrokenProvider(NoOpTracerProvider):
+    """Has a tracer that raises. The SDK can't stand for it: its newer versions catch what their own parts raise."""
+
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+
+    def get_tracer(self, *_: Any, **__: Any) -> Tracer:
+        return self._tracer
+
+
+@pytest.mark.parametrize("tracer", [BrokenAtStart, BrokenAtEnd])
+def test_tracing_that_fails_breaks_no_job_and_is_logged_once(
+    make_harness: MakeHarness, tracer: type[Tracer], caplog: pytest.LogCaptureFixture
+) -> None:
+    brooq.tracing.enable(BrokenProvider(tracer()))
+    try:
+        harness = make_harness()
+        harness.ordinary("t", lambda _: None)
+        harness.transactional("u", lambda *_: None)
+        for topic in "ttuu":
+            harness.add(Job(topic))
+        harness.start()
+        eventually(all_settled(harness.engine))
+    finally:
+        brooq.tracing.disable()
+
+    assert {job.state for job in committed_jobs(harness.engine)} == {"done"}
+    assert [record.getMessage()[:20] for record in caplog.records if record.levelno >= logging.WARNING] == [
+        "OpenTelemetry raised"
+    ]
+
+
+def test_an_attempt_that_is_not_sampled_runs_as_ever(
+    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter
+) -> None:
+    provider = TracerProvider(sampler=ALWAYS_OFF, shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    brooq.tracing.enable(provider)
+    try:
+        queue = make_queue(engine)
+        queue.register("t", lambda claim: claim.chain(Job("u")))
+        queue.register("u", lambda claim: None)
+        queue.enqueue(Job("t"))
+        queue.start()
+        eventually(lambda: len(committed_jobs(engine)) == 2 and all_settled(engine)())
+        queue.close()
+    finally:
+        brooq.tracing.disable()
+
+    assert exporter.get_finished_spans() == ()
+    noted = get_current_span(FORMAT.extract(committed_jobs(engine)[1].meta)).get_span_context()
+    assert noted.is_valid
+    assert not noted.trace_flags.sampled
+
+
+def test_nothing_of_opentelemetry_is_imported_until_it_is_enabled() -> None:
+    script = (
+        "import sys, sqlalchemy_brooq as brooq\n"
+        "assert not [name for name in sys.modules if name.startswith('opentelemetry')]\n"
+        "brooq.tracing.enable()\n"
+        "assert 'opentelemetry.trace' in sys.modules and not any('.sdk' in n for n in sys.modules if 'opentel' in n)\n"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_without_opentelemetry_enabling_it_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in sys.modules if name.startswith("opentelemetry")]:
+        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.delitem(sys.modules, "sqlalchemy_brooq.telemetry.spans", raising=False)
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+
+    with pytest.raises(ImportError, match=r"sqlalchemy-brooq\[otel\]"):
+        brooq.tracing.enable()
+
+    assert brooq.tracing.active is None
+
+
+def test_enabling_without_a_provider_takes_the_global_one_also_if_that_is_set_later(
+    engine: Engine,
+    make_queue: MakeQueue,
+    exporter: InMemorySpanExporter,
+    provider: TracerProvider,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    brooq.tracing.enable()
+    monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", provider)
+    add_jobs(engine, Job("t"))
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    queue.start()
+
+    eventually(all_settled(engine))
+    queue.close()
+    assert len(attempts(exporter)) == 1
+
+
+class SwitchedOffMeanwhile:
+    """The switch, as another thread turns it off after each look at it that found it on."""
+
+    def __init__(self) -> None:
+        self._is_on = True
+
+    @property
+    def active(self) -> Any:
+        was_on, self._is_on = self._is_on, not self._is_on
+        return brooq.tracing.active if was_on else None
+
+
+@pytest.mark.parametrize("module", ["unit_of_work", "bulk", "worker.running"])
+def test_tracing_that_is_switched_off_meanwhile_breaks_nothing(
+    engine: Engine, make_queue: MakeQueue, provider: TracerProvider, monkeypatch: pytest.MonkeyPatch, module: str
+) -> None:
+    monkeypatch.setattr(f"sqlalchemy_brooq.{module}.tracing", SwitchedOffMeanwhile())
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    with Session(engine) as session, session.begin():
+        session.add(Job("t"))
+        brooq.enqueue_many(session, [Job("t") for _ in range(3)])
+    queue.start()
+
+    eventually(all_settled(engine))
+    assert [(found.state, found.attempts) for found in committed_jobs(engine)] == [("done", 1)] * 4

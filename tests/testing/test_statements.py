@@ -1,0 +1,103 @@
+"""What the testing kit's own statements write, and which rows they leave alone."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy import Engine, text
+
+from sqlalchemy_brooq.db.sql import testing as statements
+from tests.support.rows import insert_jobs
+from tests.support.waiting import job_row
+
+HOUR = timedelta(hours=1)
+INSTANT = timedelta(microseconds=1)
+REFERRED_TO = text("SELECT id FROM job FOR KEY SHARE")
+"""The lock that the check of a foreign key takes."""
+
+
+def execute(engine: Engine, statement: Any, **parameters: Any) -> None:
+    with engine.begin() as connection:
+        connection.execute(statement, parameters)
+
+
+def test_one_lease_expires_and_no_other(engine: Engine) -> None:
+    running, other = insert_jobs(engine, "processing", count=2)
+    (done,) = insert_jobs(engine, "done")
+    before = {id_: job_row(engine, id_) for id_ in (running, other, done)}
+
+    for id_ in (running, done):
+        execute(engine, statements.expire(), job_id=id_)
+
+    after = job_row(engine, running)
+    assert after["locked_until"] == after["updated_at"] - INSTANT
+    assert {id_: job_row(engine, id_) for id_ in (other, done)} == {id_: before[id_] for id_ in (other, done)}
+
+
+def test_all_times_move_but_the_one_that_tells_a_claim_from_others(engine: Engine) -> None:
+    ids = [*insert_jobs(engine, "processing"), *insert_jobs(engine, "done"), *insert_jobs(engine, "pending")]
+    before = {id_: job_row(engine, id_) for id_ in ids}
+    with engine.begin() as other:
+        other.execute(REFERRED_TO)
+        execute(engine, statements.advance(), by=HOUR)
+
+    for id_ in ids:
+        old, new = before[id_], job_row(engine, id_)
+        for name in ("available_at", "created_at", "updated_at"):
+            assert new[name] == old[name] - HOUR
+        if old["state"] == "processing":
+            assert new["claimed_at"] == old["claimed_at"]
+            assert new["locked_until"] == old["locked_until"] - HOUR - INSTANT
+        if old["state"] == "done":
+            assert new["claimed_at"] == old["claimed_at"] - HOUR
+
+
+def test_ready_jobs_of_other_topics_are_counted(engine: Engine) -> None:
+    for topic in ("c", "a", "b", "served"):
+        for state in ("pending", "failed", "processing", "done"):
+            insert_jobs(engine, state, topic=topic)
+        insert_jobs(engine, "pending", topic=topic, available_at="now() + interval '1 h'")
+
+    with engine.connect() as connection:
+        assert connection.execute(statements.unserved(), {"served": ["served", "x"]}).all() == [
+            ("a", 2),
+            ("b", 2),
+            ("c", 2),
+        ]
+
+
+def test_what_was_written_is_known_in_whatever_way(engine: Engine) -> None:
+    tables = ("b_inserted", "a_updated", "c_deleted", "only_read")
+    with engine.begin() as connection:
+        for name in tables:
+            connection.execute(text(f"CREATE TABLE {name} (n int)"))
+            connection.execute(text(f"INSERT INTO {name} VALUES (1)"))
+    engine.dispose()  # a session remembers for a moment what it wrote before
+
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO b_inserted VALUES (2)"))
+        connection.execute(text("UPDATE a_updated SET n = 2"))
+        connection.execute(text("DELETE FROM c_deleted"))
+        connection.execute(text("SELECT * FROM only_read"))
+
+        found = connection.execute(statements.written_tables()).all()
+
+    assert found == [("public", "a_updated"), ("public", "b_inserted"), ("public", "c_deleted")]
+
+
+def test_a_table_is_read_in_its_schema(engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("CREATE SCHEMA tenant CREATE TABLE note (n int)"))
+        connection.execute(text("CREATE TABLE note (n int)"))
+        connection.execute(text("INSERT INTO tenant.note VALUES (5)"))
+
+        assert connection.scalars(statements.contents("tenant", "note")).all() == ['{"n": 5}']
+
+
+def test_the_clock_tells_the_transactions_time_and_the_moment(engine: Engine) -> None:
+    with engine.begin() as connection:
+        began, first = connection.execute(statements.clock()).one()
+        began_too, second = connection.execute(statements.clock()).one()
+
+    assert began == began_too <= first < second

@@ -1,0 +1,323 @@
+"""One table of handlers, run by the testing kit and by a worker: the rows that they leave are the same."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection, text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, lose_lease, rolled_back, run_job
+from tests.support.handler_cases import UNREADABLE, WAYS
+from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
+from tests.support.transaction_cases import CASES, TAKEN
+from tests.support.waiting import eventually
+
+SLOW: dict[str, Any] = {"backoff_base": "1h", "backoff_max": "2h", "max_attempts": 2}
+"""So slow that what failed once stays as it is."""
+
+
+def loads(value: str) -> Any:
+    if value == UNREADABLE:
+        raise ValueError("it can't be read")
+    return json.loads(value)
+
+
+def topic_of(n: int) -> str:
+    return f"way.{n}"
+
+
+def register(harness: QueueHarness) -> None:
+    for n, way in enumerate(WAYS.values()):
+        way.register(harness, topic_of(n), n)
+    for n, case in enumerate(CASES.values()):
+        harness.transactional(f"case.{n}", _handler(case.deed, 10_000 + n))
+    harness.ordinary("chained", lambda claim: None)
+    harness.ordinary("abandoned", lambda claim: claim.requeues, keep_result=True)
+    harness.ordinary("poisonous", lambda claim: None, max_requeues=1)
+
+
+def _handler(deed: Callable[[Session], Any], n: int) -> Callable[[brooq.Claim, Session], None]:
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        write_effect(session, n)
+        deed(session)
+
+    return handle
+
+
+def enqueue(session: Session) -> None:
+    """Enqueue every way's jobs, and two that a worker left behind that is gone."""
+    session.execute(text("INSERT INTO note VALUES (:n)"), {"n": TAKEN})
+    session.add_all(job for n, way in enumerate(WAYS.values()) for job in way.jobs(topic_of(n)))
+    session.add_all(Job(f"case.{n}") for n in range(len(CASES)))
+    session.add_all([Job("abandoned"), Job("poisonous")])
+    session.flush()
+    gone = "state = 'processing', attempts = 1, locked_by = 'gone', claimed_at = now() - interval '1h'"
+    session.execute(
+        text(f"UPDATE job SET {gone}, locked_until = now() - interval '1s' WHERE topic IN ('abandoned', 'poisonous')")
+    )
+    session.execute(text("UPDATE job SET attempts = 2, requeues = 1 WHERE topic = 'poisonous'"))
+
+
+ROWS = text("""
+    SELECT topic, payload, state, attempts, requeues, priority, last_error, result, idempotency_key, created_at,
+        claimed_at, locked_by, locked_until, available_at, updated_at, available_at <= updated_at AS was_due,
+        (SELECT topic FROM job chainer WHERE chainer.id::text = job.meta ->> 'chained_by') AS chained_by
+    FROM job ORDER BY topic, payload, id
+""")
+
+
+def rows(connection: Connection | Session) -> list[dict[str, Any]]:
+    """Return every job's row, without what differs from one run to the next."""
+    return [dict(_comparable(row)) for row in connection.execute(ROWS)]
+
+
+def _comparable(row: Any) -> Iterator[tuple[str, Any]]:
+    for name, value in row._mapping.items():
+        if name in {"claimed_at", "locked_by", "locked_until"}:
+            yield name, value is None
+        elif name not in {"created_at", "available_at", "updated_at"}:
+            yield name, value
+    if row.state == "failed":
+        wait = row.available_at - row.updated_at
+        is_backoff = timedelta(minutes=30) <= wait <= timedelta(hours=1)
+        yield "waits", "as long as the backoff" if is_backoff else wait
+
+
+def notes(connection: Connection | Session) -> list[int]:
+    return list(connection.execute(text("SELECT n FROM note ORDER BY n")).scalars())
+
+
+Left = tuple[list[dict[str, Any]], list[int]]
+
+
+def by_kit(harness: QueueHarness) -> Left:
+    """Run all of it by the kit, and return what that leaves before it is rolled back."""
+    if harness.kind == "async":
+        return harness.run(_by_async_kit(harness))
+    with rolled_back(harness.queue) as session:
+        enqueue(session)
+        drain(session, harness.queue)
+        return rows(session), notes(session)
+
+
+async def _by_async_kit(harness: QueueHarness) -> Left:
+    async with arolled_back(harness.queue) as session:
+        await session.run_sync(enqueue)
+        await adrain(session, harness.queue)
+        return await session.run_sync(rows), await session.run_sync(notes)
+
+
+def by_worker(harness: QueueHarness) -> Left:
+    """Run all of it by a worker."""
+    with Session(harness.engine) as session, session.begin():
+        enqueue(session)
+    harness.start()
+    eventually(lambda: harness.scalar(f"SELECT count(*) FROM job WHERE {UNSETTLED}") == 0)
+    with harness.engine.connect() as connection:
+        return rows(connection), notes(connection)
+
+
+NOBODYS = topic_of(list(WAYS).index("nobody's"))
+UNSETTLED = (
+    f"state = 'processing' OR (state IN ('pending', 'failed') AND available_at <= now() AND topic <> '{NOBODYS}')"
+)
+
+
+@pytest.fixture(autouse=True)
+def _long_numbers() -> Iterator[None]:
+    limit = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(0)
+    yield
+    sys.set_int_max_str_digits(limit)
+
+
+def assert_same(kit: Left, worker: Left) -> None:
+    for ours, theirs in zip(kit[0], worker[0], strict=True):
+        assert ours == theirs
+    assert kit[1] == worker[1]
+
+
+def test_the_kit_leaves_what_a_worker_leaves(make_harness: MakeHarness) -> None:
+    harness = make_harness(engine_options={"json_deserializer": loads}, reaper_period="50ms", **SLOW)
+    register(harness)
+
+    kit = by_kit(harness)
+    assert harness.scalar("SELECT count(*) FROM job") == harness.scalar("SELECT count(*) FROM note") == 0
+    worker = by_worker(harness)
+
+    assert len(kit[0]) > len(WAYS) + len(CASES)
+    assert_same(kit, worker)
+
+
+# -- what comes from outside, which the kit does on demand
+
+
+def obey(error: BaseException) -> None:
+    raise error
+
+
+def end(error: BaseException) -> None:
+    pass
+
+
+def fail(error: BaseException) -> None:
+    raise ValueError("no") from error
+
+
+def call_off(error: BaseException) -> None:
+    raise brooq.CancelJob("called off")
+
+
+REACTIONS = (obey, end, fail, call_off)
+"""What a handler may do when it is interrupted."""
+
+
+class Waiting:
+    """Handlers that wait until they are interrupted."""
+
+    def __init__(self, harness: QueueHarness) -> None:
+        self.begun: set[str] = set()
+        for n, reaction in enumerate(REACTIONS):
+            harness.queue.register(f"plain.{n}", self._plain(reaction))
+            harness.queue.register(f"async.{n}", self._async(reaction))
+        harness.queue.register("raise", self._plain(obey), brooq.HandlerOptions(interrupt="raise"))
+        handler = self._transactional if harness.kind == "plain" else self._atransactional
+        harness.queue.register("transactional", handler, brooq.HandlerOptions(transactional=True))
+        self.topics = sorted(harness.queue.topics)
+
+    def _plain(self, reaction: Callable[[BaseException], None]) -> Callable[[brooq.Claim], None]:
+        def handle(claim: brooq.Claim) -> None:
+            self.begun.add(claim.topic)
+            try:
+                claim.wait(30)
+            except BaseException as error:
+                reaction(error)
+
+        return handle
+
+    def _async(self, reaction: Callable[[BaseException], None]) -> Callable[[brooq.Claim], Coroutine[Any, Any, None]]:
+        async def handle(claim: brooq.Claim) -> None:
+            self.begun.add(claim.topic)
+            try:
+                await asyncio.sleep(30)
+            except BaseException as error:
+                reaction(error)
+
+        return handle
+
+    def _transactional(self, claim: brooq.Claim, session: Session) -> None:
+        write_effect(session, 1)
+        self.begun.add(claim.topic)
+        claim.wait(30)
+
+    async def _atransactional(self, claim: brooq.Claim, session: AsyncSession) -> None:
+        await session.run_sync(write_effect, 1)
+        self.begun.add(claim.topic)
+        await asyncio.sleep(30)
+
+
+def attempts(harness: QueueHarness, topics: list[str], demand: Callable[[], Any]) -> Left:
+    """Make one attempt at a job of each topic by the kit, each with a fault on demand; return what is left."""
+    if harness.kind == "async":
+        return harness.run(_aattempts(harness, topics, demand))
+    with rolled_back(harness.queue) as session:
+        for topic in topics:
+            with demand():
+                run_job(session, harness.queue, Job(topic))
+        return rows(session), notes(session)
+
+
+async def _aattempts(harness: QueueHarness, topics: list[str], demand: Callable[[], Any]) -> Left:
+    async with arolled_back(harness.queue) as session:
+        for topic in topics:
+            with demand():
+                await arun_job(session, harness.queue, Job(topic))
+        return await session.run_sync(rows), await session.run_sync(notes)
+
+
+def test_a_timeout_on_demand_leaves_what_a_workers_leaves(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=20, attempt_timeout="2s", **SLOW)
+    waiting = Waiting(harness)
+
+    kit = attempts(harness, waiting.topics, lambda: interrupt(brooq.AttemptTimeout))
+    harness.add(*map(Job, waiting.topics))
+    harness.start()
+    eventually(lambda: harness.scalar("SELECT count(*) FROM job WHERE state IN ('pending', 'processing')") == 0)
+
+    with harness.engine.connect() as connection:
+        assert_same(kit, (rows(connection), notes(connection)))
+
+
+def test_a_shutdown_on_demand_leaves_what_a_workers_leaves(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=20, shutdown_grace=timedelta(0), **SLOW)
+    waiting = Waiting(harness)
+
+    kit = attempts(harness, waiting.topics, lambda: interrupt(brooq.Shutdown))
+    waiting.begun.clear()
+    harness.add(*map(Job, waiting.topics))
+    harness.start()
+    eventually(lambda: waiting.begun == {*waiting.topics})
+    harness.stop()
+
+    with harness.engine.connect() as connection:
+        assert_same(kit, (rows(connection), notes(connection)))
+
+
+@pytest.mark.parametrize("is_transactional", [False, True])
+def test_a_lost_lease_on_demand_leaves_what_a_workers_leaves(
+    make_harness: MakeHarness, *, is_transactional: bool
+) -> None:
+    harness = make_harness(**SLOW)
+    is_real = False
+
+    def body(claim: brooq.Claim, session: Session | None = None) -> int:
+        if is_real and claim.attempt == 1:
+            _let_go(harness, claim)
+        if session is not None:
+            write_effect(session, claim.attempt)
+        claim.chain(Job("chained", {"by": claim.attempt}))
+        return claim.attempt
+
+    (harness.transactional if is_transactional else harness.ordinary)("t", body, keep_result=True)
+    kit = _lost_by_kit(harness)
+    is_real = True
+    harness.add(Job("t"))
+    harness.start()
+    eventually(lambda: harness.scalar("SELECT count(*) FROM job WHERE state = 'done'") == 1)
+
+    with harness.engine.connect() as connection:
+        assert_same(kit, (rows(connection), notes(connection)))
+
+
+def _let_go(harness: QueueHarness, claim: brooq.Claim) -> None:
+    """End the lease on a job, and wait until it was claimed again."""
+    with harness.engine.begin() as connection:
+        connection.execute(text("UPDATE job SET locked_until = now() - interval '1s'"))
+    eventually(lambda: harness.scalar("SELECT attempts FROM job WHERE topic = 't'") == 2)
+
+
+def _lost_by_kit(harness: QueueHarness) -> Left:
+    if harness.kind == "async":
+        return harness.run(_lost_by_async_kit(harness))
+    with rolled_back(harness.queue) as session, lose_lease():
+        session.add(Job("t"))
+        drain(session, harness.queue)
+        return rows(session), notes(session)
+
+
+async def _lost_by_async_kit(harness: QueueHarness) -> Left:
+    async with arolled_back(harness.queue) as session:
+        session.add(Job("t"))
+        with lose_lease():
+            await adrain(session, harness.queue)
+        return await session.run_sync(rows), await session.run_sync(notes)

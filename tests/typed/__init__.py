@@ -1,3 +1,0 @@
-"""
-Typed payloads and the signatures of handlers.
-"""

@@ -1,0 +1,277 @@
+"""What PostgreSQL answers the gauge sampler, and at what cost."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+from sqlalchemy import URL, CompoundSelect, Engine, NullPool, create_engine, text
+from sqlalchemy.exc import OperationalError
+
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql.common import AnySelect
+from sqlalchemy_brooq.models import Job, metadata
+from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
+from sqlalchemy_brooq.worker.sampler import (
+    PERIODS,
+    Sampler,
+    SamplerStore,
+)
+from tests.support.clocks import Clock
+from tests.support.databases import Admin, fresh_database
+from tests.support.queues import add_jobs, transactions_on
+
+if TYPE_CHECKING:  # its home moved from one version of pytest-postgresql to the next
+    from pytest_postgresql.executors import NoopExecutor
+
+# -- what the database answers
+
+
+AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
+
+
+@pytest.fixture
+def store(engine: Engine) -> SamplerStore:
+    return SamplerStore(transactions_on(engine))
+
+
+def execute(engine: Engine, *statements: str) -> None:
+    with engine.begin() as connection:
+        for statement in statements:
+            connection.execute(text(statement))
+
+
+def found(store: SamplerStore, kind: SampleKind) -> dict[tuple[str, ...], float]:
+    sample = store.sample(kind)
+    assert sample is not None
+    return dict(sample.values)
+
+
+def put(engine: Engine, topic: str, **states: int) -> None:
+    """Put rows into states, as far as the table's own rules go."""
+    for state, count in states.items():
+        execute(
+            engine,
+            f"INSERT INTO job (topic, state, locked_by, locked_until, claimed_at) SELECT '{topic}', '{state}', 'w',"
+            f" now() + interval '1 h', now() FROM generate_series(1, {count})",
+        )
+
+
+def test_an_empty_table_has_no_series(store: SamplerStore) -> None:
+    assert [found(store, kind) for kind in SampleKind] == [{}, {}, {}]
+
+
+def test_jobs_are_counted_by_topic_and_state(engine: Engine, store: SamplerStore) -> None:
+    put(engine, "a", pending=3, processing=2, failed=1, done=5, dead=1)
+    put(engine, "b", processing=1, canceled=2)
+
+    assert found(store, ACTIVE) == {
+        ("a", "pending"): 3,
+        ("a", "processing"): 2,
+        ("a", "failed"): 1,
+        ("b", "processing"): 1,
+    }
+    assert found(store, TERMINAL) == {("a", "done"): 5, ("a", "dead"): 1, ("b", "canceled"): 2}
+
+
+def test_the_age_is_that_of_the_oldest_ready_job_of_any_priority(engine: Engine, store: SamplerStore) -> None:
+    add_jobs(engine, *(Job("a", priority=priority) for priority in range(-2, 3)), Job("b"), Job("b"))
+    execute(
+        engine,
+        "UPDATE job SET available_at = now() - interval '100 s' WHERE topic = 'a' AND priority = -1",
+        "UPDATE job SET available_at = now() - interval '10 s', state = 'failed' WHERE topic = 'a' AND priority = 2",
+        "INSERT INTO job (topic, priority) VALUES ('a', -1)",
+    )
+
+    ages = found(store, AGES)
+
+    assert 100 <= ages["a",] < 110
+    assert 0 <= ages["b",] < 10
+
+
+def test_scheduled_running_and_terminal_jobs_are_not_ready(engine: Engine, store: SamplerStore) -> None:
+    for topic in ("busy", "later"):
+        put(engine, topic, processing=1, done=1, dead=1, canceled=1)
+    execute(engine, "UPDATE job SET available_at = now() - interval '1 h'")
+    add_jobs(engine, Job("later", delay=timedelta(hours=1)))
+
+    assert found(store, AGES) == {("later",): 0}
+
+
+@pytest.mark.parametrize("moment", ["-infinity", "infinity", "4713-01-01 BC", "294276-01-01"])
+def test_no_moment_that_plain_sql_can_write_fails_a_round(engine: Engine, store: SamplerStore, moment: str) -> None:
+    execute(engine, f"INSERT INTO job (topic, available_at) VALUES ('odd', '{moment}')")
+
+    assert found(store, AGES)["odd",] >= 0
+
+
+def test_topics_are_found_whatever_they_are_called(engine: Engine, store: SamplerStore) -> None:
+    topics = ["a", "a-b", "a.b", "a_b", "ab", "z9", "Z", "ünï", "", "0"]
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO job (topic) VALUES (:topic)"), [{"topic": topic} for topic in topics])
+
+    assert found(store, AGES).keys() == {(topic,) for topic in topics}
+
+
+def test_a_statement_over_its_budget_finds_nothing_and_leaves_the_connection_as_it_was(database_url: URL) -> None:
+    single = create_engine(database_url, pool_size=1, max_overflow=0)
+    elsewhere = create_engine(database_url)
+    store = SamplerStore(transactions_on(single), budget=0.3)
+
+    with elsewhere.begin() as holder:
+        holder.execute(text("LOCK TABLE job"))
+        assert store.sample(ACTIVE) is None
+
+    assert store.sample(ACTIVE) is not None
+    with single.connect() as connection:
+        assert connection.scalar(text("SHOW statement_timeout")) == "0"
+    single.dispose()
+    elsewhere.dispose()
+
+
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
+def test_the_budget_holds_whatever_the_isolation_level_of_the_engine(database_url: URL, level: Any) -> None:
+    engine = create_engine(database_url, isolation_level=level)
+    store = SamplerStore(transactions_on(engine), budget=0.3)
+    put(engine.execution_options(isolation_level="READ COMMITTED"), "t", pending=1)
+    assert found(store, ACTIVE) == {("t", "pending"): 1}
+
+    with engine.connect().execution_options(isolation_level="READ COMMITTED") as holder, holder.begin():
+        holder.execute(text("LOCK TABLE job"))
+        assert store.sample(ACTIVE) is None
+    engine.dispose()
+
+
+def test_a_database_that_can_not_be_reached_is_an_error(server_url: URL) -> None:
+    engine = create_engine(server_url.set(database="brooq_there_is_none"))
+
+    with pytest.raises(OperationalError):
+        SamplerStore(transactions_on(engine)).sample(ACTIVE)
+    engine.dispose()
+
+
+def test_two_schemas_of_one_database_are_two_tables(engine: Engine) -> None:
+    execute(engine, 'CREATE SCHEMA "o\'Brien ""2"" %"')
+    tenant = engine.execution_options(schema_translate_map={None: 'o\'Brien "2" %'})
+    metadata.create_all(tenant)
+    put(engine, "t", pending=1)
+
+    here, there = (
+        SamplerStore(transactions_on(engine)).sample(ACTIVE),
+        SamplerStore(transactions_on(tenant)).sample(ACTIVE),
+    )
+
+    assert here is not None
+    assert there is not None
+    assert here.values == {("t", "pending"): 1}
+    assert there.values == {}
+    assert here.table != there.table
+
+
+def test_one_table_is_one_by_whatever_way_it_is_reached(engine: Engine, database_url: URL) -> None:
+    other = create_engine(database_url.update_query_dict({"options": "-c search_path=pg_temp,public"}))
+    translated = engine.execution_options(schema_translate_map={None: "public"})
+
+    samples = [SamplerStore(transactions_on(way)).sample(ACTIVE) for way in (engine, other, translated)]
+
+    assert len({sample.table for sample in samples if sample is not None}) == 1
+    assert None not in samples
+    other.dispose()
+
+
+def test_two_databases_are_two_tables(engine: Engine, server_url: URL, admin: Admin, migrated: NoopExecutor) -> None:
+    with fresh_database(admin, server_url, template=migrated.template_dbname) as url:  # so the tables have one OID
+        other = create_engine(url, poolclass=NullPool)
+        here, there = (
+            SamplerStore(transactions_on(engine)).sample(ACTIVE),
+            SamplerStore(transactions_on(other)).sample(ACTIVE),
+        )
+
+    assert here is not None
+    assert there is not None
+    assert here.table != there.table
+
+
+def test_no_gauge_keeps_its_last_value(engine: Engine, store: SamplerStore, clock: Clock) -> None:
+    registry = CollectorRegistry()
+    metrics = Metrics(registry)
+    sampler = Sampler(store, metrics.watch, clock)
+
+    def scraped() -> dict[str, float]:
+        clock.now += PERIODS[TERMINAL]
+        sampler.round()
+        names = ("brooq_jobs", "brooq_ready_oldest_age_seconds")
+        families = [family for family in registry.collect() if family.name in names]
+        return {sample.labels.get("state", "age"): sample.value for family in families for sample in family.samples}
+
+    add_jobs(engine, Job("m1"), Job("m1"), Job("m1"))
+    execute(engine, "UPDATE job SET available_at = now() - interval '3 s'")
+    zero = dict.fromkeys(("pending", "processing", "failed", "done", "dead", "canceled", "age"), 0.0)
+
+    waiting = scraped()
+    assert waiting["age"] >= 3
+    assert waiting == {**zero, "pending": 3, "age": waiting["age"]}
+    for state in ("processing", "failed", "done", "dead"):
+        lease = "locked_by = 'w', locked_until = now(), claimed_at = now()"
+        execute(engine, f"UPDATE job SET state = '{state}', {lease}, available_at = now() + interval '1 h'")
+        assert scraped() == {**zero, state: 3}
+    execute(engine, "DELETE FROM job")
+    assert scraped() == {}
+
+
+# -- at what cost
+
+
+def sql_of(statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> str:
+    return str(statement.compile(create_engine("postgresql+psycopg://")))
+
+
+def plan_of(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> str:
+    """Return the plan that a server-side prepared statement has in the long run."""
+    with engine.begin() as connection:
+        connection.execute(text("SET LOCAL plan_cache_mode = force_generic_plan"))
+        connection.execute(text(f"PREPARE q AS {sql_of(statement)}"))
+        plan = connection.execute(text("EXPLAIN EXECUTE q")).scalars().all()
+        connection.execute(text("DEALLOCATE q"))
+    return "\n".join(plan)
+
+
+def test_active_jobs_are_found_through_the_partial_indexes_beside_a_million_that_are_over(
+    history_engine: Engine,
+) -> None:
+    for analyzed in (False, True):
+        if analyzed:
+            put(history_engine, "t", pending=1_000, failed=100, processing=50)
+            execute(history_engine, "ANALYZE job")
+        counts, ages = (plan_of(history_engine, query()) for query in (stats_sql.active_counts, stats_sql.ready_ages))
+
+        assert "Seq Scan on job" not in counts + ages
+        assert "job_ready" in counts
+        assert "job_leased" in counts
+        assert "job_ready_topic" in ages
+        assert blocks(history_engine, stats_sql.active_counts()) < 1_200  # of 30,000; each active row, at worst
+        assert blocks(history_engine, stats_sql.ready_ages()) < 100
+
+
+def test_a_million_terminal_jobs_are_counted_within_the_budget_or_left_out(history_engine: Engine) -> None:
+    assert SamplerStore(transactions_on(history_engine), budget=0.02).sample(TERMINAL) is None
+
+    sample = SamplerStore(transactions_on(history_engine), budget=30.0).sample(TERMINAL)
+    assert sample is not None
+    assert sum(sample.values.values()) == 1_000_000
+
+
+def test_the_ages_of_a_long_backlog_are_looked_up_not_searched_for(engine: Engine) -> None:
+    put(engine, "t", pending=100_000)
+    execute(engine, "ANALYZE job")
+
+    assert blocks(engine, stats_sql.ready_ages()) < 100
+
+
+def blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> int:
+    """Return how many blocks of the table and its indexes *statement* looks at."""
+    with engine.connect() as connection:
+        plan = connection.scalar(text(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql_of(statement)}"))
+    return int(plan[0]["Plan"]["Shared Hit Blocks"] + plan[0]["Plan"]["Shared Read Blocks"])
