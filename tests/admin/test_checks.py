@@ -93,6 +93,7 @@ def test_a_server_of_another_version(engine: Engine, monkeypatch: pytest.MonkeyP
     assert (finding.level, finding.advice) == (Level.NOTE, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shift", "said"), [(600, "ahead of"), (-600, "behind")])
 def test_a_host_with_a_wrong_clock(database_url: URL, tmp_path: Path, shift: int, said: str) -> None:
     wrong = command_after(WRONG_CLOCK.format(shift=shift))
@@ -183,6 +184,7 @@ bank.register("bank", lambda claim: None)
 """
 
 
+@pytest.mark.slow
 def test_the_queues_of_a_program_are_checked_on_their_own_database(
     engine: Engine, database_url: URL, tmp_path: Path
 ) -> None:

@@ -102,6 +102,7 @@ def alone(primary: LocalPostgres) -> Engine:
     return create_engine(primary.url(), poolclass=NullPool)
 
 
+@pytest.mark.slow
 def test_a_prepared_transaction_that_nobody_commits(alone: Engine) -> None:
     run_sql(alone, "BEGIN; INSERT INTO job (topic) VALUES ('t'); PREPARE TRANSACTION 'it''s mine'")
 
@@ -124,6 +125,7 @@ def test_autovacuum_that_is_off(alone: Engine) -> None:
     eventually(lambda: found(alone, "autovacuum") == [])
 
 
+@pytest.mark.slow
 def test_a_standby_is_told_from_its_primary_and_holds_vacuum_back_while_it_is_away(
     primary: LocalPostgres, alone: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

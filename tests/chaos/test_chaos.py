@@ -7,7 +7,7 @@ import pytest
 from tests.chaos.run import Figures, Plan, run
 
 #: The run is part of whichever test comes first.
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -81,6 +81,7 @@ def test_a_credential_that_is_no_token_is_refused_by_its_name(tmp_path: Path) ->
     assert "is empty" in answer.error
 
 
+@pytest.mark.slow
 def test_as_text_each_setting_is_a_line(tmp_path: Path) -> None:
     answer = brooq_worker("config", "--workers", "3", cwd=tmp_path, QUEUE_LEASE="30s")
 

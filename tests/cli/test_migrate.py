@@ -27,6 +27,7 @@ def migrate(*arguments: str, url: URL) -> CommandResult:
     return invoke("migrate", *arguments, url=url)
 
 
+@pytest.mark.slow
 def test_migrate_makes_the_table_once_and_says_what_it_did(tmp_path: Path, empty_database_url: URL) -> None:
     first = brooq_worker("migrate", cwd=tmp_path, DATABASE_URL=render_url(empty_database_url))
     again = brooq_worker("migrate", cwd=tmp_path, DATABASE_URL=render_url(empty_database_url))
@@ -72,6 +73,7 @@ def test_the_sql_makes_what_migrate_makes_and_needs_no_database(tmp_path: Path, 
     assert migrate(url=empty_database_url).out.startswith("nothing to do: ")
 
 
+@pytest.mark.slow
 def test_sql_into_a_pipe_that_nobody_reads_ends_without_a_traceback(tmp_path: Path) -> None:
     answer = brooq_worker(
         "-c",

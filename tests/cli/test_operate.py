@@ -121,6 +121,7 @@ def test_a_question_counts_only_what_was_not_replayed_before(engine: Engine, dat
     assert count_by_state(engine) == {"dead": 5, "done": 1, "pending": 5}
 
 
+@pytest.mark.slow
 def test_a_pipe_that_says_nothing_is_not_waited_for(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending")
     silent, writer = os.pipe()
@@ -134,6 +135,7 @@ def test_a_pipe_that_says_nothing_is_not_waited_for(engine: Engine, database_url
     assert "no terminal to confirm" in answer.error
 
 
+@pytest.mark.slow
 def test_an_answer_in_no_known_encoding_is_a_no(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending")
     (tmp_path / "answer").write_bytes(b"\xff\n")
@@ -170,6 +172,7 @@ def test_with_yes_a_filter_needs_no_question(engine: Engine, database_url: URL) 
     assert count_by_state(engine) == {"canceled": 3, "pending": 3, "dead": 2}
 
 
+@pytest.mark.slow
 def test_in_a_terminal_one_is_asked_and_sees_the_work_go_on(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending", count=1_200)
     address: dict[str, Any] = {"DATABASE_URL": render_url(database_url)}

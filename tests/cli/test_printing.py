@@ -54,6 +54,7 @@ def test_a_table_fits_a_terminal_and_nothing_is_cut_in_a_pipe(
     assert "\x1b" not in terminal.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("LC_ALL", "C"), ("PYTHONIOENCODING", "latin-1")])
 def test_any_text_can_be_printed_in_any_locale(
     engine: Engine, database_url: URL, tmp_path: Path, name: str, value: str
@@ -67,6 +68,7 @@ def test_any_text_can_be_printed_in_any_locale(
     assert len(answer.out.splitlines()) == 3
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_is_no_traceback(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending", count=5_000)
 
@@ -84,6 +86,7 @@ def test_a_reader_that_goes_away_is_no_traceback(engine: Engine, database_url: U
         assert len(done.stdout.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "code", "said"),
     [

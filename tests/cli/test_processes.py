@@ -124,6 +124,7 @@ def await_metrics(worker: RunningWorker, expected: dict[str, float]) -> None:
     eventually(lambda: not differ(), message=f"not as expected: {expected}")
 
 
+@pytest.mark.slow
 def test_all_processes_work_and_all_are_served_for_at_one_address(shop: Path, engine: Engine) -> None:
     insert(engine, "nobody.serves.it", 7)
     with running(shop, engine, processes=3, QUEUE_API_TOKEN="s3cr3t") as worker:  # noqa: S106 - a test's
@@ -189,6 +190,7 @@ def test_a_killed_process_is_replaced_its_counts_stay_and_its_jobs_run_again(sho
         assert worker.end() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel_tells", [True, False])
 def test_no_process_outlives_a_killed_supervisor_but_to_finish_its_work(
     shop: Path, engine: Engine, kernel_tells: bool
@@ -212,6 +214,7 @@ def test_no_process_outlives_a_killed_supervisor_but_to_finish_its_work(
     assert count_by_state(engine) == {"done": 2, "pending": 1}
 
 
+@pytest.mark.slow
 def test_a_stop_that_reaches_the_workers_twice_leaves_them_their_grace(shop: Path, engine: Engine) -> None:
     with running(shop, engine) as worker:
         worker.announcement()
@@ -230,6 +233,7 @@ def test_a_stop_that_reaches_the_workers_twice_leaves_them_their_grace(shop: Pat
     assert count_by_state(engine) == {"done": 2}
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_their_grace(shop: Path, engine: Engine) -> None:
     with running(shop, engine, "--workers", "1", "--shutdown-grace", "10m") as worker:
         worker.announcement()
@@ -242,6 +246,7 @@ def test_a_second_signal_ends_their_grace(shop: Path, engine: Engine) -> None:
         assert worker.err.count("ignored the end of the worker: ") == 2
 
 
+@pytest.mark.slow
 def test_sighup_brings_in_a_new_edition_without_a_moment_of_bad_health(shop: Path, engine: Engine) -> None:
     with running(shop, engine) as worker:
         worker.announcement()
@@ -266,6 +271,7 @@ def test_sighup_brings_in_a_new_edition_without_a_moment_of_bad_health(shop: Pat
         assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_it_works_with_every_standard_stream_closed_but_stderr(shop: Path, engine: Engine) -> None:
     (shop / "shop.py").write_text(SHOP + "\nprint('what goes nowhere')\n")
     script = 'exec "$0" -m sqlalchemy_brooq run shop:queue --processes 2 <&- >&-'
@@ -281,6 +287,7 @@ def test_it_works_with_every_standard_stream_closed_but_stderr(shop: Path, engin
         assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_the_supervisors_lines_have_the_form_that_was_asked_for(shop: Path, engine: Engine) -> None:
     with running(shop, engine, "--log-format", "json") as worker:
         worker.announcement()
@@ -292,6 +299,7 @@ def test_the_supervisors_lines_have_the_form_that_was_asked_for(shop: Path, engi
         assert all(line["time"].endswith("+00:00") for line in lines)
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_into_a_broken_program_changes_nothing(shop: Path, engine: Engine) -> None:
     with running(shop, engine) as worker:
         worker.announcement()
@@ -308,6 +316,7 @@ def test_a_rolling_restart_into_a_broken_program_changes_nothing(shop: Path, eng
 # -- what can go wrong
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "options", "error"),
     [("shap:queue", (), "there is no module 'shap' in "), ("shop:queue", ("--listen", "0.0.0.0:0"), "--listen: ")],
@@ -327,6 +336,7 @@ def test_a_number_of_processes_that_is_none_is_wrong_usage(number: str) -> None:
     assert "--processes" in answer.output.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_a_busy_port_is_one_error_before_any_job_is_claimed(shop: Path, engine: Engine) -> None:
     insert(engine, "sell")
     with socket.create_server(("127.0.0.1", 0)) as busy:
@@ -339,6 +349,7 @@ def test_a_busy_port_is_one_error_before_any_job_is_claimed(shop: Path, engine: 
     assert count_by_state(engine) == {"pending": 1}
 
 
+@pytest.mark.slow
 def test_a_missing_table_is_told_once(shop: Path, empty_database_url: URL) -> None:
     answer = brooq_worker("run", "shop:queue", "--processes", "2", cwd=shop, SHOP_URL=render_url(empty_database_url))
 
@@ -346,6 +357,7 @@ def test_a_missing_table_is_told_once(shop: Path, empty_database_url: URL) -> No
     assert answer.error.startswith("the table job is missing; ")
 
 
+@pytest.mark.slow
 def test_a_table_that_is_migrated_under_the_workers_ends_the_last_of_them(shop: Path, engine: Engine) -> None:
     with running(shop, engine) as worker:
         worker.announcement()

@@ -23,6 +23,7 @@ def shop(tmp_path: Path) -> Path:
 # -- a worker at work
 
 
+@pytest.mark.slow
 def test_a_job_inserted_with_plain_sql_is_run_to_done_and_sigterm_ends_the_worker(shop: Path, engine: Engine) -> None:
     with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
         announced = worker.announcement()
@@ -51,6 +52,7 @@ def test_health_and_metrics_are_served_while_it_runs(shop: Path, engine: Engine)
         assert 'brooq_claimed_total{topic="email.send"} 1.0' in body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["shop:make_queue", "shop:namespace.jobs"])
 def test_a_function_or_an_attribute_can_give_the_queue(shop: Path, engine: Engine, target: str) -> None:
     with RunningWorker(target, "--listen", "off", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
@@ -60,6 +62,7 @@ def test_a_function_or_an_attribute_can_give_the_queue(shop: Path, engine: Engin
         assert worker.end(signal.SIGINT) == 0
 
 
+@pytest.mark.slow
 def test_the_console_script_finds_the_program_in_the_current_folder(shop: Path, engine: Engine) -> None:
     # As an installed script does, this one has its own folder on the path, and not the current one.
     command = command_after("import sys; sys.path = [at for at in sys.path if at]")
@@ -70,6 +73,7 @@ def test_the_console_script_finds_the_program_in_the_current_folder(shop: Path, 
     assert answer.error == "the module 'shop' has no 'nothing'; its queues are called queue"
 
 
+@pytest.mark.slow
 def test_the_program_can_be_in_another_folder_with_its_dotenv(shop: Path, engine: Engine) -> None:
     (shop / ".env").write_text(f"SHOP_URL={render_url(engine.url)}\nQUEUE_WORKERS=5\n")
     (shop / "elsewhere").mkdir()
@@ -79,6 +83,7 @@ def test_the_program_can_be_in_another_folder_with_its_dotenv(shop: Path, engine
         assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_options_go_before_the_environment_before_dotenv_before_the_program(shop: Path, engine: Engine) -> None:
     program = SHOP.replace('poll_interval="100ms"', 'workers=9, prefetch=9, lease="9s", wakeup="poll"')
     (shop / "shop.py").write_text(program)
@@ -99,6 +104,7 @@ def test_options_go_before_the_environment_before_dotenv_before_the_program(shop
     assert in_force == {"workers": "6", "prefetch": "7", "lease": "0:00:08", "wakeup": "poll"}
 
 
+@pytest.mark.slow
 def test_the_server_knows_the_worker_s_connections_by_its_name(shop: Path, engine: Engine) -> None:
     connections = text("SELECT DISTINCT application_name FROM pg_stat_activity WHERE datname = current_database()")
     with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
@@ -110,6 +116,7 @@ def test_the_server_knows_the_worker_s_connections_by_its_name(shop: Path, engin
     assert f"worker {names[0]}:" in announced
 
 
+@pytest.mark.slow
 def test_what_a_handler_has_set_for_itself_stays(shop: Path, engine: Engine) -> None:
     program = SHOP + '\n@queue.handler("fails", max_attempts=1)\ndef fails(claim): raise ValueError\n'
     program += '\n@queue.handler("fails.too")\ndef fails_too(claim): raise ValueError\n'
@@ -127,6 +134,7 @@ def test_what_a_handler_has_set_for_itself_stays(shop: Path, engine: Engine) -> 
     assert job_row(engine, shared)["attempts"] == 2
 
 
+@pytest.mark.slow
 def test_the_log_tells_time_level_and_message_at_the_level_that_was_asked_for(shop: Path, engine: Engine) -> None:
     url = render_url(engine.url)
     with RunningWorker("shop:queue", cwd=shop, SHOP_URL=url) as worker:
@@ -142,6 +150,7 @@ def test_the_log_tells_time_level_and_message_at_the_level_that_was_asked_for(sh
         assert worker.err == ""
 
 
+@pytest.mark.slow
 def test_a_program_that_has_configured_logging_keeps_it(shop: Path, engine: Engine) -> None:
     (shop / "shop.py").write_text(f"import logging\nlogging.basicConfig(format='mine: %(message)s', level=20)\n{SHOP}")
 
@@ -152,6 +161,7 @@ def test_a_program_that_has_configured_logging_keeps_it(shop: Path, engine: Engi
         assert worker.err.startswith("mine: worker ")
 
 
+@pytest.mark.slow
 def test_a_worker_whose_stdout_nobody_reads_works_and_ends_well(shop: Path, engine: Engine) -> None:
     reading, writing = os.pipe()
     os.close(reading)
@@ -163,6 +173,7 @@ def test_a_worker_whose_stdout_nobody_reads_works_and_ends_well(shop: Path, engi
         assert "Broken" not in worker.err
 
 
+@pytest.mark.slow
 def test_a_worker_with_stdout_closed_works_and_ends_well(shop: Path, engine: Engine) -> None:
     script = 'exec "$0" -m sqlalchemy_brooq run shop:queue --listen off >&-'
     with RunningWorker(cwd=shop, command=("bash", "-c", script, COMMAND[0]), SHOP_URL=render_url(engine.url)) as worker:
@@ -171,6 +182,7 @@ def test_a_worker_with_stdout_closed_works_and_ends_well(shop: Path, engine: Eng
         assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_a_queue_with_an_async_engine_is_run_as_well(shop: Path, engine: Engine) -> None:
     program = SHOP.replace("sa.create_engine", "create_async_engine")
     write(shop, f"from sqlalchemy.ext.asyncio import create_async_engine\n{program}")
@@ -182,6 +194,7 @@ def test_a_queue_with_an_async_engine_is_run_as_well(shop: Path, engine: Engine)
         assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_a_worker_does_without_alembic(shop: Path, engine: Engine) -> None:
     program = f"import sys\n{SHOP}"
     write(shop, program.replace('{"sent": claim.payload}', '[name for name in sys.modules if "alembic" in name]'))
@@ -194,6 +207,7 @@ def test_a_worker_does_without_alembic(shop: Path, engine: Engine) -> None:
 # -- how it ends
 
 
+@pytest.mark.slow
 def test_a_handler_that_ignores_the_end_makes_the_exit_code_1(shop: Path, engine: Engine) -> None:
     with RunningWorker("shop:queue", "--shutdown-grace", "0", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
         worker.announcement()
@@ -203,6 +217,7 @@ def test_a_handler_that_ignores_the_end_makes_the_exit_code_1(shop: Path, engine
         assert worker.err.splitlines()[-1].startswith("Error: 1 handler ignored the end of the worker: ")
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_grace_period(shop: Path, engine: Engine) -> None:
     with RunningWorker("shop:queue", "--shutdown-grace", "10m", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
         worker.announcement()
@@ -213,6 +228,7 @@ def test_a_second_signal_ends_the_grace_period(shop: Path, engine: Engine) -> No
         assert worker.end(signal.SIGTERM) == 1
 
 
+@pytest.mark.slow
 def test_it_gives_up_when_every_slot_is_taken_by_a_handler_that_hangs(shop: Path, engine: Engine) -> None:
     with RunningWorker(
         "shop:queue",
@@ -250,6 +266,7 @@ async def fetch(claim):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "code"), [(600, 1), (1.5, 0)])
 def test_a_thread_that_a_handler_has_started_holds_up_the_end_for_seconds_at_most(
     tmp_path: Path, engine: Engine, seconds: float, code: int

@@ -107,6 +107,7 @@ def test_a_program_that_cannot_reach_its_database_while_it_is_loaded_has_failed(
     assert answer.error.startswith("shop:queue can't be loaded: ")
 
 
+@pytest.mark.slow
 def test_several_processes_that_cannot_reach_the_database_while_they_load_have_failed(tmp_path: Path) -> None:
     write(tmp_path, f"{SHOP}\nengine.connect()")
 
@@ -145,6 +146,7 @@ def test_settings_that_the_program_itself_reads_are_told_all_at_once(tmp_path: P
     assert [line.split(":")[1].strip() for line in answer.err.splitlines()] == ["QUEUE_WORKERS", "QUEUE_LEASE"]
 
 
+@pytest.mark.slow
 def test_a_setting_that_disagrees_with_a_handler_names_the_handler(shop: Path) -> None:
     (shop / ".env").write_text("QUEUE_MAX_EXECUTION_TIMEOUT=50ms\nQUEUE_ATTEMPT_TIMEOUT=20ms\n")
 
@@ -156,6 +158,7 @@ def test_a_setting_that_disagrees_with_a_handler_names_the_handler(shop: Path) -
     )
 
 
+@pytest.mark.slow
 def test_a_queue_without_handlers_is_wrong_usage(tmp_path: Path) -> None:
     program = SHOP.replace("@queue.handler", "@(lambda *_, **__: lambda function: function)")
 
@@ -178,6 +181,7 @@ def test_a_wrong_option_is_wrong_usage(shop: Path, options: tuple[str, ...]) -> 
     assert options[0] in answer.err.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_a_busy_port_is_one_error_before_any_job_is_claimed(shop: Path, engine: Engine) -> None:
     job_id = insert(engine, "email.send")
     with socket.create_server(("127.0.0.1", 0)) as busy:
@@ -193,6 +197,7 @@ def test_a_busy_port_is_one_error_before_any_job_is_claimed(shop: Path, engine: 
 # -- what can fail
 
 
+@pytest.mark.slow
 def test_a_missing_table_is_one_error_with_the_commands(shop: Path, empty_database_url: URL) -> None:
     answer = brooq_worker("run", "shop:queue", cwd=shop, SHOP_URL=render_url(empty_database_url))
 
@@ -202,6 +207,7 @@ def test_a_missing_table_is_one_error_with_the_commands(shop: Path, empty_databa
     assert "brooq-worker migrate" in answer.error
 
 
+@pytest.mark.slow
 def test_a_table_of_another_revision_is_one_error_with_the_commands(shop: Path, engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text(f"COMMENT ON TABLE job IS '{VERSION_MARK}brooq9999'"))
@@ -213,6 +219,7 @@ def test_a_table_of_another_revision_is_one_error_with_the_commands(shop: Path, 
     assert "run `alembic upgrade head`, or `brooq-worker migrate`" in answer.error
 
 
+@pytest.mark.slow
 def test_a_database_that_refuses_is_one_error_without_the_password(shop: Path, engine: Engine) -> None:
     url = engine.url.set(password="S3cr@t!%", database="nowhere")  # noqa: S106 - nobody's
     answer = brooq_worker("run", "shop:queue", "--log-level", "debug", cwd=shop, SHOP_URL=render_url(url))
@@ -222,6 +229,7 @@ def test_a_database_that_refuses_is_one_error_without_the_password(shop: Path, e
     assert "S3cr" not in answer.err
 
 
+@pytest.mark.slow
 def test_a_server_that_is_not_there_yet_is_waited_for(shop: Path) -> None:
     with LocalPostgres(durable=False) as server:
         migrate(server.url())
@@ -235,6 +243,7 @@ def test_a_server_that_is_not_there_yet_is_waited_for(shop: Path) -> None:
             assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_the_password_is_not_in_what_is_said_while_waiting(shop: Path) -> None:
     with RunningWorker("shop:queue", "--log-level", "debug", cwd=shop, SHOP_URL=REFUSING) as worker:
         eventually(lambda: "refused" in worker.err)
@@ -251,6 +260,7 @@ def test_a_signal_ends_it_while_it_waits_for_a_server_that_says_nothing(shop: Pa
                 assert worker.end(signal.SIGTERM) == -signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_no_password_is_shown_by_a_worker_at_work(shop: Path, engine: Engine) -> None:
     # Trust lets any password in; what counts is that it is part of the address.
     url = engine.url.set(password="S3cr@t!%")  # noqa: S106 - as above

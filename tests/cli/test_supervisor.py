@@ -105,6 +105,7 @@ def test_a_worker_that_is_killed_is_replaced_at_once(tmp_path: Path) -> None:
         assert crew.end() == 0
 
 
+@pytest.mark.slow
 def test_one_that_dies_at_once_again_and_again_is_started_ever_more_rarely(tmp_path: Path) -> None:
     code = """
     if os.path.exists("broken"):

@@ -7,11 +7,14 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes import is_alive
 from tests.support.supervisors import IN_A_TERMINAL, TELLS, WAITS, WORKS, RunningCrew, ended
 from tests.support.waiting import eventually
 
 
+@pytest.mark.slow
 def test_sighup_replaces_one_after_the_other_each_by_one_that_is_ready(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, TELLS, 3) as crew:
         old = crew.pids(number=3)
@@ -29,6 +32,7 @@ def test_sighup_replaces_one_after_the_other_each_by_one_that_is_ready(tmp_path:
         assert sorted(crew.told("stopped")[3:]) == sorted(map(str, new))
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_whose_new_process_fails_leaves_the_old_ones_at_work(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, WORKS) as crew:
         old = crew.pids()
@@ -47,6 +51,7 @@ def test_a_rolling_restart_whose_new_process_fails_leaves_the_old_ones_at_work(t
         assert crew.end() == 0
 
 
+@pytest.mark.slow
 def test_a_second_sighup_replaces_all_again_also_one_that_hangs(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, WORKS) as crew:
         crew.announcement()
@@ -63,6 +68,7 @@ def test_a_second_sighup_replaces_all_again_also_one_that_hangs(tmp_path: Path) 
         assert crew.end() == 0
 
 
+@pytest.mark.slow
 def test_one_that_is_ready_although_it_is_to_stop_takes_over_from_nobody(tmp_path: Path) -> None:
     late = """
     def stop(*_):
@@ -89,6 +95,7 @@ def test_one_that_is_ready_although_it_is_to_stop_takes_over_from_nobody(tmp_pat
         assert crew.end() == 0
 
 
+@pytest.mark.slow
 def test_many_sighups_at_once_end_in_one_working_crew(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, WORKS, 3) as crew:
         crew.announcement()
@@ -101,6 +108,7 @@ def test_many_sighups_at_once_end_in_one_working_crew(tmp_path: Path) -> None:
         assert crew.end() == 0
 
 
+@pytest.mark.slow
 def test_one_that_dies_while_its_successor_starts_is_succeeded_by_it(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, WORKS) as crew:
         old = crew.pids()

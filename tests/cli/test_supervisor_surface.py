@@ -7,6 +7,8 @@ import signal
 import socket
 from pathlib import Path
 
+import pytest
+
 from tests.support.commands import http_get
 from tests.support.supervisors import WAITS, WORKS, RunningCrew, ended
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -25,6 +27,7 @@ def test_health_is_that_of_all(tmp_path: Path) -> None:
         assert all(f'"pid": {pid}' in body for pid in crew.pids())
 
 
+@pytest.mark.slow
 def test_health_is_bad_while_one_is_missing(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, listening()) as crew:
         url = crew.url("/healthz")
@@ -37,6 +40,7 @@ def test_health_is_bad_while_one_is_missing(tmp_path: Path) -> None:
         eventually(lambda: http_get(url)[0] == 200)
 
 
+@pytest.mark.slow
 def test_one_that_its_successor_replaced_early_has_ended_by_itself(tmp_path: Path) -> None:
     with RunningCrew(tmp_path, listening()) as crew:
         url, old = crew.url("/healthz"), crew.pids()

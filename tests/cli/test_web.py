@@ -54,6 +54,7 @@ class Dashboard(RunningWorker):
         return answer.status, dict(answer.getheaders()), body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
 def test_it_serves_who_has_the_token_until_a_signal(engine: Engine, tmp_path: Path, number: int) -> None:
     (job_id,) = insert_jobs(engine, "pending", payload='\'{"card": {"number": 1}}\'')
@@ -76,6 +77,7 @@ def test_it_serves_who_has_the_token_until_a_signal(engine: Engine, tmp_path: Pa
             assert dashboard.end(number) == 0
 
 
+@pytest.mark.slow
 def test_it_serves_the_database_of_a_queue_and_knows_its_settings(engine: Engine, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
     variables = {"SHOP_URL": render_url(engine.url), "QUEUE_API_TOKEN": TOKEN, "QUEUE_RETENTION_TTL_DEAD": "9d"}
@@ -86,6 +88,7 @@ def test_it_serves_the_database_of_a_queue_and_knows_its_settings(engine: Engine
         assert dashboard.end(signal.SIGTERM) == 0
 
 
+@pytest.mark.slow
 def test_nobody_who_is_not_known_fills_the_disk_with_a_body(engine: Engine, tmp_path: Path) -> None:
     with Dashboard(cwd=tmp_path, QUEUE_API_TOKEN=TOKEN, DATABASE_URL=render_url(engine.url)) as dashboard:
         code, *_ = dashboard.ask("/login", "POST", **{"Content-Length": str(1 << 30)})
@@ -93,6 +96,7 @@ def test_nobody_who_is_not_known_fills_the_disk_with_a_body(engine: Engine, tmp_
         assert code == 413
 
 
+@pytest.mark.slow
 def test_behind_a_proxy_it_believes_that_one_alone(engine: Engine, tmp_path: Path) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     variables = {"DATABASE_URL": render_url(engine.url), "QUEUE_API_TOKEN": TOKEN}
@@ -107,6 +111,7 @@ def test_behind_a_proxy_it_believes_that_one_alone(engine: Engine, tmp_path: Pat
         assert "token at 127.0.0.1 canceled" in dashboard.err
 
 
+@pytest.mark.slow
 def test_whoever_sits_at_this_machine_is_let_in_by_a_flag_and_a_proxy_s_clients_are_not(
     engine: Engine, tmp_path: Path
 ) -> None:
@@ -151,6 +156,7 @@ def test_what_it_can_t_do_is_one_line_and_exit_code_2(case: str) -> None:
     assert answer.error.startswith(reason)
 
 
+@pytest.mark.slow
 def test_a_database_that_is_down_or_not_ours_is_one_line_and_exit_code_1(
     tmp_path: Path, empty_database_url: Any
 ) -> None:
@@ -161,6 +167,7 @@ def test_a_database_that_is_down_or_not_ours_is_one_line_and_exit_code_1(
     assert (empty.code, "brooq-worker migrate" in empty.error) == (1, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["flask", "waitress"])
 def test_without_the_extra_it_names_it(engine: Engine, tmp_path: Path, module: str) -> None:
     without = command_after(f"import sys; sys.modules[{module!r}] = None")
@@ -178,6 +185,7 @@ def test_without_the_extra_it_names_it(engine: Engine, tmp_path: Path, module: s
     assert answer.error.count("pip install") == 1
 
 
+@pytest.mark.slow
 def test_the_library_without_the_extra_names_it() -> None:
     program = "import sys; sys.modules['flask'] = None; import sqlalchemy_brooq.web"
 

@@ -198,6 +198,7 @@ def test_the_process_environment_is_read_when_asked_and_not_before(monkeypatch: 
     assert Config.from_env().workers == 9
 
 
+@pytest.mark.slow
 def test_importing_the_module_reads_no_variable() -> None:
     nonsense = {row.variable: "nonsense" for row in SETTINGS.values()} | {"QUEUE_STRANGER": "1"}
     code = "from sqlalchemy_brooq.config import Config; print(Config().workers)"

@@ -93,6 +93,7 @@ def test_one_bad_value_is_one_problem_that_names_it(name: str, value: object) ->
     assert problem.startswith(f"{name}: ")
 
 
+@pytest.mark.slow
 @given(bad_settings())
 def test_all_bad_values_are_reported_at_once(settings: dict[str, object]) -> None:
     problems = problems_of(**settings)

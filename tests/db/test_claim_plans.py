@@ -63,6 +63,7 @@ def test_history_costs_a_claim_nothing(history: Connection) -> None:
     check(history, ["nothing-0"], rows=0)
 
 
+@pytest.mark.slow
 def test_topics_behind_many_jobs_of_others_are_reached_at_once(history: Connection) -> None:
     add(history, "other", MANY, topics=20, at="-1 day")
     history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', 0)"))
@@ -72,6 +73,7 @@ def test_topics_behind_many_jobs_of_others_are_reached_at_once(history: Connecti
     check(history, FIFTY, limit=1000)
 
 
+@pytest.mark.slow
 def test_many_future_jobs_cost_a_claim_nothing(history: Connection) -> None:
     add(history, "served", MANY, topics=20, at="1 day")
     add(history, "served", 10)
@@ -81,11 +83,13 @@ def test_many_future_jobs_cost_a_claim_nothing(history: Connection) -> None:
     check(history, ["served-5"], rows=0)
 
 
+@pytest.mark.slow
 def test_one_job_among_fifty_topics_is_found_at_once(history: Connection) -> None:
     add(history, "served", 10_000, topics=50)
     check(history, FIFTY)
 
 
+@pytest.mark.slow
 def test_the_last_of_fifty_topics_is_found_at_once(history: Connection) -> None:
     # A level at which nothing is ready is not asked topic by topic.
     history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', -2)"))
@@ -93,6 +97,7 @@ def test_the_last_of_fifty_topics_is_found_at_once(history: Connection) -> None:
     check(history, [topic for topic in FIFTY if topic != "served-9"], rows=0)
 
 
+@pytest.mark.slow
 def test_a_claim_goes_on_behind_a_mark(history: Connection) -> None:
     add(history, "served", 100_000)
     history.execute(text("ANALYZE job"))

@@ -121,6 +121,7 @@ def test_a_server_that_refuses_for_good_is_not_waited_for(database_url: URL) -> 
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_a_lease_is_not_lost_to_the_time_that_connecting_took(engine: Engine, make_queue: MakeQueue) -> None:
     @event.listens_for(engine, "do_connect")
     def dawdle(*_: object) -> None:

@@ -77,6 +77,7 @@ def assert_nothing_left(facts: dict[str, Any]) -> None:
     eventually(lambda: not any(map(os.path.exists, facts["folders"])), message=f"left behind: {facts['folders']}")
 
 
+@pytest.mark.slow
 @needs_root
 def test_started_by_root_it_runs_as_another_user() -> None:
     process, facts = start_and_tell()
@@ -88,6 +89,7 @@ def test_started_by_root_it_runs_as_another_user() -> None:
     assert_nothing_left(facts)
 
 
+@pytest.mark.slow
 def test_started_by_an_ordinary_user_it_runs_as_that_user() -> None:
     options: dict[str, Any] = {}
     if IS_ROOT:
@@ -105,6 +107,7 @@ def test_started_by_an_ordinary_user_it_runs_as_that_user() -> None:
     assert_nothing_left(facts)
 
 
+@pytest.mark.slow
 @needs_root
 def test_binaries_in_a_folder_that_only_root_can_enter_are_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -153,6 +156,7 @@ def test_a_stop_throws_clients_out_and_keeps_the_data(postgres_server: LocalPost
     assert ask(postgres_server.url(), "SELECT count(*) FROM kept") == 1
 
 
+@pytest.mark.slow
 def test_committed_rows_survive_a_kill_also_without_fsync(postgres_server: LocalPostgres) -> None:
     ask(postgres_server.url(), "CREATE TABLE kept (x int)")
     for _ in range(20):
@@ -210,6 +214,7 @@ def test_a_closed_server_starts_afresh() -> None:
         assert ask(server.url(), "SELECT to_regclass('gone') IS NULL")
 
 
+@pytest.mark.slow
 def test_close_keeps_a_data_folder_that_was_given(public_directory: Path) -> None:
     data = public_directory / "data"
     with LocalPostgres(data=data) as server:
@@ -220,6 +225,7 @@ def test_close_keeps_a_data_folder_that_was_given(public_directory: Path) -> Non
         assert ask(server.url(), "SELECT count(*) FROM kept") == 1
 
 
+@pytest.mark.slow
 def test_nothing_outlives_a_parent_that_is_killed() -> None:
     process, facts = start_and_tell()
 
@@ -229,6 +235,7 @@ def test_nothing_outlives_a_parent_that_is_killed() -> None:
     assert_nothing_left(facts)
 
 
+@pytest.mark.slow
 def test_nothing_outlives_a_parent_that_exits_without_closing() -> None:
     process = subprocess.run(
         [sys.executable, "-c", LEAVE], env=checkout_environment(), stdout=subprocess.PIPE, check=True
@@ -237,6 +244,7 @@ def test_nothing_outlives_a_parent_that_exits_without_closing() -> None:
     assert_nothing_left(json.loads(process.stdout))
 
 
+@pytest.mark.slow
 def test_the_postmaster_ends_with_a_keeper_that_is_killed() -> None:
     process, facts = start_and_tell()
 
@@ -247,6 +255,7 @@ def test_the_postmaster_ends_with_a_keeper_that_is_killed() -> None:
     assert not any(map(os.path.exists, facts["folders"]))
 
 
+@pytest.mark.slow
 def test_ctrl_c_does_not_reach_the_server() -> None:
     process, facts = start_and_tell(start_new_session=True)
 
@@ -289,6 +298,7 @@ def test_a_thread_that_blocks_signals_can_start_and_stop_a_server() -> None:
     server.close()
 
 
+@pytest.mark.slow
 def test_a_forked_child_does_not_take_the_server_with_it() -> None:
     subprocess.run([sys.executable, "-c", FORK_INSIDE], env=checkout_environment(), check=True)
 

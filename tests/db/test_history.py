@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from sqlalchemy import Engine, func, select
 
 from sqlalchemy_brooq import Job
@@ -23,6 +24,7 @@ def test_a_history_has_a_million_terminal_jobs_of_twenty_topics(history_engine: 
     assert topics == dict.fromkeys(HISTORY_TOPICS, HISTORY // len(HISTORY_TOPICS))
 
 
+@pytest.mark.slow
 def test_the_jobs_of_a_history_ended_evenly_until_now_with_ids_that_rise(history_engine: Engine) -> None:
     days = func.floor(func.extract("epoch", func.now() - Job.updated_at) / 86_400)
     pairs = select((Job.id > func.lag(Job.id).over(order_by=Job.updated_at)).label("rises")).subquery()

@@ -193,6 +193,7 @@ def test_the_guide_shows_every_file() -> None:
     assert sorted(shown_files) == [file.name for file in FILES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["CREDENTIALS_DIRECTORY", URL_FILE])
 def test_the_program_and_the_health_check_of_the_guide_work(tmp_path: Path, database_url: URL, place: str) -> None:
     program = next(block.text for block in blocks(GUIDE) if block.text.startswith("# jobs.py\n"))

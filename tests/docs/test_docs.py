@@ -137,6 +137,7 @@ def test_every_command_is_in_the_reference() -> None:
     assert [command for command in sections if f"\nbrooq-worker {command} --help\n" not in sections[command]] == []
 
 
+@pytest.mark.slow
 def test_each_index_serves_the_statement_that_the_architecture_shows(engine: Engine) -> None:
     plans = script("plans.py")
     architecture = (DOCS / "architecture.md").read_text()

@@ -192,6 +192,7 @@ def test_abegin_opens_sessions_of_the_given_factory(example: ModuleType, engine:
 # -- projects with tests of their own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["testing_flask", "testing_fastapi"])
 def test_an_example_projects_own_tests_pass_and_leave_nothing_behind(
     project: str, engine: Engine, database_url: URL, installed: Path

@@ -133,6 +133,7 @@ def test_two_schedulers_at_once_enqueue_each_slot_once(engine: Engine) -> None:
     assert slots(engine) == [slot.isoformat() for slot in expected]
 
 
+@pytest.mark.slow
 def test_two_processes_one_of_which_is_killed_and_restarted_lose_no_slot_and_repeat_none(
     engine: Engine, database_url: URL, tmp_path: Path
 ) -> None:

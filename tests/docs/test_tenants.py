@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from sqlalchemy import URL, Engine, text
 
 from sqlalchemy_brooq.migrations import migrate
@@ -19,6 +20,7 @@ PAGE = ROOT / "docs/how-to/tenants.md"
 FILES = ("shop.py", "orders.py", "serve.py")
 
 
+@pytest.mark.slow
 def test_one_process_serves_the_queues_of_several_schemas_and_ends_when_told(
     engine: Engine, database_url: URL, tmp_path: Path
 ) -> None:

@@ -226,6 +226,7 @@ def test_include_object_needs_no_environment(empty_engine: Engine) -> None:
         assert autogenerate.compare_metadata(context, MetaData()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [
@@ -250,6 +251,7 @@ def test_alembic_finds_the_plugin_whatever_is_imported_first(installed: Path, pr
     assert answer.returncode == 0, answer.stderr
 
 
+@pytest.mark.slow
 def test_a_consumer_on_sqlite_notices_nothing(make_project: MakeProject) -> None:
     project = make_project(database=make_url("sqlite:///shop.db")).init(targets="Base.metadata")
     project.locate(THEIRS)

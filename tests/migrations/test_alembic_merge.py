@@ -33,6 +33,7 @@ class Order(Base):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("template", ["async", "pyproject"])
 def test_ours_joins_a_consumers_chain_and_leaves_it_without_a_trace(
     make_project: MakeProject, empty_database_url: URL, template: Template

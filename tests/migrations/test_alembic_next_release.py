@@ -195,6 +195,7 @@ def test_before_the_merge_the_next_revision_can_be_taken_back(
     chain.upgrade("merge")
 
 
+@pytest.mark.slow
 def test_migrate_changes_the_table_while_a_worker_of_the_previous_version_runs(
     make_project: MakeProject, next_release: Path
 ) -> None:
@@ -252,6 +253,7 @@ def downgrade():
 """
 
 
+@pytest.mark.slow
 def test_a_linear_history_calls_the_next_revision_when_it_likes(make_project: MakeProject, next_release: Path) -> None:
     project = make_project().init("generic", "Base.metadata")
     project.locate(THEIRS)
@@ -279,6 +281,7 @@ def test_a_linear_history_calls_the_next_revision_when_it_likes(make_project: Ma
     assert f"'{NEXT}' is no revision of this version of sqlalchemy-brooq: it knows {', '.join(REVISIONS)}" in refused
 
 
+@pytest.mark.slow
 def test_the_sql_of_a_first_call_creates_the_whole_table(make_project: MakeProject, next_release: Path) -> None:
     project = make_project().init("generic", "Base.metadata")
     project.locate(THEIRS)

@@ -24,6 +24,7 @@ def alembic(*arguments: str, url: str | None = None) -> subprocess.CompletedProc
     return subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False, timeout=WAIT_TIMEOUT)
 
 
+@pytest.mark.slow
 def test_alembic_upgrades_checks_and_downgrades_from_a_checkout(empty_engine: Engine) -> None:
     before = contents(empty_engine)
     url = empty_engine.url.set(drivername="postgres").render_as_string(hide_password=False)
@@ -44,6 +45,7 @@ def test_alembic_upgrades_checks_and_downgrades_from_a_checkout(empty_engine: En
     assert contents(empty_engine) == before
 
 
+@pytest.mark.slow
 def test_alembic_sees_a_table_that_differs_from_the_model(empty_engine: Engine) -> None:
     url = empty_engine.url.render_as_string(hide_password=False)
     alembic("upgrade", "head", url=url)
@@ -55,6 +57,7 @@ def test_alembic_sees_a_table_that_differs_from_the_model(empty_engine: Engine) 
     assert "attempts" in checked.stderr + checked.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", [None, ""])
 def test_alembic_says_in_one_line_that_it_needs_a_url(url: str | None) -> None:
     answer = alembic("upgrade", "head", url=url)
@@ -64,6 +67,7 @@ def test_alembic_says_in_one_line_that_it_needs_a_url(url: str | None) -> None:
     assert len((answer.stdout + answer.stderr).strip().splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_alembic_refuses_another_dialect_in_one_line() -> None:
     answer = alembic("upgrade", "head", url="mysql://u:geheim@h/d")
 
@@ -73,6 +77,7 @@ def test_alembic_refuses_another_dialect_in_one_line() -> None:
     assert len((answer.stdout + answer.stderr).strip().splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_alembic_writes_sql_without_a_database() -> None:
     answer = alembic("upgrade", "head", "--sql")
 

@@ -38,6 +38,7 @@ def lock_held(engine: Engine) -> Iterator[Connection]:
 MIGRATING = "import sys; from sqlalchemy_brooq.migrations import migrate; print(migrate(sys.argv[1]).changed)"
 
 
+@pytest.mark.slow
 def test_of_several_processes_one_migrates_and_all_succeed(empty_engine: Engine, admin: Admin) -> None:
     url = empty_engine.url.update_query_dict({"application_name": "migrating"}).render_as_string(hide_password=False)
     sessions = "SELECT count(*) AS n FROM pg_stat_activity WHERE application_name = 'migrating' AND datname = %s"

@@ -186,6 +186,7 @@ def test_migrate_goes_on_from_where_the_sql_ended(empty_engine: Engine) -> None:
 # Imports.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [

@@ -32,6 +32,7 @@ def as_jsonb(connection: Connection, document: str) -> Any:
     return connection.scalar(select(cast(literal(document), JSONB)))
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=300)
 @given(value=values)
 @example("\\u0000")

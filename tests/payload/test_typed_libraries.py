@@ -294,6 +294,7 @@ def test_a_table_of_sqlmodels_is_no_payload_because_it_would_be_written_empty_af
         reader_of(list[Hero], {})
 
 
+@pytest.mark.slow
 def test_neither_library_is_imported_for_those_who_use_neither() -> None:
     code = """
 from dataclasses import dataclass

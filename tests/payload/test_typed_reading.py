@@ -134,6 +134,7 @@ def test_what_a_job_was_given_is_what_its_handler_gets(value: Wide, inner: Wide 
     assert read_wide(copied(value)) == value
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(widest)
 def test_pydantic_reads_the_same_out_of_what_we_write(value: Wide) -> None:
@@ -167,6 +168,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(widest, st.dictionaries(st.sampled_from(FIELDS), json_values, min_size=1, max_size=4))
 @example(None, {})

@@ -116,6 +116,7 @@ def test_a_delay_is_as_long_in_a_zone_with_summer_time(engine: Engine, session: 
     assert found["available_at"] - found["created_at"] == timedelta(days=182)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 @pytest.mark.parametrize("entry_point", ["add_all", "enqueue_many"])
 def test_ten_thousand_of_all_shapes_are_few_statements_and_answered_in_order(

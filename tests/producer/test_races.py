@@ -86,6 +86,7 @@ def test_a_row_that_is_deleted_before_it_is_found_is_written_again(engine: Engin
     assert [one.id for one in committed_jobs(engine)] == [answer.id]
 
 
+@pytest.mark.slow
 def test_answers_are_right_while_rows_are_deleted_all_the_time(engine: Engine, pool: ThreadPoolExecutor) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE inserted (id uuid)"))

@@ -41,6 +41,7 @@ def clients(engine: Engine, name: str = "%") -> int:
         return int(found.scalar_one())
 
 
+@pytest.mark.slow
 def test_importing_it_imports_no_driver_and_starts_nothing() -> None:
     code = """
         import sys, threading, signal
@@ -249,6 +250,7 @@ def test_the_workers_own_connections_are_made_like_the_engines(database_url: URL
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_handlers_that_take_every_pooled_connection_stop_nothing(database_url: URL, make_queue: MakeQueue) -> None:
     engine = create_engine(database_url, pool_size=2, max_overflow=0, pool_timeout=0.5)
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
@@ -409,6 +411,7 @@ RUN = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_run_gives_interrupted_jobs_back_and_ends(engine: Engine, database_url: URL, number: signal.Signals) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
@@ -423,6 +426,7 @@ def test_run_gives_interrupted_jobs_back_and_ends(engine: Engine, database_url: 
     assert (found["state"], found["attempts"], found["requeues"], found["last_error"]) == ("pending", 0, 0, None)
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_grace_period(engine: Engine, database_url: URL) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     with program(RUN, database_url, "10m") as process:

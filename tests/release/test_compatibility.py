@@ -116,6 +116,7 @@ def test_what_is_deprecated_is_an_error_in_a_test(category: type[Warning]) -> No
         warnings.warn("it goes", category, stacklevel=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("category", DEPRECATIONS)
 def test_what_is_deprecated_is_an_error_in_a_process_that_a_test_starts(category: type[Warning]) -> None:
     program = f"import warnings, sqlalchemy.exc as exc\nwarnings.warn('it goes', exc.{category.__name__})"

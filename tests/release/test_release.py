@@ -77,6 +77,7 @@ def test_the_consumer_uses_public_names_only() -> None:
     assert [name for name in imported if name.startswith("sqlalchemy_brooq")] == []
 
 
+@pytest.mark.slow
 def test_the_consumer_gets_from_enqueue_to_done(empty_database_url: URL, installed: object) -> None:
     done = subprocess.run(
         [sys.executable, CONSUMER],

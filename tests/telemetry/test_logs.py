@@ -105,6 +105,7 @@ def lines_of(directory: Path, engine: Engine, form: str, *topics: str) -> tuple[
         return worker.err.splitlines(), jobs
 
 
+@pytest.mark.slow
 def test_json_is_an_object_a_line_with_the_job_in_each_line_about_it(shop: Path, engine: Engine) -> None:
     lines, jobs = lines_of(shop, engine, "json", "ok", "late", "db", "off")
 
@@ -139,6 +140,7 @@ def test_json_is_an_object_a_line_with_the_job_in_each_line_about_it(shop: Path,
     assert CARD not in "".join(lines)
 
 
+@pytest.mark.slow
 def test_text_names_the_job_in_each_line_about_it_once(shop: Path, engine: Engine) -> None:
     lines, jobs = lines_of(shop, engine, "text", "ok", "db")
 
@@ -149,6 +151,7 @@ def test_text_names_the_job_in_each_line_about_it_once(shop: Path, engine: Engin
     assert CARD not in "".join(lines)
 
 
+@pytest.mark.slow
 def test_a_format_that_is_asked_for_goes_before_the_program_s(shop: Path, engine: Engine) -> None:
     program = (shop / "shop.py").read_text()
     (shop / "shop.py").write_text(

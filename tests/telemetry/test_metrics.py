@@ -212,6 +212,7 @@ def test_counters_of_served_topics_begin_at_0(registry: CollectorRegistry) -> No
     assert ("t", "lease_expired") in values(registry, "brooq_requeued_total")
 
 
+@pytest.mark.slow
 def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
     engine: Engine, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

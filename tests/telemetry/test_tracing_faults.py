@@ -156,6 +156,7 @@ def test_an_attempt_that_is_not_sampled_runs_as_ever(
     assert not noted.trace_flags.sampled
 
 
+@pytest.mark.slow
 def test_nothing_of_opentelemetry_is_imported_until_it_is_enabled() -> None:
     script = (
         "import sys, sqlalchemy_brooq as brooq\n"

@@ -287,6 +287,7 @@ def test_ids_that_are_made_up_and_moments_may_differ_and_what_points_at_them(
     assert len(crash_everywhere(handle, session, queue, Job("t")).places) == 5
 
 
+@pytest.mark.slow
 def test_what_may_differ_can_be_named(queue: brooq.Queue, engine: Engine, session: Session) -> None:
     _, unsafe = an_order(queue, engine)
     job = Job("unsafe")

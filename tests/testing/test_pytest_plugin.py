@@ -15,6 +15,8 @@ from tests.support.processes import ROOT
 from tests.support.queues import count_rows
 from tests.support.waiting import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 SHOP = """\
 import os
 import sqlalchemy_brooq as brooq

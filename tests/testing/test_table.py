@@ -22,6 +22,8 @@ from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.transaction_cases import CASES, TAKEN
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SLOW: dict[str, Any] = {"backoff_base": "1h", "backoff_max": "2h", "max_attempts": 2}
 """So slow that what failed once stays as it is."""
 

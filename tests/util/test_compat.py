@@ -52,6 +52,7 @@ def own_names(tree: ast.AST) -> Iterator[str]:
                 yield name
 
 
+@pytest.mark.slow
 def test_only_one_module_reads_what_others_keep_to_themselves() -> None:
     trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
     known = PUBLISHED.union(*map(own_names, trees.values()))

@@ -182,6 +182,7 @@ def test_a_field_that_is_hidden_can_t_be_guessed_by_looking_for_it(api: Program)
 # -- what takes too long
 
 
+@pytest.mark.slow
 def test_what_takes_too_long_is_not_known_and_the_answer_says_why(engine: Engine) -> None:
     api = Program(engine, budget=timedelta(milliseconds=50))
     (job_id,) = insert_jobs(engine, "pending")
@@ -201,6 +202,7 @@ def test_an_expensive_search_of_payloads_is_given_up(engine: Engine) -> None:
     assert "finding these jobs took longer than 1ms" in api.refused("jobs?payload.a.b=1", 503)
 
 
+@pytest.mark.slow
 def test_a_count_that_takes_too_long_leaves_the_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     insert_jobs(engine, "pending")
     monkeypatch.setattr(jobs_sql, "ended", lambda *_: select(func.pg_sleep(60)))

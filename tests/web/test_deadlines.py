@@ -28,6 +28,7 @@ def fragile(database_url: URL) -> Iterator[tuple[Engine, Event]]:
         engine.dispose()
 
 
+@pytest.mark.slow
 def test_a_server_that_falls_silent_is_given_up_and_asked_again(
     fragile: tuple[Engine, Event], monkeypatch: pytest.MonkeyPatch
 ) -> None:

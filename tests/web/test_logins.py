@@ -41,6 +41,7 @@ def test_cookies_stay_below_the_prefix_and_without_tls_are_not_secure() -> None:
     assert "Secure" not in header
 
 
+@pytest.mark.slow
 def test_a_login_holds_in_every_process_and_no_longer_than_the_token_and_half_a_day(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -70,6 +70,7 @@ def wsgi_client(application: Any) -> httpx.Client:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", ["dashboard_flask"], indirect=True)
 def test_it_is_mounted_into_flask(example: ModuleType, engine: Engine) -> None:
     for user, may_write in (("ada", True), ("bob", False)):
@@ -94,6 +95,7 @@ def test_it_is_mounted_into_fastapi(example: ModuleType, engine: Engine) -> None
     asyncio.run(example.engine.dispose())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", ["dashboard_django"], indirect=True)
 def test_it_is_mounted_into_django(example: ModuleType, engine: Engine) -> None:
     from django.contrib.auth.models import User

@@ -48,6 +48,7 @@ def test_a_job_that_somebody_else_holds_is_not_said_to_be_changed(
     assert HELD not in said(browser, job_id, action)[1]
 
 
+@pytest.mark.slow
 def test_a_job_that_can_t_be_changed_is_said_to_be_so(engine: Engine, browser: FlaskClient) -> None:
     (waits,), (over,) = insert_jobs(engine, "pending"), insert_jobs(engine, "done")
 

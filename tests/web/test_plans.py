@@ -18,6 +18,8 @@ from tests.support.catalogs import run_sql
 from tests.support.plans import job_scans, pages
 from tests.support.queues import transactions_on
 
+pytestmark = pytest.mark.slow
+
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 DEAD = frozenset({JobState.DEAD})
 INDEXES: Final = {"job_pkey", *(str(index.name) for index in JOB.indexes)}

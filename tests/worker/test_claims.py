@@ -18,6 +18,7 @@ from tests.support.recording import await_statements
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
+@pytest.mark.slow
 def test_three_workers_of_eight_slots_run_each_of_3000_jobs_once_and_never_two_at_a_moment(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
@@ -144,6 +145,7 @@ def test_a_topic_that_no_handler_serves_stays_untouched(engine: Engine, make_que
     assert {job_row(engine, job_id)["attempts"] for job_id in strangers} == {1}
 
 
+@pytest.mark.slow
 def test_every_topic_of_a_backlog_is_served_though_one_is_huge(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("huge", n) for n in range(2000)))
     add_jobs(engine, *(brooq.Job(f"small.{n}") for n in range(10)))

@@ -19,6 +19,8 @@ from tests.support.commands import RunningWorker, command_after, http_get, rende
 from tests.support.queues import SHORT_LEASE, MakeQueue
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.slow
+
 MINUTES = 600
 HOURS = 7_200
 BUSY = 60

@@ -33,6 +33,8 @@ from tests.support.queues import probe_table
 from tests.support.sync_async import QueueHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.slow
+
 CATCH_UP = 5.0
 """Seconds after the promotion within which everything is as it was before."""
 
@@ -285,7 +287,6 @@ def test_a_standby_that_takes_no_writes_is_an_outage(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the children of a process")
-@pytest.mark.slow
 def test_a_primary_that_falls_silent_is_left_behind(pair: Pair, engine: Engine) -> None:
     """As when its machine is cut off: nothing is refused, nothing breaks, and no answer comes."""
     with Working("plain", engine, pair.url, lease="3s", poll_interval="10m") as harness:

@@ -85,6 +85,7 @@ def test_a_queue_built_before_a_fork_works_in_the_child(
     assert backends(engine).keys() == {pid}
 
 
+@pytest.mark.slow
 def test_a_connection_that_was_in_the_pool_at_the_fork_stays_the_parents(make_queue: MakeQueue, engine: Engine) -> None:
     queue = make_queue(engine)
 
@@ -187,6 +188,7 @@ with queue:
 """
 
 
+@pytest.mark.slow
 def test_a_fork_of_a_process_with_a_running_queue_does_not_touch_it(database_url: URL) -> None:
     with program(FORKING, database_url) as process:
         await_line(process, "failures []")

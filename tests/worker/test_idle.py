@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise
 
+import pytest
 from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.orm import Session
 
@@ -36,6 +37,7 @@ def settled_down(times: list[float]) -> None:
     eventually(lambda: bool(times) and time.monotonic() - times[-1] > 0.5)
 
 
+@pytest.mark.slow
 def test_an_idle_worker_asks_at_most_twice_a_second(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, poll_interval="1s", reaper_period="30s", lease="2m")
     queue.register("t", print)
@@ -67,6 +69,7 @@ def test_a_wake_up_costs_a_worker_at_most_ten_statements(engine: Engine, make_qu
     other.dispose()
 
 
+@pytest.mark.slow
 def test_idle_workers_drift_apart(engine: Engine, make_queue: MakeQueue) -> None:
     # Twenty that a deploy has started at one moment would otherwise look at one moment for ever.
     queue = make_queue(engine, poll_interval="200ms", wakeup="poll", reaper_period="30s", lease="2m")

@@ -125,6 +125,7 @@ def test_a_canceled_waiting_job_never_runs(engine: Engine, make_queue: MakeQueue
     assert job_row(engine, other)["state"] == "done"
 
 
+@pytest.mark.slow
 def test_a_row_that_a_consumer_holds_delays_nobody_else(engine: Engine, make_queue: MakeQueue) -> None:
     ids = add_jobs(engine, *(brooq.Job("t", n) for n in range(4)))
     leave = threading.Event()
@@ -219,6 +220,7 @@ def test_an_execution_that_outlived_its_lease_can_not_touch_the_next_one(engine:
     assert registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "done"}) in (None, 0)
 
 
+@pytest.mark.slow
 def test_a_graceful_drain_keeps_renewing(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = Recorder(heed=False)
     queue = make_queue(engine, lease=SHORT_LEASE)

@@ -178,6 +178,7 @@ def test_a_worker_that_another_thread_stops_ends_its_run(engine: Engine, make_qu
     assert queue.health() is None
 
 
+@pytest.mark.slow
 def test_an_outcome_that_the_database_refuses_for_good_is_given_up(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -99,6 +99,7 @@ def test_a_storm_of_terminated_connections_loses_nothing(engine: Engine, make_qu
     eventually(lambda: is_healthy(queue), timeout=5)
 
 
+@pytest.mark.slow
 def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
@@ -120,6 +121,7 @@ def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_q
     admin.dispose()
 
 
+@pytest.mark.slow
 def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +141,7 @@ def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
         assert connection.execute(text("SELECT DISTINCT attempts, requeues FROM job")).all() == [(1, 0)]
 
 
+@pytest.mark.slow
 def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_length(
     postgres_server: LocalPostgres, engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +166,7 @@ def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_leng
         assert connection.execute(text("SELECT DISTINCT attempts, requeues FROM job")).all() == [(1, 0)]
 
 
+@pytest.mark.slow
 def test_a_claim_whose_answer_was_lost_and_that_can_not_be_given_back_stops_no_other(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
@@ -183,6 +187,7 @@ def test_a_claim_whose_answer_was_lost_and_that_can_not_be_given_back_stops_no_o
     eventually(lambda: count_by_state(engine) == {"done": 1, "processing": 1})
 
 
+@pytest.mark.slow
 def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -204,6 +209,7 @@ def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
     assert count_by_state(engine) == {"pending": 4}
 
 
+@pytest.mark.slow
 def test_what_one_pump_claims_is_not_given_back_by_a_search_of_the_other(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     runs: list[UUID] = []

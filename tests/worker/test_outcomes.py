@@ -339,6 +339,7 @@ def test_a_coroutine_that_a_plain_handler_returns_is_a_failure_not_a_success(
     assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "TypeError")
 
 
+@pytest.mark.slow
 def test_a_result_that_only_the_server_refuses_spoils_nothing_else(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", n) for n in range(20)))
     queue = make_queue(engine, workers=20)

@@ -42,6 +42,7 @@ def fill(engine: Engine, jobs: int) -> None:
 # -- two pumps
 
 
+@pytest.mark.slow
 def test_two_pumps_run_each_job_once_and_never_more_at_a_time_than_there_are_slots(
     engine: Engine, make_queue: MakeQueue
 ) -> None:

@@ -47,6 +47,7 @@ def test_a_handler_that_changes_its_own_row_is_rolled_back_and_told_what_to_do_i
     assert count_rows(engine) == 0
 
 
+@pytest.mark.slow
 def test_a_server_that_freezes_while_it_settles_is_left_behind(
     postgres_server: LocalPostgres, make_queue: MakeQueue
 ) -> None:

@@ -70,6 +70,7 @@ def engine(pooled: Pooled) -> Iterator[Engine]:
     engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "is_session_state"),
     [
@@ -181,6 +182,7 @@ def jobs() -> list[brooq.Job]:
     return [brooq.Job(topic) for topic, number in topics.items() for _ in range(number)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg_async", "asyncpg"])
 def test_the_whole_worker_works_and_keeps_nothing_in_a_session(
     make_queue: MakeQueue,
@@ -242,6 +244,7 @@ def exists(engine: Engine, job_id: Any) -> bool:
         return bool(connection.scalar(text("SELECT count(*) FROM job WHERE id = :id"), {"id": job_id}))
 
 
+@pytest.mark.slow
 def test_a_cancel_reaches_the_running_handler_and_a_stop_gives_its_job_back(
     make_queue: MakeQueue, engine: Engine, consumers: Callable[..., Any]
 ) -> None:
@@ -266,6 +269,7 @@ def test_a_cancel_reaches_the_running_handler_and_a_stop_gives_its_job_back(
     assert (job_row(engine, second)["state"], job_row(engine, second)["attempts"]) == ("pending", 0)
 
 
+@pytest.mark.slow
 def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
     make_queue: MakeQueue,
     pooled: Pooled,
@@ -298,6 +302,7 @@ def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
     assert "plan_cache_mode" not in pooled.server.log.read_text()[start:]
 
 
+@pytest.mark.slow
 def test_a_worker_whose_own_connections_go_past_the_pooler_is_woken_at_once(
     make_queue: MakeQueue, engine: Engine, consumers: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -336,6 +341,7 @@ queue.handler("t", transactional=True)(lambda claim, session: None)
 """
 
 
+@pytest.mark.slow
 def test_the_command_works_behind_it_also_with_several_processes(
     tmp_path: Path, pooled: Pooled, engine: Engine
 ) -> None:
@@ -357,6 +363,7 @@ def test_the_command_works_behind_it_also_with_several_processes(
     keeps_nothing(pooled, begin)
 
 
+@pytest.mark.slow
 def test_the_page_about_it_works_as_it_is_written(tmp_path: Path, pooled: Pooled, engine: Engine) -> None:
     with PageRunner(tmp_path, pooled.url) as reader:
         reader.follow(ROOT / "docs/how-to/pgbouncer.md")

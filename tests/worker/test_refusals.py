@@ -20,6 +20,7 @@ TRIGGER = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
 def test_a_job_that_can_not_be_claimed_stops_no_other(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, rule: str
@@ -40,6 +41,7 @@ def test_a_job_that_can_not_be_claimed_stops_no_other(
     assert (refused[0]["event"], refused[0]["job_id"]) == ("JobRefused", str(bad))
 
 
+@pytest.mark.slow
 def test_many_that_can_not_be_claimed_stop_no_other_either(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(BATCH + 1)), brooq.Job("t"))
     with engine.begin() as connection:
@@ -70,6 +72,7 @@ def test_an_expired_lease_that_can_not_be_taken_back_stops_no_other(engine: Engi
     eventually(lambda: count_by_state(engine) == {"done": 3, "processing": 1})
 
 
+@pytest.mark.slow
 def test_what_was_refused_is_tried_again_after_it_was_mended(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))
     with engine.begin() as connection:
@@ -85,6 +88,7 @@ def test_what_was_refused_is_tried_again_after_it_was_mended(engine: Engine, mak
     eventually(all_settled(engine))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
 def test_a_lease_that_can_not_be_renewed_loses_no_other(engine: Engine, make_queue: MakeQueue, rule: str) -> None:
     bad, good = add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))

@@ -139,6 +139,7 @@ def test_one_row_that_a_foreign_key_holds_stops_nothing_else(engine: Engine, cap
     assert not caplog.records  # said once
 
 
+@pytest.mark.slow
 def test_more_held_rows_than_any_batch_end_the_round_all_the_same(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -238,6 +238,7 @@ def plan_of(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ..
     return "\n".join(plan)
 
 
+@pytest.mark.slow
 def test_active_jobs_are_found_through_the_partial_indexes_beside_a_million_that_are_over(
     history_engine: Engine,
 ) -> None:
@@ -263,6 +264,7 @@ def test_a_million_terminal_jobs_are_counted_within_the_budget_or_left_out(histo
     assert sum(sample.values.values()) == 1_000_000
 
 
+@pytest.mark.slow
 def test_the_ages_of_a_long_backlog_are_looked_up_not_searched_for(engine: Engine) -> None:
     put(engine, "t", pending=100_000)
     execute(engine, "ANALYZE job")

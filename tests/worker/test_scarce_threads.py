@@ -79,6 +79,7 @@ def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(
     assert queue.stop() is not None
 
 
+@pytest.mark.slow
 def test_a_worker_that_gets_no_thread_for_its_listener_runs_no_job(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:

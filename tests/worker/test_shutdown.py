@@ -60,6 +60,7 @@ def test_an_interrupted_handler_that_returns_has_succeeded(engine: Engine, make_
     assert job_row(engine, job_id)["state"] == "done"
 
 
+@pytest.mark.slow
 def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -250,6 +251,7 @@ IGNORING = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "sleep"),
     [("", "time.sleep(0.01)"), ("async ", "await __import__('asyncio').sleep(0.01)"), ("async ", "time.sleep(1000)")],

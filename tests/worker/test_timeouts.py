@@ -132,6 +132,7 @@ def test_another_exception_after_a_timeout_is_recorded_as_what_it_is(engine: Eng
     assert job_row(engine, job_id)["last_error"] == "ConnectionError: half-way"
 
 
+@pytest.mark.slow
 def test_a_deaf_handler_that_returns_late_is_done_and_was_told_and_counted_as_hung(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:

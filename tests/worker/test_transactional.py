@@ -56,6 +56,7 @@ def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", LEVELS)
 def test_whatever_a_handler_does_effect_and_outcome_are_both_there_or_neither_and_the_next_job_is_unharmed(
     make_harness: MakeHarness, level: str | None

@@ -129,6 +129,7 @@ def test_a_consumer_who_holds_the_row_and_wants_what_the_handler_wrote_is_let_th
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
 
 
+@pytest.mark.slow
 def test_a_row_that_is_held_beyond_the_lease_is_what_the_failure_names(
     make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -167,6 +168,7 @@ def test_nothing_of_a_job_whose_lease_was_lost_commits(make_harness: MakeHarness
     meanwhile.leaves_nothing({"lost": 1})
 
 
+@pytest.mark.slow
 def test_nothing_of_a_job_that_went_on_to_its_max_execution_timeout_commits(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
     meanwhile = Meanwhile(harness, attempt_timeout="2s", max_execution_timeout="2500ms")

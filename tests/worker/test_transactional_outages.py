@@ -176,6 +176,7 @@ def silenced(
         queue.close()
 
 
+@pytest.mark.slow
 @drivers
 def test_a_silent_server_does_not_keep_an_attempt_that_is_settled(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, driver: str

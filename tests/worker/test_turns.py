@@ -6,6 +6,7 @@ from collections import Counter
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -33,6 +34,7 @@ def served(request: Request, ready: Ready) -> list[Claim]:
     return [claim_of(*kind) for kind in taken]
 
 
+@pytest.mark.slow
 @given(st.integers(1, 30), st.integers(1, 40), st.booleans(), st.data())
 def test_every_topic_with_work_is_served_within_its_bound(
     topics: int, slots: int, overlapping: bool, data: st.DataObject

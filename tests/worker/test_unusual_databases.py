@@ -47,6 +47,7 @@ def unusual(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -> It
         yield url
 
 
+@pytest.mark.slow
 def test_jobs_run_and_are_shown_whatever_a_database_makes_of_times_and_texts(
     unusual: URL, make_queue: MakeQueue
 ) -> None:

@@ -171,6 +171,7 @@ def test_a_transaction_that_takes_long_to_commit_is_announced(engine: Engine) ->
     assert recent.due(engine.dialect, {"quick", "slow", "other"}, now) == {"slow", "other"}
 
 
+@pytest.mark.slow
 def test_topics_are_remembered_for_a_moment_however_many_they_are(
     engine: Engine, long_quiet: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,6 +189,7 @@ def test_topics_are_remembered_for_a_moment_however_many_they_are(
 # -- bursts, and what a worker makes of them
 
 
+@pytest.mark.slow
 def test_a_burst_of_single_jobs_sends_at_most_sixty_notifications_a_second(enqueue: Enqueue, heard: Heard) -> None:
     began = time.monotonic()
     for n in range(500):
@@ -210,6 +212,7 @@ WORKER = """
 """
 
 
+@pytest.mark.slow
 def test_what_is_held_back_is_found_by_a_worker_of_another_process_before_it_polls(
     engine: Engine, database_url: URL, enqueue: Enqueue, long_quiet: None
 ) -> None:
@@ -225,6 +228,7 @@ def test_a_woken_worker_looks_for_longer_than_a_producer_holds_back() -> None:
     assert notify.QUIET < LOOK_AGAIN
 
 
+@pytest.mark.slow
 def test_an_idle_worker_of_another_process_starts_a_job_long_before_it_polls(
     engine: Engine, database_url: URL, enqueue: Enqueue
 ) -> None:
