@@ -140,7 +140,7 @@ def test_every_command_is_in_the_reference() -> None:
 @pytest.mark.slow
 def test_each_index_serves_the_statement_that_the_architecture_shows(engine: Engine) -> None:
     plans = script("plans.py")
-    architecture = (DOCS / "architecture.md").read_text()
+    page = (DOCS / "query-plans.md").read_text()
     with engine.begin() as connection:
         plans.fill(connection, 100_000)
         taken = list(plans.plans(connection))
@@ -149,7 +149,7 @@ def test_each_index_serves_the_statement_that_the_architecture_shows(engine: Eng
     for plan in taken:
         assert f" {plan.index} " in plan.text, plan
         assert "Seq Scan on job" not in plan.text, plan
-        shown = architecture.partition(f"### {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
+        shown = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
         assert index_conditions(shown) == index_conditions(plan.text), "python docs/plans.py prints the new plan"
 
 
