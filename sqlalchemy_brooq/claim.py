@@ -204,12 +204,12 @@ def interrupt(claim: Claim, cause: Interruption) -> None:
         waker.set()
 
 
-def renewed(claim: Claim, until: datetime) -> None:
+def set_lease_end(claim: Claim, until: datetime) -> None:
     """Set the new end of the lease of *claim*."""
     object.__setattr__(claim, "_until", until)
 
 
-def annotate(claim: Claim, meta: str) -> None:
+def set_meta(claim: Claim, meta: str) -> None:
     """Set the ``meta`` of the claim's row, as JSON text."""
     object.__setattr__(claim, "_meta", meta)
 

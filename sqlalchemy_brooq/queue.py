@@ -31,7 +31,7 @@ from sqlalchemy_brooq.states import Enqueued, JobEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.worker.attempt import Handler
-from sqlalchemy_brooq.worker.eventloop import in_thread, running_loop
+from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
 from sqlalchemy_brooq.worker.events import Callbacks
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.runner import Around
@@ -268,7 +268,7 @@ class Queue:
     async def astart(self) -> None:
         """`start`, without blocking the running loop. If it is canceled, it first stops what has started."""
         loop = asyncio.get_running_loop()
-        starting = asyncio.ensure_future(in_thread(lambda: self._start(loop)))
+        starting = asyncio.ensure_future(run_in_thread(lambda: self._start(loop)))
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
@@ -296,7 +296,7 @@ class Queue:
 
     async def astop(self) -> StopReport | None:
         """`stop`, without blocking the running loop."""
-        return await in_thread(self.stop)
+        return await run_in_thread(self.stop)
 
     def close(self) -> None:
         """Stop the worker, and close the queue's own connections. The queue can't be started again.
@@ -313,7 +313,7 @@ class Queue:
 
     async def aclose(self) -> None:
         """`close`, without blocking the running loop."""
-        await in_thread(self.close)
+        await run_in_thread(self.close)
 
     def __enter__(self) -> Self:
         self.start()
@@ -387,7 +387,7 @@ class Queue:
                 worker.start()
             self._worker, self._loop = worker, loop
             self.metrics.workers(self.config.workers)
-            self.metrics.serve(self.topics)
+            self.metrics.init_topics(self.topics)
             self._unsubscribe = api.subscribe(self._enqueued)
 
     def _refuse_to_wait_for_itself(self) -> None:

@@ -108,8 +108,8 @@ class Supervision:
         self._patience += grace
         self._answers = {
             HEALTH: lambda: health_report(queue.health()),
-            COUNTED: lambda: plain(metrics.counted()),
-            SAMPLED: lambda: plain(metrics.sampled()),
+            COUNTED: lambda: plain(metrics.collect_local()),
+            SAMPLED: lambda: plain(metrics.collect_sampled()),
         }
         self._channel.send("settings", listen=config.listen, token=config.api_token, grace=grace)
         self._go.wait()

@@ -202,7 +202,7 @@ def _replayed(connection: Connection, job_id: UUID) -> tuple[str, Enqueued]:
     """Insert the replay of a job, or find the one that exists; return its topic as well."""
     meta: dict[str, Any] = {"replays": str(job_id)}
     if (tracer := tracing.active) is not None:
-        meta = tracer.noted(meta)
+        meta = tracer.inject(meta)
     key = f"{REPLAY_KEY_PREFIX}{job_id}"
     for _ in range(ROUNDS):
         new = new_id()

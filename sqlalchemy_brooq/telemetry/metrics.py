@@ -79,7 +79,7 @@ class SampleCache:
         self.on_scrape: Callable[[], None] = lambda: None
         """Called at each scrape, in the scraping thread."""
 
-    def show(self, kind: SampleKind, sample: Sample) -> None:
+    def put(self, kind: SampleKind, sample: Sample) -> None:
         """Replace the last sample of *kind*."""
         # Replaced, never changed: a scrape reads on another thread.
         self._samples = {**self._samples, kind: (self._clock(), sample)}
@@ -216,9 +216,9 @@ class Metrics:
         self._deleted = _Children(families.deleted.labels)
         self._requests = _Children(families.requests.labels)
         self._dropped = _Children(families.dropped.labels)
-        self.watch = SampleCache()
+        self.samples = SampleCache()
         """What the queue's sampler finds."""
-        families.board.add(self.watch)
+        families.board.add(self.samples)
 
     def count_enqueued(self, subscribe: Callable[[Callable[[Any], object]], Callable[[], object]]) -> None:
         """Count what the transactions of this process enqueue, once for all queues that share the registry.
@@ -249,7 +249,7 @@ class Metrics:
         registry.register(self._families.board)
         return registry
 
-    def serve(self, topics: Iterable[str]) -> None:
+    def init_topics(self, topics: Iterable[str]) -> None:
         """Create the counters of *topics* with the value 0.
 
         A series that first appears with the value 1 would show no increase in Prometheus' ``increase()``.
@@ -262,11 +262,11 @@ class Metrics:
             for reason in REASONS:
                 self._requeued[topic, reason]
 
-    def sampled(self) -> Iterable[GaugeMetricFamily]:
+    def collect_sampled(self) -> Iterable[GaugeMetricFamily]:
         """Return only the gauges about the whole table. The samplers treat this as a scrape."""
         return self._families.board.gauges()
 
-    def counted(self) -> list[Metric]:
+    def collect_local(self) -> list[Metric]:
         """Return everything in the registry except the gauges about the whole table. The samplers don't treat this
         as a scrape.
         """

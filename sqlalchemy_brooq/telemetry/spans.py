@@ -57,12 +57,12 @@ class Tracing:
         values = job.__dict__
         meta = values.get("meta")
         if meta is None or isinstance(meta, dict):
-            noted = self.noted(meta or {})
+            noted = self.inject(meta or {})
             if noted or meta:
                 # Past the instrumentation: an object without a row has nothing to track.
                 values["meta"] = noted or None
 
-    def noted(self, meta: dict[str, Any]) -> dict[str, Any]:
+    def inject(self, meta: dict[str, Any]) -> dict[str, Any]:
         """Return a copy of *meta* with the current span instead of the stored one."""
         noted = {name: value for name, value in meta.items() if name not in FORMAT.fields}
         with self._doubts.caught():

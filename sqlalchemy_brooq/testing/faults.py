@@ -15,14 +15,14 @@ from sqlalchemy_brooq.errors import AttemptTimeout, Interruption, Shutdown
 from sqlalchemy_brooq.testing.connection import WorkerCrashed
 from sqlalchemy_brooq.testing.worker import StandIn
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.executor import STOPPING
+from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
 from sqlalchemy_brooq.worker.leases import timed_out
 from sqlalchemy_brooq.worker.store import SETTLE
 
 #: What can interrupt a handler by demand, in the words of the engine.
 CAUSES: Final[Mapping[type[Interruption], Callable[[Attempt], Interruption]]] = {
     AttemptTimeout: lambda attempt: timed_out(attempt.handler.options),
-    Shutdown: lambda _: Shutdown(STOPPING),
+    Shutdown: lambda _: Shutdown(SHUTDOWN_MESSAGE),
 }
 _faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 
@@ -89,7 +89,7 @@ def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractConte
     def strike(stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
         stand_in.expire(attempt.claim.id)
         if told:
-            stand_in.tracker.lose(attempt)
+            stand_in.tracker.on_lease_lost(attempt)
         yield
 
     return _demanded("lose_lease", topic, strike)

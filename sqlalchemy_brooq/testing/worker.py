@@ -29,7 +29,7 @@ from sqlalchemy_brooq.states import JobEvent, JobState
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed
 from sqlalchemy_brooq.testing.records import CRASHED, AttemptRecord, End, Notebook
 from sqlalchemy_brooq.testing.routing import sync_engine, unjoined
-from sqlalchemy_brooq.worker.attempt import Attempt, Handler
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Hooks
@@ -37,11 +37,8 @@ from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper, guards_of
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.port import Exchanged, Settlement
-from sqlalchemy_brooq.worker.results import Results
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import DispatcherStore, ReaperStore
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
-from sqlalchemy_brooq.worker.transaction import TransactionRunner
 from sqlalchemy_brooq.worker.turns import Request, RoundRobin
 
 CLAIM_ONE: Final = claim_sql.claim_one(ready=False)
@@ -169,11 +166,9 @@ class StandIn:
 
     def _make_executor(self) -> Executor:
         parts = self._parts
-        results = Results(self._sources.serializer)
-        effects = TransactionRunner(
-            self.tracker, results, self._sources.sessions, self._sources.async_sessions, aside=_here
+        return Executor(
+            self.tracker, Runner(self.tracker, self._sources, parts.around, run_blocking=_here), HandlerLoop(), slots=1
         )
-        return Executor(self.tracker, Runner(self.tracker, effects, results, parts.around), HandlerLoop(), slots=1)
 
     def _make_pump(self, queue: Queue) -> Dispatcher:
         lease, line = queue.config.lease, SharedLine(self.transactions)
@@ -232,7 +227,7 @@ class StandIn:
         self._pump.round()
         if self._claimed:
             self._attempt(self._claimed.popleft())
-        elif len(self.tracker.outbox):
+        elif len(self.tracker.outcomes):
             self._settle()  # its payload could not be read
         else:
             return False
@@ -252,14 +247,14 @@ class StandIn:
             self._crashed(attempt, depth)
 
     def _run(self, attempt: Attempt) -> None:
-        start = self._executor.run_here(attempt)
+        start = self._executor.run_inline(attempt)
         if start is not None:
             self._run_task(start)
         if self.shared.is_cut:
             raise WorkerCrashed  # whatever the handler made of it
 
     def _settle(self) -> None:
-        while (pause := self.tracker.outbox.pause(time.monotonic())) is not None:
+        while (pause := self.tracker.outcomes.next_delay(time.monotonic())) is not None:
             time.sleep(pause)
             self._pump.round()
         self.records += [self._record(end) for end in self.notebook.ends]

@@ -1,8 +1,7 @@
-"""The state of an attempt in this process, from its claim until its outcome is written, and the list of all
-attempts.
+"""Records what happens to the attempts of a worker: keeps the list of attempts, the outbox and the journal
+consistent.
 
-The end of the handler, the watchdog and the heartbeat may each decide about the outcome of an attempt. Whoever calls
-`Attempt.conclude` or `Attempt.give_up` first decides.
+It decides nothing: `policy` decides about outcomes, and `Attempt.conclude` who may decide.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -17,9 +17,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy_brooq.claim import Claim, interrupt
 from sqlalchemy_brooq.config import ResolvedOptions
-from sqlalchemy_brooq.errors import Interruption
-from sqlalchemy_brooq.states import JobState, Outcome
+from sqlalchemy_brooq.errors import Interruption, LeaseLost
+from sqlalchemy_brooq.states import Event, JobState, Outcome
 from sqlalchemy_brooq.util.forks import fork_safe_lock
+from sqlalchemy_brooq.worker import retry
+from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.port import BATCH
+
+# The state of an attempt in this process, from its claim until its outcome is written, and the list of all
+# attempts.
+#
+# The end of the handler, the watchdog and the heartbeat may each decide about the outcome of an attempt. Whoever calls
+# `Attempt.conclude` or `Attempt.give_up` first decides.
+
 
 if TYPE_CHECKING:  # it imports OpenTelemetry
     from sqlalchemy_brooq.telemetry.spans import JobSpan
@@ -57,7 +67,7 @@ class Attempt:
 
     __slots__ = (
         "_concluded",
-        "break_off",
+        "abort",
         "claim",
         "given_up",
         "handler",
@@ -66,14 +76,14 @@ class Attempt:
         "lease_end",
         "lent",
         "outcome",
-        "refusals",
+        "rejections",
         "settling_since",
         "span",
         "stage",
         "started_at",
         "stop",
         "task",
-        "tried",
+        "unconfirmed",
     )
 
     def __init__(self, claim: Claim, handler: Handler, lease_end: float) -> None:
@@ -88,16 +98,16 @@ class Attempt:
         self.given_up = False
         """Whether the engine has decided about the outcome although the handler still runs."""
         self.outcome: Outcome | None = None
-        self.refusals = 0
+        self.rejections = 0
         """How often the database has refused the outcome because of a value in it."""
-        self.tried: dict[JobState, Outcome] | None = None
+        self.unconfirmed: dict[JobState, Outcome] | None = None
         """Outcomes whose write got no answer, by their states: one of them may have been written."""
         self.stop: Callable[[Attempt, Interruption], None] | None = None
         """Interrupts the running handler. Without it, only its claim tells the handler of an interruption."""
         self.task: asyncio.Task[None] | None = None
         """The task of an async handler. It is removed when the task ends, to avoid a reference cycle."""
         self.settling_since = 0.0
-        self.break_off: Callable[[], object] | None = None
+        self.abort: Callable[[], object] | None = None
         """Breaks the connection of an attempt that ends in its own transaction. Set by `await_server`."""
         self.lent: Callable[[], object] | None = None
         """Breaks the connection that a transactional handler has been lent. Only `disconnect` may call it."""
@@ -105,9 +115,9 @@ class Attempt:
         """The OpenTelemetry span, if tracing is enabled."""
         self._concluded = False
 
-    def may_have_written(self, outcome: Outcome) -> None:
+    def mark_unconfirmed(self, outcome: Outcome) -> None:
         """Remember that *outcome* was sent to the database, and may have been written although no answer came."""
-        self.tried = {**(self.tried or {}), outcome.state: outcome}
+        self.unconfirmed = {**(self.unconfirmed or {}), outcome.state: outcome}
 
     def start(self) -> bool:
         """Mark the attempt as running; return False if its outcome was decided while it waited."""
@@ -137,14 +147,14 @@ class Attempt:
         with _concluding:
             self.lent = None
             self.settling_since = time.monotonic()
-            self.break_off = break_off
+            self.abort = break_off
 
-    def break_off_after(self, seconds: float) -> None:
+    def abort_if_stalled(self, seconds: float) -> None:
         """Break the connection of a settling attempt if the server has not answered for so long."""
         with _concluding:
-            if self.break_off is not None and time.monotonic() >= self.settling_since + seconds:
-                self.break_off()
-                self.break_off = None
+            if self.abort is not None and time.monotonic() >= self.settling_since + seconds:
+                self.abort()
+                self.abort = None
 
     def disconnect(self) -> bool:
         """Break the connection that the handler has been lent; return False if it has none, or has ended."""
@@ -224,6 +234,109 @@ def outcome_of(attempt: Attempt) -> Outcome:
     return attempt.outcome
 
 
-def by_job(attempt: Attempt) -> int:
+def lock_order(attempt: Attempt) -> int:
     """Return the sort key for the order in which rows are locked. Integers are compared faster than UUIDs."""
     return attempt.claim.id.int
+
+
+# The queue of outcomes that are to be written: the executor adds them, the pumps take them.
+
+
+BATCH_SIZE: Final = 2**23
+"""The number of characters of results after which a batch is full."""
+
+
+class OutcomeBuffer:
+    """A queue of attempts with a decided outcome, some of which are to be written only later."""
+
+    def __init__(self) -> None:
+        self._guard = threading.Lock()
+        self._attempts: deque[Attempt] = deque()
+        self._later: list[tuple[float, Attempt]] = []
+        self.wake: Callable[[], None] = lambda: None
+        """Wakes a pump."""
+
+    def __len__(self) -> int:
+        return len(self._attempts)
+
+    def put(self, attempt: Attempt) -> None:
+        """Add an attempt, and wake a pump."""
+        self._attempts.append(attempt)
+        self.wake()
+
+    def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
+        """Add attempts whose outcomes could not be written, to try again after *delay* seconds."""
+        due = time.monotonic() + delay
+        with self._guard:
+            self._later.extend((due, attempt) for attempt in attempts)
+
+    def take(self, now: float) -> list[Attempt]:
+        """Remove and return the attempts for the next batch."""
+        with self._guard:
+            if self._later:
+                due = [attempt for moment, attempt in self._later if moment <= now]
+                self._later = [(moment, attempt) for moment, attempt in self._later if moment > now]
+                self._attempts.extendleft(reversed(due))
+            batch: list[Attempt] = []
+            size = 0
+            while self._attempts and len(batch) < BATCH and size < BATCH_SIZE:
+                attempt = self._attempts.popleft()
+                batch.append(attempt)
+                size += len(outcome_of(attempt).result or "")
+            return batch
+
+    def next_delay(self, now: float) -> float | None:
+        """Return the seconds until there is something to take; ``None`` if the queue is empty."""
+        if self._attempts:
+            return 0.0
+        with self._guard:
+            return max(0.0, min(moment for moment, _ in self._later) - now) if self._later else None
+
+
+GIVEN_BACK: Final = Outcome(Event.REQUEUED, refund=True)
+"""The outcome of an attempt whose handler has not begun."""
+
+
+class AttemptTracker(InFlight):
+    """The state that the parts of a worker share.
+
+    Args:
+        worker: The worker's name, as it is stored in ``locked_by``.
+        journal: Reports what happens.
+    """
+
+    def __init__(self, worker: str, reporter: EventReporter) -> None:
+        self.worker = worker
+        self.reporter = reporter
+        super().__init__()
+        self.outcomes = OutcomeBuffer()
+
+    def settle(self, attempt: Attempt, outcome: Outcome) -> None:
+        """Pass the outcome of a concluded attempt to the pump."""
+        attempt.outcome = outcome
+        self.outcomes.put(attempt)
+
+    def fail(self, attempt: Attempt, error: BaseException) -> None:
+        """Settle a concluded attempt as failed because of *error*."""
+        claim, options = attempt.claim, attempt.handler.options
+        self.settle(attempt, retry.failure(claim.attempt, claim.requeues, options, error))
+
+    def release(self, attempt: Attempt) -> None:
+        """Requeue an attempt whose handler has not begun, unless it was concluded meanwhile."""
+        if attempt.conclude():
+            self.settle(attempt, GIVEN_BACK)
+
+    def on_lease_lost(self, attempt: Attempt) -> None:
+        """Interrupt the handler of an attempt whose lease is lost. No outcome is written."""
+        if attempt.give_up(LeaseLost(f"the lease on {attempt.claim.topic} {attempt.claim.id} is lost")):
+            self.mark_lost(attempt)
+
+    def mark_lost(self, attempt: Attempt) -> None:
+        """Remove an attempt whose outcome can't be written, because its lease is lost."""
+        self.remove([attempt])
+        self.reporter.lost(attempt.claim)
+
+    def mark_written(self, attempt: Attempt, outcome: Outcome) -> None:
+        """Remove an attempt whose outcome is written."""
+        self.remove([attempt])
+        self.reporter.settled(attempt.claim, outcome)

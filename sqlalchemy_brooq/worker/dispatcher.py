@@ -16,11 +16,10 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import SUCCESS, LogEvent, Outcome
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import retry
-from sqlalchemy_brooq.worker.attempt import Attempt, Handler, by_job, outcome_of
-from sqlalchemy_brooq.worker.events import fields_journal
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, OutcomeBuffer, lock_order, outcome_of
+from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.port import RETRY_HELD, BatchRejected, Exchanged, PumpPort, Settlement
-from sqlalchemy_brooq.worker.tracker import AttemptTracker, OutcomeBuffer
 from sqlalchemy_brooq.worker.turns import Request
 
 # Coordinates the two pumps of a worker: which one is woken, and whether both may run at the same time.
@@ -138,7 +137,7 @@ class Crew:
         self.tracker = tracker
         self.submit = submit
         self.lease = lease
-        self.traffic = Traffic(tracker.outbox, demand)
+        self.traffic = Traffic(tracker.outcomes, demand)
         self.doubts = OrphanRecovery(lease)
 
     def stop_claiming(self) -> None:
@@ -149,13 +148,13 @@ class Crew:
     def abandon(self, attempts: Collection[Attempt]) -> None:
         """Forget attempts whose handlers still run. Their jobs stay claimed until their leases expire."""
         self.doubts.spared += [attempt.claim for attempt in attempts]
-        self.tracker.in_flight.remove(attempts)
+        self.tracker.remove(attempts)
 
     def is_finished(self) -> bool:
         """Return whether all outcomes are written, and no job is left from a claim whose answer is late or was lost."""
         # In this order: when a claim ends, its jobs are in the list already.
         is_answered = self.demand.is_answered()
-        return is_answered and not len(self.tracker.in_flight) and not self.doubts.are_due(time.monotonic())
+        return is_answered and not len(self.tracker) and not self.doubts.are_due(time.monotonic())
 
 
 class Dispatcher:
@@ -173,8 +172,7 @@ class Dispatcher:
         self._handlers = crew.handlers
         self._demand = crew.demand
         self._tracker = crew.tracker
-        self._outbox = crew.tracker.outbox
-        self._in_flight = crew.tracker.in_flight
+        self._outbox = crew.tracker.outcomes
         self._reporter = crew.tracker.reporter
         self._submit = crew.submit
         self._lease = crew.lease
@@ -200,7 +198,7 @@ class Dispatcher:
         return self._pause(time.monotonic())
 
     def _pause(self, now: float) -> float:
-        outcomes = self._outbox.pause(now)
+        outcomes = self._outbox.next_delay(now)
         pause = SOON if self._doubts.are_due(now) else self._demand.pause(now)
         return pause if outcomes is None else min(pause, outcomes)
 
@@ -214,7 +212,7 @@ class Dispatcher:
 
     def _exchanged(self, batch: list[Attempt], request: Request | None, now: float) -> Sequence[Claim] | None:
         """Run the exchange and process its answer. Returns the claims, or ``None`` if there was no answer."""
-        batch.sort(key=by_job)
+        batch.sort(key=lock_order)
         batch.sort(key=_has_little_to_say)
         try:
             answer = self._port.exchange([settlement(attempt) for attempt in batch], request)
@@ -239,7 +237,7 @@ class Dispatcher:
     def _in_doubt(self, batch: Iterable[Attempt], request: Request | None) -> None:
         """Remember that a statement may have committed although its answer was lost."""
         for attempt in batch:
-            attempt.may_have_written(outcome_of(attempt))
+            attempt.mark_unconfirmed(outcome_of(attempt))
         if request is not None:
             self._doubts.raise_at(time.monotonic())
 
@@ -252,7 +250,7 @@ class Dispatcher:
         if not self._demand.hold():
             return
         try:
-            in_flight = [attempt.claim for attempt in self._in_flight.all()]
+            in_flight = [attempt.claim for attempt in self._tracker.all()]
             released = self._port.release(in_flight + self._doubts.spared)
         finally:
             self._demand.go_on()
@@ -262,7 +260,7 @@ class Dispatcher:
         self._doubts.searched(now)
 
     def _settled(self, attempts: Sequence[Attempt]) -> None:
-        self._in_flight.remove(attempts)
+        self._tracker.remove(attempts)
         self._reporter.settled_all([(attempt.claim, outcome_of(attempt)) for attempt in attempts])
 
     def _hand_over(self, answer: Exchanged, lease_end: float) -> None:
@@ -270,7 +268,7 @@ class Dispatcher:
         if not answer.claims:
             return
         attempts = [Attempt(claim, self._handlers[claim.topic], lease_end) for claim in answer.claims]
-        self._in_flight.add(attempts)
+        self._tracker.add(attempts)
         self._reporter.claimed(answer.claims)
         if answer.broken:
             attempts = [attempt for attempt in attempts if not self._is_broken(attempt, answer.broken)]
@@ -298,12 +296,12 @@ class Dispatcher:
             if fate.held:
                 held.append(attempt)
                 continue
-            written = attempt.tried.get(fate.state) if attempt.tried and fate.state else None
+            written = attempt.unconfirmed.get(fate.state) if attempt.unconfirmed and fate.state else None
             if written is not None:
-                self._tracker.written(attempt, written)
+                self._tracker.mark_written(attempt, written)
             else:
-                self._tracker.lost(attempt)
-        self._outbox.put_back(held, pause=RETRY_HELD)
+                self._tracker.mark_lost(attempt)
+        self._outbox.put_back(held, delay=RETRY_HELD)
 
     def _spoiled(self, batch: list[Attempt], spoiled: BatchRejected, *, alone: bool) -> None:
         """Write each outcome of a batch by itself, since the database refuses one of them."""
@@ -319,15 +317,15 @@ class Dispatcher:
 
     def _refused(self, attempt: Attempt, spoiled: BatchRejected) -> None:
         """Replace an outcome that the database refuses by a simpler one; after `REFUSALS` tries, give it up."""
-        attempt.refusals += 1
+        attempt.rejections += 1
         claim = attempt.claim
-        extra = {"event": LogEvent.OUTCOME_REFUSED.value, **fields_journal(claim)}
-        if attempt.refusals > REFUSALS:
-            self._in_flight.remove([attempt])
+        extra = {"event": LogEvent.OUTCOME_REFUSED.value, **claim_fields(claim)}
+        if attempt.rejections > REFUSALS:
+            self._tracker.remove([attempt])
             text = "the outcome of %s %s is refused again and again (%s): it is given up, and its lease runs out"
         else:
             attempt.outcome = plainer(attempt)
-            self._outbox.put_back([attempt], pause=RETRY_HELD * 2**attempt.refusals)
+            self._outbox.put_back([attempt], delay=RETRY_HELD * 2**attempt.rejections)
             text = "the outcome of %s %s can't be written as it is (%s): what can't be stored is left out"
         log.error(text, claim.topic, claim.id, spoiled, extra=extra)
 

@@ -145,7 +145,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def fulfil(done: Future[T], work: Callable[[], T]) -> None:
+def resolve_future(done: Future[T], work: Callable[[], T]) -> None:
     """Run *work*, and set its result or its exception on *done*."""
     try:
         done.set_result(work())
@@ -153,7 +153,7 @@ def fulfil(done: Future[T], work: Callable[[], T]) -> None:
         done.set_exception(error)
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def run_in_thread(work: Callable[[], T]) -> T:
     """Run *work* on a thread of its own, in a copy of the caller's context, without blocking the loop.
 
     ``asyncio.to_thread`` is not used, since its thread stays until the loop ends.
@@ -161,7 +161,7 @@ async def in_thread(work: Callable[[], T]) -> T:
     done: Future[T] = Future()
     context = contextvars.copy_context()
 
-    thread = threading.Thread(target=context.run, args=[fulfil, done, work], name="brooq-aside", daemon=True)
+    thread = threading.Thread(target=context.run, args=[resolve_future, done, work], name="brooq-aside", daemon=True)
     thread.start()
     try:
         # The work can't be stopped: if the caller is canceled, it still runs to its end.

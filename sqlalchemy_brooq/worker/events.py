@@ -216,13 +216,13 @@ class EventReporter:
     def lost(self, claim: Claim) -> None:
         """Report that the outcome of a claim could not be written, because it no longer held the job."""
         self._meter.settled(claim.topic, OutcomeLabel.LOST)
-        extra = {"event": LogEvent.LEASE_LOST.value, **fields_journal(claim)}
+        extra = {"event": LogEvent.LEASE_LOST.value, **claim_fields(claim)}
         why = "the job was canceled, its lease had expired, or its row was changed by hand"
         log.warning("lease lost: %s %s attempt %d: %s", claim.topic, claim.id, claim.attempt, why, extra=extra)
 
     def raised(self, claim: Claim, trace: str) -> None:
         """Report an exception of a handler that its outcome doesn't explain; *trace* is from `format_traceback`."""
-        extra = {"event": LogEvent.HANDLER_RAISED.value, **fields_journal(claim)}
+        extra = {"event": LogEvent.HANDLER_RAISED.value, **claim_fields(claim)}
         log.error("%s %s attempt %d raised\n%s", claim.topic, claim.id, claim.attempt, trace, extra=extra)
 
     def cut(self, claim: Claim, asked: timedelta, limit: timedelta) -> None:
@@ -233,7 +233,7 @@ class EventReporter:
             self._clamped.add(claim.topic)
             durations = format_duration(asked), format_duration(limit)
             text = "%s: RetryLater(%s) was cut to the backoff_max of %s"
-            extra = {"event": LogEvent.DELAY_CUT.value, **fields_journal(claim)}
+            extra = {"event": LogEvent.DELAY_CUT.value, **claim_fields(claim)}
             log.warning(text, claim.topic, *durations, extra=extra)
 
     def reaped(self, jobs: Sequence[Reaped]) -> None:
@@ -266,7 +266,7 @@ class EventReporter:
 
     def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:
         """Report that a handler was interrupted because of its ``attempt_timeout``."""
-        extra = {"event": LogEvent.ATTEMPT_TIMED_OUT.value, **fields_journal(claim)}
+        extra = {"event": LogEvent.ATTEMPT_TIMED_OUT.value, **claim_fields(claim)}
         log.warning("%s %s attempt %d: %s", claim.topic, claim.id, claim.attempt, cause, extra=extra)
 
     def hung(self, claim: Claim, seconds: float) -> None:
@@ -278,7 +278,7 @@ class EventReporter:
             claim.id,
             claim.attempt,
             seconds,
-            extra={"event": LogEvent.HANDLER_HUNG.value, **fields_journal(claim)},
+            extra={"event": LogEvent.HANDLER_HUNG.value, **claim_fields(claim)},
         )
 
     def abandoned(self, claim: Claim) -> None:
@@ -288,7 +288,7 @@ class EventReporter:
             claim.topic,
             claim.id,
             claim.attempt,
-            extra={"event": LogEvent.HANDLER_ABANDONED.value, **fields_journal(claim)},
+            extra={"event": LogEvent.HANDLER_ABANDONED.value, **claim_fields(claim)},
         )
 
     def began(self, claims: Sequence[Claim]) -> None:
@@ -338,7 +338,7 @@ def _taken(items: deque[T]) -> list[T]:
     return taken
 
 
-def fields_journal(claim: Claim) -> dict[str, object]:
+def claim_fields(claim: Claim) -> dict[str, object]:
     """Return the fields that every log record about a job has, for ``extra``."""
     return job_fields(claim.id, claim.topic, claim.attempt)
 

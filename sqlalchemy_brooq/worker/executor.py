@@ -17,10 +17,9 @@ from typing import Final
 
 from sqlalchemy_brooq.errors import Shutdown
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.attempt import Attempt, Stage
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.runner import Runner, stop_task
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
 
 # The threads for plain handlers. They are started when they are needed, and don't keep the process alive.
 
@@ -95,7 +94,7 @@ class Threads:
                     self._busy -= 1
 
 
-STOPPING: Final = "the worker is stopping, and its grace period is over"
+SHUTDOWN_MESSAGE: Final = "the worker is stopping, and its grace period is over"
 
 _handling: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("brooq_handling", default="")
 """The name of the worker that runs the current handler."""
@@ -168,7 +167,7 @@ class Executor:
             ready = self._admit()
         self._begin(ready)
 
-    def run_here(self, attempt: Attempt) -> StartTask | None:
+    def run_inline(self, attempt: Attempt) -> StartTask | None:
         """Run an attempt for the testing kit, which has started it already, without a slot.
 
         A plain handler runs in the calling thread. For an async one, a function is returned that starts its task.
@@ -196,7 +195,7 @@ class Executor:
     def interrupt(self) -> None:
         """Interrupt all running handlers with `Shutdown`."""
         for attempt in self.running():
-            attempt.interrupt(Shutdown(STOPPING))
+            attempt.interrupt(Shutdown(SHUTDOWN_MESSAGE))
 
     def drain(self, grace: float, obey: float) -> None:
         """Wait up to *grace* seconds for the running handlers, interrupt the others, and wait up to *obey* seconds
@@ -269,7 +268,7 @@ class Executor:
         # A loop and no recursion, since thousands may wait for a slot.
         while pending:
             attempt = pending.popleft()
-            self._tracker.give_back(attempt)
+            self._tracker.release(attempt)
             following = self._release(attempt)
             alike = [one for one in following if one.handler.is_async is is_async]
             self._reporter.began([one.claim for one in alike])
@@ -287,7 +286,7 @@ class Executor:
             if idle:
                 self._change.notify_all()
         if idle or attempt.stage is Stage.OVER:  # otherwise the write of its outcome wakes the pump
-            self._tracker.outbox.ring()
+            self._tracker.outcomes.wake()
         return ready
 
     def _make_sure_of(self, attempt: Attempt) -> None:

@@ -10,15 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy_brooq.claim import renewed
+from sqlalchemy_brooq.claim import set_lease_end
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.util.durations import format_duration
-from sqlalchemy_brooq.worker.attempt import Attempt, Handler, Stage, by_job
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.port import HeartbeatPort, ReaperPort
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
 
 # The heartbeat: renews the leases of all attempts of this process, and interrupts handlers whose lease is lost.
 
@@ -43,7 +42,7 @@ class Heartbeat:
 
     def round(self) -> float:
         """Renew, and return the seconds until the next round."""
-        attempts = sorted(self._tracker.in_flight.all(), key=by_job)
+        attempts = sorted(self._tracker.all(), key=lock_order)
         left = self._due - time.monotonic()
         if left > 0:
             # A job was canceled. Renewing all leases each time would cause many writes if many jobs are canceled.
@@ -66,7 +65,7 @@ class Heartbeat:
                 untouched.append(attempt)
             else:
                 attempt.lease_end = end
-                renewed(attempt.claim, until)
+                set_lease_end(attempt.claim, until)
         return bool(untouched) and self._look_at(untouched)
 
     def _look_at(self, attempts: list[Attempt]) -> bool:
@@ -75,7 +74,7 @@ class Heartbeat:
         for attempt, is_held in zip(attempts, answer, strict=True):
             # While an attempt is being settled, its outcome may just have been written. The pump takes care of it.
             if not is_held and attempt.stage in (Stage.WAITING, Stage.RUNNING):
-                self._tracker.lose(attempt)
+                self._tracker.on_lease_lost(attempt)
         return any(answer)
 
 
@@ -152,17 +151,17 @@ class Watchdog:
         now = time.monotonic()
         for connection in self._connections:
             connection.expire(now)
-        for attempt in self._tracker.in_flight.all():
+        for attempt in self._tracker.all():
             if now >= attempt.lease_end and attempt.stage is not Stage.SETTLING:
-                self._tracker.lose(attempt)
+                self._tracker.on_lease_lost(attempt)
         running = self._running()
         for attempt in running:
             self._look_at(attempt, now)
-        return TICK if running or len(self._tracker.in_flight) else IDLE
+        return TICK if running or len(self._tracker) else IDLE
 
     def _look_at(self, attempt: Attempt, now: float) -> None:
-        if attempt.break_off is not None:
-            attempt.break_off_after(self._lease)
+        if attempt.abort is not None:
+            attempt.abort_if_stalled(self._lease)
             return
         options = attempt.handler.options
         ran = now - attempt.started_at

@@ -12,7 +12,7 @@ from sqlalchemy_brooq.payload import Serializer
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.events import fields_journal
+from sqlalchemy_brooq.worker.events import claim_fields
 
 MAX_RESULT: Final = 2**23
 """The most characters of JSON that are stored. A huge result would delay the other outcomes of its batch."""
@@ -44,7 +44,7 @@ class Results:
         except Exception as error:  # noqa: BLE001 - the value is the handler's, and may do anything when it is read
             said = "the result of %s %s can't be stored; the job is done without it: %s"
             claim = attempt.claim
-            extra = {"event": LogEvent.RESULT_LEFT_OUT.value, **fields_journal(claim)}
+            extra = {"event": LogEvent.RESULT_LEFT_OUT.value, **claim_fields(claim)}
             log.error(said, claim.topic, claim.id, format_error(error), extra=extra)
             return None
 

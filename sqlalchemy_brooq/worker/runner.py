@@ -18,15 +18,16 @@ from typing import Any
 
 from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.claim import has_effects
+from sqlalchemy_brooq.db.engines import Sources
 from sqlalchemy_brooq.errors import Interruption, InvalidPayload, Signal, delay_of, find_in
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry import logs
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ChildrenEnd
 from sqlalchemy_brooq.worker import retry
-from sqlalchemy_brooq.worker.attempt import Attempt, Stage
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
+from sqlalchemy_brooq.worker.eventloop import run_in_thread
 from sqlalchemy_brooq.worker.results import Results
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.transaction import TransactionRunner
 
 # Interrupts running handlers: cancels the task of an async handler, or raises an exception in the thread of a plain
@@ -120,11 +121,13 @@ class Runner:
     """
 
     def __init__(
-        self, tracker: AttemptTracker, effects: TransactionRunner, results: Results, around: Around | None = None
+        self, tracker: AttemptTracker, sources: Sources, around: Around | None = None, run_blocking: Any = run_in_thread
     ) -> None:
         self._tracker = tracker
-        self._effects = effects
-        self._results = results
+        self._results = Results(sources.serializer)
+        self._effects = TransactionRunner(
+            tracker, self._results, sources.sessions, sources.async_sessions, run_blocking
+        )
         self._around = around
 
     # -- plain handlers
@@ -235,7 +238,7 @@ class Runner:
             attempt.span.trace = trace
         if attempt.conclude():
             if outcome is None:
-                self._tracker.lost(attempt)
+                self._tracker.mark_lost(attempt)
             else:
                 self._tracker.settle(attempt, outcome)
         elif attempt.given_up or interrupted:

@@ -109,7 +109,7 @@ class Sampler:
             self._slow_down(schedule)
         else:
             schedule.period = PERIODS[schedule.kind]
-            self._watch.show(schedule.kind, sample)
+            self._watch.put(schedule.kind, sample)
         schedule.due = began + schedule.period
 
     def _slow_down(self, schedule: _Schedule) -> None:

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.forks import STOPPING, register_after_fork
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.eventloop import fulfil
+from sqlalchemy_brooq.worker.eventloop import resolve_future
 from sqlalchemy_brooq.worker.worker import Health, StopReport
 
 # Handles SIGINT and SIGTERM while a worker runs in the main thread, and restores the previous handlers afterwards.
@@ -138,7 +138,7 @@ def _stop_unless_hurried(queue: Worked, signals: StopSignals, force_stop: Callab
     """Stop the queue on another thread, while this one waits for a second signal."""
     expected = min(signals.count, 1)  # none, if the worker ends by itself
     reports: Future[StopReport | None] = Future()
-    stopping = threading.Thread(target=fulfil, args=[reports, queue.stop], name="brooq-stop")
+    stopping = threading.Thread(target=resolve_future, args=[reports, queue.stop], name="brooq-stop")
     stopping.start()
     while stopping.is_alive():
         if signals.wait(LISTEN) and signals.count > expected:

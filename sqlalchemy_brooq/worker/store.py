@@ -17,7 +17,7 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
-from sqlalchemy_brooq.claim import Claim, annotate
+from sqlalchemy_brooq.claim import Claim, set_meta
 from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
 from sqlalchemy_brooq.db.errors import format_error, is_from_function, is_row_rejected
 from sqlalchemy_brooq.db.sql import claim as claim_sql
@@ -290,7 +290,7 @@ class DispatcherStore:
                 id_, topic, payload, attempt, requeues, priority, created, available, claimed_at, worker, until
             )
             if meta is not None:
-                annotate(claim, meta)
+                set_meta(claim, meta)
             claims.append(claim)
             if error is not None:
                 broken[claim] = error

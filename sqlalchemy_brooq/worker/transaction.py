@@ -36,13 +36,12 @@ from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.forks import ChildrenEnd
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.attempt import Attempt, Stage
-from sqlalchemy_brooq.worker.eventloop import in_thread, running_loop
-from sqlalchemy_brooq.worker.events import fields_journal
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
+from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
+from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.port import RETRY_HELD, Settlement
 from sqlalchemy_brooq.worker.results import Results
 from sqlalchemy_brooq.worker.store import FATES, SETTLE, claim_columns, settlement_columns
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
 
 # Passes a session to transactional handlers and callbacks, and prevents that they end its transaction.
 #
@@ -267,7 +266,7 @@ class TransactionRunner:
         results: Results,
         sessions: Callable[[], Session],
         async_sessions: Callable[[], AsyncSession] | None,
-        aside: Aside = in_thread,
+        aside: Aside = run_in_thread,
     ) -> None:
         self._tracker = tracker
         self._results = results
@@ -323,7 +322,7 @@ class TransactionRunner:
         finally:
             attempt.await_server(loan.break_off)
             loan.let_go()
-            attempt.break_off = None
+            attempt.abort = None
 
     # -- in the loop, with an AsyncSession
 
@@ -377,7 +376,7 @@ class TransactionRunner:
             try:
                 await _spawn(session, loan.let_go)
             finally:
-                attempt.break_off = None
+                attempt.abort = None
 
     # -- both
 
@@ -397,7 +396,7 @@ class TransactionRunner:
                 self._failed(attempt, error)
                 return
         if sealing.written and sealing.outcome is not None:
-            self._tracker.written(attempt, sealing.outcome)
+            self._tracker.mark_written(attempt, sealing.outcome)
             attempt.outcome = sealing.outcome
         elif sealing.outcome is not None:
             # The row was not ours any more. Usually the lease is lost, and then this failure isn't written either. But
@@ -430,7 +429,7 @@ class TransactionRunner:
         """
         claim, connection = attempt.claim, loan.connection
         if self._write(claim, connection, outcome):
-            attempt.may_have_written(outcome)
+            attempt.mark_unconfirmed(outcome)
             return True
         fate = connection.execute(FATES, claim_columns(self._tracker.worker, [claim])).first()
         if fate is None or not fate.held:
@@ -454,7 +453,7 @@ class TransactionRunner:
             if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise
             text = "the result of %s %s can't be stored; the job is done without it: %s"
-            extra = {"event": LogEvent.RESULT_LEFT_OUT.value, **fields_journal(claim)}
+            extra = {"event": LogEvent.RESULT_LEFT_OUT.value, **claim_fields(claim)}
             log.error(text, claim.topic, claim.id, format_error(error), extra=extra)
             return self._write(claim, connection, replace(outcome, result=None))
 

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks
 from sqlalchemy_brooq.util.durations import pluralize
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.attempt import Attempt, Handler
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
@@ -32,14 +32,11 @@ from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import IDLE, ROUNDS, Heartbeat, Reaper, Watchdog, guards_of
 from sqlalchemy_brooq.worker.listener import WAIT, Listener
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.results import Results
 from sqlalchemy_brooq.worker.retention import Retention, RetentionStore, lifetimes
 from sqlalchemy_brooq.worker.runner import Around, Runner
 from sqlalchemy_brooq.worker.sampler import Sampler, SamplerStore
 from sqlalchemy_brooq.worker.service import Loop, LoopHealth
 from sqlalchemy_brooq.worker.store import STATEMENT, DispatcherStore, HeartbeatStore, ReaperStore, WorkerConnections
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
-from sqlalchemy_brooq.worker.transaction import TransactionRunner
 from sqlalchemy_brooq.worker.turns import RoundRobin
 
 # What a worker needs to know: its connections and sessions, the settings, and the handlers.
@@ -96,18 +93,16 @@ class Assembly:
         )
         self.executor = self._executor()
         self.crew = self._crew()
-        self.sampler = Sampler(SamplerStore(self.lines.upkeep), setup.metrics.watch)
+        self.sampler = Sampler(SamplerStore(self.lines.upkeep), setup.metrics.samples)
         self.loops = {loop.name: loop for loop in self._loops()}
         """By name, in the order in which they start."""
         self.crew.traffic.wakes = [loop.wake for name, loop in self.loops.items() if name.startswith(PUMP)]
-        tracker.outbox.ring = self.crew.traffic.ring
+        tracker.outcomes.wake = self.crew.traffic.ring
         self.sampler.wake = self.loops["sampler"].wake
 
     def _executor(self) -> Executor:
         setup, config = self._setup, self._setup.config
-        results = Results(setup.sources.serializer)
-        effects = TransactionRunner(self._tracker, results, setup.sources.sessions, setup.sources.async_sessions)
-        runner = Runner(self._tracker, effects, results, setup.around)
+        runner = Runner(self._tracker, setup.sources, setup.around)
         return Executor(self._tracker, runner, HandlerLoop(setup.loop), config.workers, config.prefetch)
 
     def _crew(self) -> Crew:
@@ -321,7 +316,7 @@ class Worker:
     def _requeue_waiting(self) -> None:
         """Requeue the jobs that wait for a slot."""
         for attempt in self._executor.drop_waiting():
-            self._tracker.give_back(attempt)
+            self._tracker.release(attempt)
 
     def _fail_hung(self, hung: Iterable[Attempt]) -> int:
         """Settle the *hung* attempts that still run as failed, and return their number.
@@ -356,7 +351,7 @@ class Worker:
         while not self._crew.is_finished() and time.monotonic() < until:
             self._requeue_waiting()  # the answer to the last claim may have come late
             time.sleep(LOOK)
-        return len(self._tracker.in_flight)
+        return len(self._tracker)
 
     def _end(self, patience: float) -> None:
         for loop in reversed(self._loops.values()):
@@ -367,7 +362,7 @@ class Worker:
         for loop in self._loops.values():
             loop.join(max(0.0, until - time.monotonic()))
         # The pump counts no more handlers, so those that still end are counted at once.
-        self._tracker.outbox.ring = self._tracker.reporter.flush
+        self._tracker.outcomes.wake = self._tracker.reporter.flush
         self._executor.close(patience)
         self._tracker.reporter.flush()
         self._hooks.stop(JOIN)
@@ -380,5 +375,5 @@ class Worker:
         running = self._executor.running()
         hung = sum(attempt.hung for attempt in running)
         healthy = all(loop.healthy for loop in loops) and hung < self._setup.config.workers and self._executor.healthy
-        leases, slots = len(self._tracker.in_flight), self._setup.config.workers
+        leases, slots = len(self._tracker), self._setup.config.workers
         return Health(healthy, self.name, leases, slots, hung, loops, len(running))

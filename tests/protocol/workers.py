@@ -172,7 +172,7 @@ class Pilot:
 
     def known(self) -> dict[Key, Attempt]:
         """The attempts whose leases it believes to hold."""
-        known = {key_of(attempt): attempt for attempt in self.worker._tracker.in_flight.all()}
+        known = {key_of(attempt): attempt for attempt in self.worker._tracker.all()}
         self.attempts |= known
         return known
 

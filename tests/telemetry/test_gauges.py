@@ -15,19 +15,19 @@ from tests.support.metrics import ages, counted, values
 
 def test_a_topic_that_was_drained_shows_0(registry: CollectorRegistry, watching: Callable[[], SampleCache]) -> None:
     watch = watching()
-    watch.show(SampleKind.READY_AGES, ages(m1=3.2))
-    watch.show(SampleKind.ACTIVE_COUNTS, counted(m1={"pending": 3}))
-    watch.show(SampleKind.TERMINAL_COUNTS, counted())
+    watch.put(SampleKind.READY_AGES, ages(m1=3.2))
+    watch.put(SampleKind.ACTIVE_COUNTS, counted(m1={"pending": 3}))
+    watch.put(SampleKind.TERMINAL_COUNTS, counted())
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("m1",): 3.2}
     assert values(registry, "brooq_jobs")["m1", "pending"] == 3
 
-    watch.show(SampleKind.READY_AGES, ages())
-    watch.show(SampleKind.ACTIVE_COUNTS, counted())
+    watch.put(SampleKind.READY_AGES, ages())
+    watch.put(SampleKind.ACTIVE_COUNTS, counted())
 
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("m1",): 0}
     assert values(registry, "brooq_jobs") == {("m1", state.value): 0 for state in JobState}
 
-    watch.show(SampleKind.TERMINAL_COUNTS, counted(m1={"done": 3}))
+    watch.put(SampleKind.TERMINAL_COUNTS, counted(m1={"done": 3}))
 
     assert values(registry, "brooq_jobs") == {("m1", state.value): 3 * (state == "done") for state in JobState}
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("m1",): 0}
@@ -35,13 +35,13 @@ def test_a_topic_that_was_drained_shows_0(registry: CollectorRegistry, watching:
 
 def test_a_topic_without_rows_disappears(registry: CollectorRegistry, watching: Callable[[], SampleCache]) -> None:
     watch = watching()
-    watch.show(SampleKind.READY_AGES, ages(gone=1, here=2))
-    watch.show(SampleKind.ACTIVE_COUNTS, counted(gone={"failed": 1}, here={"pending": 1}))
-    watch.show(SampleKind.TERMINAL_COUNTS, counted(gone={"dead": 1}))
+    watch.put(SampleKind.READY_AGES, ages(gone=1, here=2))
+    watch.put(SampleKind.ACTIVE_COUNTS, counted(gone={"failed": 1}, here={"pending": 1}))
+    watch.put(SampleKind.TERMINAL_COUNTS, counted(gone={"dead": 1}))
 
-    watch.show(SampleKind.READY_AGES, ages(here=2))
-    watch.show(SampleKind.ACTIVE_COUNTS, counted(here={"pending": 1}))
-    watch.show(SampleKind.TERMINAL_COUNTS, counted())
+    watch.put(SampleKind.READY_AGES, ages(here=2))
+    watch.put(SampleKind.ACTIVE_COUNTS, counted(here={"pending": 1}))
+    watch.put(SampleKind.TERMINAL_COUNTS, counted())
 
     assert {topic for topic, _ in values(registry, "brooq_jobs")} == {"here"}
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("here",): 2}
@@ -60,9 +60,9 @@ def test_a_sample_that_grew_old_is_not_shown(
     registry: CollectorRegistry, watching: Callable[[], SampleCache], clock: Clock
 ) -> None:
     watch = watching()
-    watch.show(SampleKind.READY_AGES, ages(t=7))
+    watch.put(SampleKind.READY_AGES, ages(t=7))
     clock.now += FRESH - 1
-    watch.show(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
+    watch.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("t",): 7}
 
     clock.now += 1
@@ -73,7 +73,7 @@ def test_a_sample_that_grew_old_is_not_shown(
 
 def test_a_sampler_that_ended_shows_nothing(registry: CollectorRegistry, watching: Callable[[], SampleCache]) -> None:
     watch = watching()
-    watch.show(SampleKind.READY_AGES, ages(t=7))
+    watch.put(SampleKind.READY_AGES, ages(t=7))
 
     watch.clear()
 

@@ -76,8 +76,8 @@ def test_every_metric_has_the_name_the_type_and_the_labels_of_the_contract(regis
     metrics.deleted("t", 7)
     metrics.requested("/metrics", "200")
     metrics.event_dropped("JobDone")
-    metrics.watch.show(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
-    metrics.watch.show(SampleKind.READY_AGES, ages(t=1.5))
+    metrics.samples.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
+    metrics.samples.put(SampleKind.READY_AGES, ages(t=1.5))
 
     found = {
         family.name: (family.type, {label for sample in family.samples for label in sample.labels})
@@ -183,7 +183,7 @@ def test_a_registry_that_nobody_holds_any_more_is_let_go() -> None:
 
 def test_a_queue_that_nobody_holds_any_more_takes_its_samples_with_it(registry: CollectorRegistry) -> None:
     metrics = Metrics(registry)
-    metrics.watch.show(SampleKind.READY_AGES, ages(t=3))
+    metrics.samples.put(SampleKind.READY_AGES, ages(t=3))
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("t",): 3}
 
     del metrics
@@ -254,13 +254,13 @@ def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
 
 def test_what_was_counted_and_what_was_sampled_can_be_asked_for_apart() -> None:
     metrics = Metrics(CollectorRegistry())
-    metrics.watch.show(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
+    metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
     metrics.claimed("t", 3)
     scrapes: list[None] = []
-    metrics.watch.on_scrape = lambda: scrapes.append(None)
+    metrics.samples.on_scrape = lambda: scrapes.append(None)
 
-    counted = {family.name for family in metrics.counted()}
-    sampled = {family.name for family in metrics.sampled()}
+    counted = {family.name for family in metrics.collect_local()}
+    sampled = {family.name for family in metrics.collect_sampled()}
 
     assert "brooq_claimed" in counted
     assert sampled == {"brooq_jobs", "brooq_ready_oldest_age_seconds"}

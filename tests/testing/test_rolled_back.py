@@ -315,7 +315,7 @@ def test_one_that_has_only_read_takes_nobody_with_it(engine: Engine, make_queue:
         assert orders(session) == ["first", "second"]
 
 
-def test_a_cursor_that_sqlalchemy_has_not_used_may_have_written(engine: Engine, make_queue: MakeQueue) -> None:
+def test_a_cursor_that_sqlalchemy_has_not_used_mark_unconfirmed(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         with engine.connect() as connection:
             raw = connection.connection.cursor()

@@ -105,8 +105,8 @@ def test_a_queue_without_a_worker_answers_503_and_says_so(served: StandIn) -> No
 
 def test_metrics_are_those_of_the_queues_registry_and_asking_for_them_is_a_scrape(served: StandIn) -> None:
     scrapes: list[None] = []
-    served.metrics.watch.on_scrape = lambda: scrapes.append(None)
-    served.metrics.watch.show(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
+    served.metrics.samples.on_scrape = lambda: scrapes.append(None)
+    served.metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
     Counter("of_the_host", "The host's own.", registry=served.metrics.registry).inc()
 
     reply = ask(served, "/metrics")
@@ -120,7 +120,7 @@ def test_metrics_are_those_of_the_queues_registry_and_asking_for_them_is_a_scrap
 
 
 def test_health_is_no_scrape(served: StandIn) -> None:
-    served.metrics.watch.on_scrape = lambda: pytest.fail("/healthz looked at the gauges")
+    served.metrics.samples.on_scrape = lambda: pytest.fail("/healthz looked at the gauges")
 
     assert ask(served).code == 200
 

@@ -14,13 +14,12 @@ from sqlalchemy_brooq.config import Config, HandlerOptions
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.uuid7 import new_id
-from sqlalchemy_brooq.worker.attempt import Attempt, Handler, outcome_of
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, outcome_of
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.results import Results
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -41,7 +40,7 @@ def test_however_many_jobs_wait_for_a_loop_that_is_gone_each_is_given_back() -> 
 
     executor.submit(attempts)
 
-    assert len(tracker.outbox) == 3000
+    assert len(tracker.outcomes) == 3000
     assert {outcome_of(attempt).event for attempt in attempts} == {Event.REQUEUED}
     assert executor.running() == []
     assert executor.free() == 0

@@ -21,11 +21,11 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import planner as demands
+from sqlalchemy_brooq.worker.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.planner import FROM_LEFT, ClaimPlanner
 from sqlalchemy_brooq.worker.port import ClaimStatus, Exchanged, Reaped
-from sqlalchemy_brooq.worker.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.turns import Request, RoundRobin
 from tests.support.queues import MakeQueue, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually

@@ -207,7 +207,7 @@ def test_a_closed_sampler_shows_nothing_and_hears_of_no_scrape(sampler: Sampler,
 def test_a_scrape_ends_the_sleep_of_its_loop(port: ScriptedPort, clock: Clock) -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
-    sampler = Sampler(port, metrics.watch, clock)
+    sampler = Sampler(port, metrics.samples, clock)
     pauses: list[float] = []
 
     def body() -> float:

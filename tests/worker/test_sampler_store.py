@@ -197,7 +197,7 @@ def test_two_databases_are_two_tables(engine: Engine, server_url: URL, admin: Ad
 def test_no_gauge_keeps_its_last_value(engine: Engine, store: SamplerStore, clock: Clock) -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
-    sampler = Sampler(store, metrics.watch, clock)
+    sampler = Sampler(store, metrics.samples, clock)
 
     def scraped() -> dict[str, float]:
         clock.now += PERIODS[TERMINAL]
