@@ -1,4 +1,4 @@
-"""A database of its own for each test that wants one, on the run's one server (`tests/support/postgres.py`)."""
+"""Common fixtures. Each test gets its own database on a shared server (see `tests.support.postgres`)."""
 
 from __future__ import annotations
 
@@ -22,22 +22,21 @@ from tests.support.commands import environment
 from tests.support.databases import Admin, fresh_database
 from tests.support.processes import ROOT
 
-# In the tests' own process, pytest's setting "filterwarnings" takes every warning for an error.
+# For subprocesses. In this process, pytest's "filterwarnings" turns every warning into an error.
 DEPRECATIONS_ARE_ERRORS: Final = "error::DeprecationWarning,error::PendingDeprecationWarning"
 
-if TYPE_CHECKING:  # its home moved from one version of pytest-postgresql to the next
+if TYPE_CHECKING:  # the module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let the processes of the tests fail of what is deprecated, hear the signals that they are sent, begin with
-    compiled modules, and have time.
+    """Configure Hypothesis and the subprocesses that tests start.
 
-    What is ignored here is ignored there: SIGHUP under nohup, SIGINT and SIGQUIT in the background of a shell script.
-    None of them writes bytecode, and in a fresh checkout each would spend a fifth of its start on compiling.
+    Subprocesses inherit ignored signals (under nohup, or in a background job), so these are reset. They write no
+    bytecode, so the package is compiled once here.
     """
     os.environ["PYTHONWARNINGS"] = DEPRECATIONS_ARE_ERRORS
-    # Its clock judges the machine, which others keep busy, rather than the code.
+    # Deadlines would measure the load on the machine.
     settings.register_profile("brooq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
     settings.load_profile("brooq")
     for number in (signal.SIGHUP, signal.SIGINT):
@@ -61,27 +60,27 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture
 def database_url(server_url: URL, admin: Admin, migrated: NoopExecutor) -> Iterator[URL]:
-    """A database of the test's own with our schema in it."""
+    """A new, migrated database."""
     with fresh_database(admin, server_url, template=migrated.template_dbname) as url:
         yield url
 
 
 @pytest.fixture
 def empty_database_url(server_url: URL, admin: Admin) -> Iterator[URL]:
-    """A database of the test's own with nothing in it."""
+    """A new, empty database."""
     with fresh_database(admin, server_url, template="template0") as url:
         yield url
 
 
 @pytest.fixture
 def empty_engine(empty_database_url: URL) -> Engine:
-    """An engine on a database with nothing in it, which keeps no connection."""
+    """An engine without a pool for the empty database."""
     return create_engine(empty_database_url, poolclass=NullPool)
 
 
 @pytest.fixture
 def engine(database_url: URL) -> Iterator[Engine]:
-    """An engine on the test's own database."""
+    """An engine for the migrated database."""
     engine = create_engine(database_url)
     yield engine
     engine.dispose()
@@ -89,34 +88,34 @@ def engine(database_url: URL) -> Iterator[Engine]:
 
 @pytest.fixture
 def session(engine: Engine) -> Iterator[Session]:
-    """A session on the test's own database; what it didn't commit is rolled back."""
+    """A session for the migrated database."""
     with Session(engine) as session:
         yield session
 
 
 @pytest.fixture
 def async_engine_url(database_url: URL) -> URL:
-    """The test's own database, for an `AsyncEngine` that the test makes in its event loop, and disposes of there."""
+    """The URL for an `AsyncEngine`, which the test must create and dispose of in its event loop."""
     return database_url.set(drivername="postgresql+psycopg_async")
 
 
 @pytest.fixture
 def postgres_server() -> Iterator[LocalPostgres]:
-    """A server of the test's own, to be stopped, killed and started as it likes; nothing is in it."""
+    """A separate, empty server that the test may stop, kill and restart."""
     with LocalPostgres(durable=False) as server:
         yield server
 
 
 @pytest.fixture
 def clean_environment() -> Iterator[None]:
-    """Begin with none of our variables, and take back what a test sets."""
+    """Unset the library's environment variables, and restore the environment afterwards."""
     with patch.dict(os.environ, environment({"QUEUE_LISTEN_ADDRESS": ""}), clear=True):
         yield
 
 
 @pytest.fixture
 def public_directory() -> Iterator[Path]:
-    """A folder that every user may enter, unlike pytest's ``tmp_path``."""
+    """A temporary directory that, unlike ``tmp_path``, every user can read."""
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         Path(directory).chmod(0o755)
         yield Path(directory)

@@ -21,7 +21,7 @@ from sqlalchemy_brooq.states import TERMINAL, JobState
 from tests.support.catalogs import run_sql
 from tests.support.queues import transactions_on
 from tests.support.rows import insert_jobs
-from tests.support.scripts import script
+from tests.support.scripts import import_script
 
 SECONDS = timedelta(seconds=30)
 
@@ -272,7 +272,7 @@ def test_a_count_that_takes_too_long_is_unknown_and_spoils_no_other(
 
 
 def test_what_is_asked_of_a_large_table_is_read_through_an_index(engine: Engine) -> None:
-    plans = script("plans.py")
+    plans = import_script("plans.py")
     some = {"limit": 20}
 
     def page(wanted: Filter, *, goes_on: bool = False) -> AnySelect:

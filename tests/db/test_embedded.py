@@ -19,7 +19,15 @@ import pytest
 from sqlalchemy_brooq.db.embedded import server as binaries
 from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.errors import LifecycleError
-from tests.support.processes import IS_ROOT, ask, checkout_environment, is_alive, needs_root, nobody, python_for_nobody
+from tests.support.processes import (
+    IS_ROOT,
+    as_nobody,
+    checkout_environment,
+    is_alive,
+    needs_root,
+    python_for_nobody,
+    query_scalar,
+)
 from tests.support.waiting import eventually
 
 #: Starts a server, says all about it in one line, and lives on until its standard input ends.
@@ -97,7 +105,7 @@ def test_started_by_an_ordinary_user_it_runs_as_that_user() -> None:
             pytest.skip(
                 "an ordinary user can't enter the folder of this Python or of this checkout, and there is no other"
             )
-        options = {"python": python, **nobody()}
+        options = {"python": python, **as_nobody()}
     process, facts = start_and_tell(**options)
     process.communicate()
 
@@ -124,22 +132,22 @@ def test_binaries_in_a_folder_that_only_root_can_enter_are_copied(
     monkeypatch.delenv(binaries.PGBIN, raising=False)
 
     with LocalPostgres(durable=False) as server:
-        assert ask(server.url(), "SELECT 1") == 1
+        assert query_scalar(server.url(), "SELECT 1") == 1
         assert (server.directory / "embedded_postgres").is_dir()
 
     assert home.stat().st_mode & 0o777 == 0o700
 
 
 def test_stop_and_start_keep_the_data(postgres_server: LocalPostgres) -> None:
-    ask(postgres_server.url(), "CREATE TABLE kept AS SELECT 1 AS x")
+    query_scalar(postgres_server.url(), "CREATE TABLE kept AS SELECT 1 AS x")
 
     postgres_server.stop()
     assert not postgres_server.running
     with pytest.raises(psycopg.OperationalError):
-        ask(postgres_server.url(), "SELECT 1")
+        query_scalar(postgres_server.url(), "SELECT 1")
     postgres_server.start()
 
-    assert ask(postgres_server.url(), "SELECT count(*) FROM kept") == 1
+    assert query_scalar(postgres_server.url(), "SELECT count(*) FROM kept") == 1
 
 
 def test_a_stop_throws_clients_out_and_keeps_the_data(postgres_server: LocalPostgres) -> None:
@@ -153,19 +161,19 @@ def test_a_stop_throws_clients_out_and_keeps_the_data(postgres_server: LocalPost
         with pytest.raises(psycopg.OperationalError):
             client.execute("SELECT 1")
     assert postgres_server.pid != before
-    assert ask(postgres_server.url(), "SELECT count(*) FROM kept") == 1
+    assert query_scalar(postgres_server.url(), "SELECT count(*) FROM kept") == 1
 
 
 @pytest.mark.slow
 def test_committed_rows_survive_a_kill_also_without_fsync(postgres_server: LocalPostgres) -> None:
-    ask(postgres_server.url(), "CREATE TABLE kept (x int)")
+    query_scalar(postgres_server.url(), "CREATE TABLE kept (x int)")
     for _ in range(20):
-        ask(postgres_server.url(), "INSERT INTO kept VALUES (1)")
+        query_scalar(postgres_server.url(), "INSERT INTO kept VALUES (1)")
 
         postgres_server.kill()
         postgres_server.start()
 
-    assert ask(postgres_server.url(), "SELECT count(*) FROM kept") == 20
+    assert query_scalar(postgres_server.url(), "SELECT count(*) FROM kept") == 20
 
 
 def test_a_kill_returns_when_the_backends_have_ended(postgres_server: LocalPostgres) -> None:
@@ -186,7 +194,7 @@ def test_a_kill_ends_backends_that_notice_nothing(postgres_server: LocalPostgres
         client.pgconn.flush()
         backend = client.info.backend_pid
         active = f"SELECT state = 'active' FROM pg_stat_activity WHERE pid = {backend}"
-        eventually(lambda: ask(postgres_server.url(), active), message="it doesn't compute")
+        eventually(lambda: query_scalar(postgres_server.url(), active), message="it doesn't compute")
 
         postgres_server.kill()
 
@@ -207,22 +215,22 @@ def test_close_leaves_no_process_and_no_folder() -> None:
 
 def test_a_closed_server_starts_afresh() -> None:
     server = LocalPostgres(durable=False).start()
-    ask(server.url(), "CREATE TABLE gone ()")
+    query_scalar(server.url(), "CREATE TABLE gone ()")
     server.close()
 
     with server:
-        assert ask(server.url(), "SELECT to_regclass('gone') IS NULL")
+        assert query_scalar(server.url(), "SELECT to_regclass('gone') IS NULL")
 
 
 @pytest.mark.slow
 def test_close_keeps_a_data_folder_that_was_given(public_directory: Path) -> None:
     data = public_directory / "data"
     with LocalPostgres(data=data) as server:
-        ask(server.url(), "CREATE TABLE kept AS SELECT 1 AS x")
+        query_scalar(server.url(), "CREATE TABLE kept AS SELECT 1 AS x")
     assert data.is_dir()
 
     with LocalPostgres(data=data) as server:
-        assert ask(server.url(), "SELECT count(*) FROM kept") == 1
+        assert query_scalar(server.url(), "SELECT count(*) FROM kept") == 1
 
 
 @pytest.mark.slow
@@ -276,7 +284,7 @@ def test_a_server_outlives_the_thread_that_started_it() -> None:
         if sys.platform == "linux":
             eventually(lambda: not Path(f"/proc/self/task/{starter.native_id}").exists(), message="the thread is there")
 
-        assert ask(server.url(), "SELECT 1") == 1
+        assert query_scalar(server.url(), "SELECT 1") == 1
         assert "shutdown request" not in server.log.read_text()
     finally:
         server.close()
@@ -306,24 +314,24 @@ def test_a_forked_child_does_not_take_the_server_with_it() -> None:
 def test_two_servers_run_at_once(postgres_server: LocalPostgres) -> None:
     with LocalPostgres(durable=False) as other:
         assert other.pid != postgres_server.pid
-        ask(other.url(), "CREATE TABLE here ()")
+        query_scalar(other.url(), "CREATE TABLE here ()")
 
-        assert ask(postgres_server.url(), "SELECT to_regclass('here') IS NULL")
+        assert query_scalar(postgres_server.url(), "SELECT to_regclass('here') IS NULL")
 
 
 def test_without_room_in_memory_the_data_goes_to_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.db.embedded.server._MEMORY_NEEDED", sys.maxsize)
 
     with LocalPostgres(durable=False) as server:
-        assert ask(server.url(), "SHOW data_directory") == str(server.directory / "data")
+        assert query_scalar(server.url(), "SHOW data_directory") == str(server.directory / "data")
 
 
 def test_settings_reach_the_server() -> None:
     with LocalPostgres(settings={"max_connections": "17", "log_line_prefix": "%m odd = 'value' "}) as server:
-        assert ask(server.url(), "SHOW max_connections") == "17"
-        assert ask(server.url(), "SHOW log_line_prefix") == "%m odd = 'value' "
-        assert ask(server.url(), "SHOW fsync") == "on"
-        assert ask(server.url(), "SHOW listen_addresses") == ""
+        assert query_scalar(server.url(), "SHOW max_connections") == "17"
+        assert query_scalar(server.url(), "SHOW log_line_prefix") == "%m odd = 'value' "
+        assert query_scalar(server.url(), "SHOW fsync") == "on"
+        assert query_scalar(server.url(), "SHOW listen_addresses") == ""
 
 
 def test_the_environment_does_not_steer_the_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -331,5 +339,5 @@ def test_the_environment_does_not_steer_the_server(monkeypatch: pytest.MonkeyPat
         monkeypatch.setenv(name, value)
 
     with LocalPostgres(durable=False) as server:
-        assert ask(server.url(), "SHOW port") == "5432"
-        assert ask(server.url(), "SHOW data_directory") == str(server._data)
+        assert query_scalar(server.url(), "SHOW port") == "5432"
+        assert query_scalar(server.url(), "SHOW data_directory") == str(server._data)

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy_brooq.db.embedded import server
 from sqlalchemy_brooq.db.embedded.server import LocalPostgres, PostgresUnavailable
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
-from tests.support.processes import ask, needs_root
+from tests.support.processes import needs_root, query_scalar
 
 
 def test_settings_that_the_launcher_sets_are_refused() -> None:
@@ -24,7 +24,7 @@ def test_starting_a_running_server_is_refused(postgres_server: LocalPostgres) ->
     with pytest.raises(LifecycleError, match=f"running already, with pid {postgres_server.pid}"):
         postgres_server.start()
 
-    assert ask(postgres_server.url(), "SELECT 1") == 1
+    assert query_scalar(postgres_server.url(), "SELECT 1") == 1
 
 
 def test_a_server_that_was_not_started_has_no_url() -> None:
@@ -69,7 +69,7 @@ def test_where_signals_are_ignored_a_start_that_is_given_up_ends_as_soon(monkeyp
 def test_a_failed_start_on_existing_data_keeps_the_data(
     postgres_server: LocalPostgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask(postgres_server.url(), "CREATE TABLE kept ()")
+    query_scalar(postgres_server.url(), "CREATE TABLE kept ()")
     postgres_server.stop()
     with monkeypatch.context() as patch:
         patch.setattr("sqlalchemy_brooq.db.embedded.server.START_TIMEOUT", 0.0)
@@ -78,7 +78,7 @@ def test_a_failed_start_on_existing_data_keeps_the_data(
 
     postgres_server.start()
 
-    assert ask(postgres_server.url(), "SELECT to_regclass('kept') IS NOT NULL")
+    assert query_scalar(postgres_server.url(), "SELECT to_regclass('kept') IS NOT NULL")
 
 
 def record_folders(monkeypatch: pytest.MonkeyPatch) -> list[Path]:

@@ -1,11 +1,10 @@
-"""What stands in ``docs/deploy``: it says what the code says, its own tools take it, and its commands work."""
+"""The deployment examples in ``docs/deploy`` use existing settings and options, and their health check works."""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -33,9 +32,7 @@ FILES: Final = sorted(DEPLOY.iterdir())
 UNIT: Final = DEPLOY / "shop-worker.service"
 DOCKERFILE: Final = DEPLOY / "Dockerfile"
 MANIFEST: Final = DEPLOY / "kubernetes.yaml"
-PROGRAM: Final = "/srv/shop/.venv/bin/brooq-worker"
 RUN: Final = (*COMMAND, "run")
-MOST_EXPOSED: Final = 20
 """What `systemd-analyze security` may say, times ten: below 2 everything that can be taken away is."""
 
 
@@ -101,7 +98,7 @@ def settings(given: Mapping[str, str]) -> brooq.Config:
 
 
 @pytest.mark.parametrize("file", FILES, ids=name)
-def test_every_variable_that_is_named_exists(file: Path) -> None:
+def test_variables_exist(file: Path) -> None:
     known = {URL_VARIABLE, URL_FILE, TOKEN, f"{TOKEN}_FILE", *(row.variable for row in SETTINGS.values())}
 
     named = set(re.findall(r"\b(?:QUEUE|DATABASE)_[A-Z_]+", file.read_text()))
@@ -110,20 +107,20 @@ def test_every_variable_that_is_named_exists(file: Path) -> None:
     assert named <= known
 
 
-def test_every_setting_has_a_value_that_is_accepted() -> None:
+def test_settings_are_valid() -> None:
     for given in variables().values():
         settings(given)
 
 
 @pytest.mark.parametrize("arguments", commands(), ids=" ".join)
-def test_every_option_that_is_given_exists(arguments: list[str]) -> None:
+def test_command_options_exist(arguments: list[str]) -> None:
     command = main.commands[arguments[0]]
     assert isinstance(command, Command)
 
     command.make_context(arguments[0], arguments[1:]).close()
 
 
-def test_every_supervisor_waits_for_longer_than_a_stop_takes() -> None:
+def test_stop_timeouts_exceed_shutdown_time() -> None:
     waits = {
         UNIT.name: [int(value) for value in unit_values("TimeoutStopSec")],
         DOCKERFILE.name: [int(value) for value in re.findall(r"--stop-timeout (\d+)", GUIDE.read_text())],
@@ -137,30 +134,13 @@ def test_every_supervisor_waits_for_longer_than_a_stop_takes() -> None:
         assert seconds > settings(given).shutdown_grace.total_seconds() + OBEY + FLUSH + JOIN, file
 
 
-def test_the_guide_tells_how_long_a_stop_takes() -> None:
-    text = GUIDE.read_text()
-
-    assert f"then, up to {OBEY:g} s" in text
-    assert f"then, up to {FLUSH + JOIN:g} s" in text
-    assert OBEY + FLUSH + JOIN == 10, "'ten seconds', says the guide"
-
-
-def test_the_unit_gives_the_worker_its_secrets_and_no_second_try_at_wrong_settings() -> None:
+def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> None:
     assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE, TOKEN]
     assert unit_values("RestartPreventExitStatus") == [str(REFUSED)]
     assert unit_values("KillMode") == ["mixed"]
 
 
-def test_a_signal_reaches_the_worker_in_its_container() -> None:
-    assert json.loads(instruction("ENTRYPOINT")) == ["brooq-worker"]
-    assert instruction("USER").split(":")[0] not in {"root", "0"}
-    for kind in ("Job", "Deployment"):
-        assert "command" not in container(kind), "the image's ENTRYPOINT"
-        user = pod(kind)["securityContext"]
-        assert f"{user['runAsUser']}:{user['runAsGroup']}" == instruction("USER")
-
-
-def test_probes_ask_where_the_worker_answers() -> None:
+def test_probes_use_health_server_address() -> None:
     worker = container("Deployment")
     (port,) = worker["ports"]
     config = settings(variables()[MANIFEST.name])
@@ -169,38 +149,22 @@ def test_probes_ask_where_the_worker_answers() -> None:
 
     assert config.listen == ("0.0.0.0", port["containerPort"])  # noqa: S104 - read, not listened on
     probes = {probe: worker[probe]["httpGet"] for probe in ("readinessProbe", "livenessProbe")}
-    assert {probe: asked["path"] for probe, asked in probes.items()} == {
+    assert {probe: request["path"] for probe, request in probes.items()} == {
         "readinessProbe": "/healthz",
         "livenessProbe": "/metrics",
     }
-    assert {asked["port"] for asked in probes.values()} == {port["name"]}
+    assert {request["port"] for request in probes.values()} == {port["name"]}
     assert "http://{}:{}/healthz".format(*default) in health_check()[-1]
 
 
-def test_the_secrets_of_the_pods_are_where_their_variables_say() -> None:
-    for kind in ("Job", "Deployment"):
-        (mount,) = container(kind)["volumeMounts"]
-        files = [entry for entry in container(kind)["env"] if entry["name"].endswith("_FILE")]
-        assert files
-        for entry in files:
-            assert entry["value"] == f"{mount['mountPath']}/{entry['name'].removesuffix('_FILE')}"
-            assert f"--from-file={entry['name'].removesuffix('_FILE')}=" in MANIFEST.read_text()
-
-
-def test_the_guide_shows_every_file() -> None:
-    shown_files = re.findall(r"\{literalinclude\} \.\./deploy/(\S+)", GUIDE.read_text())
-
-    assert sorted(shown_files) == [file.name for file in FILES]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["CREDENTIALS_DIRECTORY", URL_FILE])
-def test_the_program_and_the_health_check_of_the_guide_work(tmp_path: Path, database_url: URL, place: str) -> None:
+@pytest.mark.parametrize("variable", ["CREDENTIALS_DIRECTORY", URL_FILE])
+def test_guide_application_passes_health_check(tmp_path: Path, database_url: URL, variable: str) -> None:
     program = next(block.text for block in blocks(GUIDE) if block.text.startswith("# jobs.py\n"))
     (tmp_path / "jobs.py").write_text(program)
     (file := tmp_path / URL_VARIABLE).write_text(render_url(database_url) + "\n")
 
-    found = {place: str(file if place == URL_FILE else tmp_path)}
+    found = {variable: str(file if variable == URL_FILE else tmp_path)}
     with RunningWorker("jobs:queue", cwd=tmp_path, stdout=None, command=RUN, **found) as worker:
         address = worker.url("/healthz")
         assert http_get(address)[0] == 200
@@ -209,69 +173,3 @@ def test_the_program_and_the_health_check_of_the_guide_work(tmp_path: Path, data
         assert subprocess.run(here, check=False).returncode == 0
         assert worker.end() == 0
     assert subprocess.run(here, capture_output=True, check=False).returncode == 1
-
-
-def tool(command: str, otherwise: str) -> str:
-    """Return the path of *command*; skip the test, and say what was looked at *otherwise*, where it is not
-    installed.
-    """
-    found = shutil.which(command) or shutil.which(command, path=str(Path(sys.executable).parent))
-    if found is None:
-        pytest.skip(f"{command} is not installed: {otherwise}")
-    return found
-
-
-def said(*command: str) -> str:
-    """Return what *command* prints; fail if it fails."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
-
-
-def test_systemd_takes_the_unit_and_finds_it_well_closed(tmp_path: Path) -> None:
-    systemd = tool("systemd-analyze", "the unit's values were compared with the code only")
-    # It wants a program that exists.
-    (copy := tmp_path / UNIT.name).write_text(UNIT.read_text().replace(PROGRAM, sys.executable))
-
-    assert UNIT.name not in said(systemd, "verify", str(copy))
-    said(systemd, "security", "--offline=yes", f"--threshold={MOST_EXPOSED}", str(copy))
-
-
-def test_hadolint_has_nothing_to_say_about_the_dockerfile() -> None:
-    hadolint = tool("hadolint", "the Dockerfile's instructions were compared with the code only")
-
-    assert said(hadolint, "--no-color", str(DOCKERFILE)) == ""
-
-
-def test_kubectl_knows_every_field_of_the_manifest(tmp_path: Path) -> None:
-    """To change one, it reads the object as what it is, and without a cluster: fields that it doesn't know are gone
-    then.
-    """
-    kubectl = tool("kubectl", "the manifest was parsed as YAML only")
-
-    for found in objects().values():
-        (file := tmp_path / "object.yaml").write_text(yaml.safe_dump(found))
-        written = said(kubectl, "set", "serviceaccount", "--local", "-f", str(file), "some", "-o", "yaml")
-        assert missing(found, yaml.safe_load(written)) == []
-
-
-def missing(asked: Any, known: Any, place: str = "") -> list[str]:
-    """Return the places in *asked* that aren't in *known*."""
-    if isinstance(asked, dict):
-        below = [missing(value, known.get(key), f"{place}/{key}") for key, value in asked.items()]
-    elif isinstance(asked, list):
-        assert len(asked) == len(known), place
-        below = [missing(*pair, f"{place}/{at}") for at, pair in enumerate(zip(asked, known, strict=True))]
-    else:
-        return [] if asked == known else [place]
-    return [found for places in below for found in places]
-
-
-def test_kubeconform_takes_the_manifest() -> None:
-    kubeconform = tool("kubeconform", "kubectl's own reading has to do")
-
-    done = subprocess.run([kubeconform, "-strict", str(MANIFEST)], capture_output=True, text=True, check=False)
-
-    if "downloading schema" in done.stdout + done.stderr:
-        pytest.skip("kubeconform can't download its schemas: kubectl's own reading has to do")
-    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""The programs under ``docs/examples`` do what they say."""
+"""The example applications in ``docs/examples``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.scripts import EXAMPLES
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
-def test_the_plain_script_takes_an_order_and_confirms_it(engine: Engine, database_url: URL) -> None:
+def test_plain_script_confirms_order(engine: Engine, database_url: URL) -> None:
     done = subprocess.run(
         [sys.executable, EXAMPLES / "plain.py"],
         env=environment({"DATABASE_URL": render_url(database_url)}),
@@ -47,10 +47,10 @@ def test_the_plain_script_takes_an_order_and_confirms_it(engine: Engine, databas
 
 
 @pytest.mark.parametrize("example", ["plain", "flask_app", "fastapi_app"])
-def test_an_example_is_imported_without_its_database(example: str) -> None:
-    answer = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=REFUSING)
+def test_example_imports_without_database(example: str) -> None:
+    result = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=REFUSING)
 
-    assert answer.code == 0, answer.err
+    assert result.code == 0, result.err
 
 
 # -- Flask
@@ -69,7 +69,7 @@ def flask_queue(example: ModuleType) -> Iterator[brooq.Queue]:
 
 
 @flask_app
-def test_a_flask_request_enqueues_in_its_transaction_and_handlers_have_its_context(
+def test_flask_request_enqueues_and_handler_has_app_context(
     example: ModuleType, flask_queue: brooq.Queue, engine: Engine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     client = example.app.test_client()
@@ -86,7 +86,7 @@ def test_a_flask_request_enqueues_in_its_transaction_and_handlers_have_its_conte
 
 
 @flask_app
-def test_the_sessions_of_a_flask_queue_are_like_db_session_but_not_it(
+def test_flask_queue_session_is_separate_from_db_session(
     example: ModuleType, flask_queue: brooq.Queue, engine: Engine
 ) -> None:
     order, db = example.Order, example.db
@@ -107,16 +107,14 @@ def test_the_sessions_of_a_flask_queue_are_like_db_session_but_not_it(
 
 
 @flask_app
-def test_each_flask_handler_has_a_db_session_of_its_own_and_its_changes_are_not_the_queues(
-    example: ModuleType, flask_queue: brooq.Queue, engine: Engine
-) -> None:
+def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queue: brooq.Queue, engine: Engine) -> None:
     seen: list[Any] = []
 
     def forgetful(claim: brooq.Claim) -> None:
         seen.append(example.db.session())
         example.db.session.add(example.Order(customer="never committed"))
         example.db.session.flush()
-        claim.chain(Job("chained"))  # written by a session of the queue's
+        claim.chain(Job("chained"))  # written by the queue's session
 
     flask_queue.register("forgetful", forgetful)
     flask_queue.register("chained", lambda claim: None)
@@ -139,9 +137,7 @@ fastapi_app = pytest.mark.parametrize("example", ["fastapi_app"], indirect=True)
 
 
 @fastapi_app
-def test_a_fastapi_request_enqueues_in_its_transaction_and_its_loop_works_it_off(
-    example: ModuleType, engine: Engine
-) -> None:
+def test_fastapi_request_enqueues_and_job_runs(example: ModuleType, engine: Engine) -> None:
     async def main() -> None:
         transport = httpx.ASGITransport(app=example.app)
         async with (
@@ -164,7 +160,7 @@ def test_a_fastapi_request_enqueues_in_its_transaction_and_its_loop_works_it_off
 
 
 @fastapi_app
-def test_abegin_opens_sessions_of_the_given_factory(example: ModuleType, engine: Engine) -> None:
+def test_abegin_uses_session_factory(example: ModuleType, engine: Engine) -> None:
     async def main() -> UUID:
         async with example.engine.begin() as connection:
             await connection.run_sync(example.Base.metadata.create_all)
@@ -194,10 +190,10 @@ def test_abegin_opens_sessions_of_the_given_factory(example: ModuleType, engine:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["testing_flask", "testing_fastapi"])
-def test_an_example_projects_own_tests_pass_and_leave_nothing_behind(
+def test_example_project_tests_pass_and_roll_back(
     project: str, engine: Engine, database_url: URL, installed: Path
 ) -> None:
-    # Starlette's test client has a word to say about its own dependencies.
+    # Starlette's test client warns about its own dependencies.
     strict = ["-W", "error", "-W", "ignore:Using `httpx` with"]
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir=.", "-p", "no:cacheprovider", *strict],

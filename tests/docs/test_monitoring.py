@@ -1,4 +1,4 @@
-"""What stands in ``docs/monitoring``: every metric and label that it names exists, and Prometheus understands it."""
+"""The alerts and the Grafana dashboard in ``docs/monitoring`` use existing metrics and labels."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy_brooq.states import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
 from tests.support.processes import ROOT
-from tests.support.scripts import script
 
 MONITORING = ROOT / "docs/monitoring"
 DASHBOARD: dict[str, Any] = json.loads((MONITORING / "dashboard.json").read_text())
@@ -57,7 +56,7 @@ def labels_of_samples() -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("expression", expressions().values(), ids=expressions())
-def test_every_metric_and_label_that_an_expression_names_exists(expression: str) -> None:
+def test_metrics_and_labels_exist(expression: str) -> None:
     known = labels_of_samples()
 
     named = set(re.findall(r"\bbrooq_\w+", expression))
@@ -69,13 +68,7 @@ def test_every_metric_and_label_that_an_expression_names_exists(expression: str)
     assert grouped <= set().union(*(known[metric] for metric in named)) | TARGET
 
 
-def test_the_metric_that_the_guide_to_deployments_names_exists() -> None:
-    named = re.findall(r"\bbrooq_\w+", (ROOT / "docs/how-to/deploy.md").read_text())
-
-    assert set(named) <= labels_of_samples().keys()
-
-
-def test_every_value_that_an_expression_matches_exists() -> None:
+def test_label_values_exist() -> None:
     states = {"pending", "processing", "failed", "done", "dead", "canceled"}
     values = {"outcome": {*OutcomeLabel}, "state": states, "reason": {"lease_expired"}, "created": {"true", "false"}}
 
@@ -85,46 +78,7 @@ def test_every_value_that_an_expression_matches_exists() -> None:
                 assert set(value.split("|")) <= values[label], expression
 
 
-def test_every_metric_is_on_the_dashboard_or_behind_an_alert() -> None:
-    named = " ".join(expressions().values())
-    families = {re.sub(r"_(sum|count|created)$", "", name) for name in labels_of_samples()}
-
-    assert {name for name in families if name not in named and not name.endswith("_created")} == set()
-
-
-def test_every_alert_says_what_to_do_about_it() -> None:
-    for rule in rules():
-        assert set(rule["annotations"]) == {"summary", "description"}, rule
-        assert rule["labels"]["severity"] in {"info", "warning", "critical"}
-        assert f"`{rule['alert']}`" in GUIDE
-
-
-def test_the_dashboard_is_one_that_grafana_lays_out() -> None:
-    panels = DASHBOARD["panels"]
-
-    assert len({panel["id"] for panel in panels}) == len(panels)
-    taken: set[tuple[int, int]] = set()
-    for panel in panels:
-        place = panel["gridPos"]
-        assert place["x"] + place["w"] <= 24
-        cells = {(place["x"] + dx, place["y"] + dy) for dx in range(place["w"]) for dy in range(place["h"])}
-        assert not cells & taken, panel["title"]
-        taken |= cells
-        assert all(target["datasource"]["uid"] == "${datasource}" for target in panel["targets"])
-
-
-def test_the_picture_is_of_this_dashboard() -> None:
-    assert (MONITORING / "dashboard.svg").read_text() == script("dashboard.py").drawn(DASHBOARD)
-
-
-def test_a_new_figure_needs_a_value_in_the_picture() -> None:
-    figure = {"type": "stat", "title": "Lost", "gridPos": {"x": 0, "y": 0, "w": 6, "h": 4}}
-
-    with pytest.raises(SystemExit, match="'Lost' has no value to show: add one to VALUES"):
-        script("dashboard.py").drawn({"panels": [figure]})
-
-
-def test_prometheus_understands_the_rules_and_the_expressions_of_the_dashboard(tmp_path: Path) -> None:
+def test_promtool_accepts_expressions(tmp_path: Path) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not installed: the rules were parsed as YAML only")

@@ -1,6 +1,4 @@
-"""The scheduler that ``docs/how-to/periodic.md`` builds: one job a slot, whoever enqueues it and whatever the clocks
-do.
-"""
+"""The example scheduler in ``docs/how-to/periodic.md``."""
 
 from __future__ import annotations
 
@@ -64,29 +62,29 @@ def slots(engine: Engine) -> list[str]:
         return sorted(payload["slot"] for payload in session.scalars(select(Job.payload)))
 
 
-# -- a change of clocks
+# -- daylight saving time
 
 
 @pytest.mark.parametrize("night", NIGHTS.values(), ids=NIGHTS)
-def test_a_daily_job_runs_once_on_each_date_also_when_the_clocks_change(night: datetime) -> None:
+def test_daily_job_runs_once_per_day_across_dst(night: datetime) -> None:
     found = list(nightly().slots(night - timedelta(days=3), night + timedelta(days=3)))
 
     dates = [slot.astimezone(BERLIN).date() for slot in found]
     assert dates == [date(night.year, night.month, night.day) + timedelta(days=day) for day in range(-3, 3)]
 
 
-def test_a_slot_that_the_clocks_skip_is_right_after_the_gap_and_one_they_repeat_is_the_first() -> None:
+def test_skipped_and_repeated_times_run_once() -> None:
     day = timedelta(days=1)
 
     assert local(nightly().slots(SPRING, SPRING + day)) == ["29 03:00 CEST"]
     assert local(nightly().slots(AUTUMN, AUTUMN + day)) == ["25 02:30 CEST"]
 
 
-def test_an_interval_goes_on_evenly_when_the_clocks_change() -> None:
+def test_interval_is_constant_across_dst() -> None:
     every = nightly("*/30 * * * *")
     spring, autumn = (
-        local(every.slots(moment, moment + timedelta(hours=2)))
-        for moment in (SPRING - timedelta(minutes=30), AUTUMN - timedelta(minutes=30))
+        local(every.slots(now, now + timedelta(hours=2)))
+        for now in (SPRING - timedelta(minutes=30), AUTUMN - timedelta(minutes=30))
     )
 
     assert spring == ["29 01:00 CET", "29 01:30 CET", "29 03:00 CEST", "29 03:30 CEST"]
@@ -98,22 +96,22 @@ def test_an_interval_goes_on_evenly_when_the_clocks_change() -> None:
     night=st.sampled_from(sorted(NIGHTS.values())),
     steps=st.lists(st.integers(1, 5_400), min_size=1, max_size=40),
 )
-def test_however_often_one_looks_the_slots_are_the_same(cron: str, night: datetime, steps: list[int]) -> None:
+def test_slots_do_not_depend_on_tick_times(cron: str, night: datetime, steps: list[int]) -> None:
     one, begin = nightly(cron), night - timedelta(hours=2)
-    looks = [begin]
+    ticks = [begin]
     for step in steps:
-        looks.append(looks[-1] + timedelta(seconds=step))
+        ticks.append(ticks[-1] + timedelta(seconds=step))
 
-    seen = [slot for since, until in pairwise(looks) for slot in one.slots(since, until)]
+    seen = [slot for since, until in pairwise(ticks) for slot in one.slots(since, until)]
 
-    assert seen == list(one.slots(begin, looks[-1]))
+    assert seen == list(one.slots(begin, ticks[-1]))
     assert len({one.job(slot).idempotency_key for slot in seen}) == len(seen)
 
 
 # -- two schedulers
 
 
-def test_two_schedulers_at_once_enqueue_each_slot_once(engine: Engine) -> None:
+def test_concurrent_schedulers_enqueue_each_slot_once(engine: Engine) -> None:
     every = nightly("*/1 * * * *", catch_up=timedelta(minutes=30))
     together, times = threading.Barrier(2), list[datetime]()
 
@@ -134,9 +132,7 @@ def test_two_schedulers_at_once_enqueue_each_slot_once(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_two_processes_one_of_which_is_killed_and_restarted_lose_no_slot_and_repeat_none(
-    engine: Engine, database_url: URL, tmp_path: Path
-) -> None:
+def test_killed_scheduler_loses_and_repeats_no_slot(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     every_second = SOURCE.replace('"*/10 * * * *"', '"* * * * * *"').replace("minutes=30", "minutes=1")
     (tmp_path / "schedule.py").write_text(every_second)
 
@@ -144,100 +140,100 @@ def test_two_processes_one_of_which_is_killed_and_restarted_lose_no_slot_and_rep
         variables = environment({"DATABASE_URL": render_url(database_url)})
         return subprocess.Popen([sys.executable, "schedule.py"], cwd=tmp_path, env=variables)
 
-    def counted() -> list[datetime]:
+    def enqueued_slots() -> list[datetime]:
         with Session(engine) as session:
             found = session.scalars(select(Job.payload).where(Job.topic == "stock.count"))
             return sorted(datetime.fromisoformat(payload["slot"]) for payload in found)
 
     running = [scheduler(), scheduler()]
     try:
-        begun = len(eventually(counted))
+        initial = len(eventually(enqueued_slots))
         running[0].kill()
         running[0].wait()
-        running[1].kill()  # and for a moment there is none
+        running[1].kill()  # no scheduler is running now
         running[1].wait()
-        eventually(lambda: datetime.now(UTC) > counted()[-1] + timedelta(seconds=2))
+        eventually(lambda: datetime.now(UTC) > enqueued_slots()[-1] + timedelta(seconds=2))
         running[0] = scheduler()
-        eventually(lambda: len(counted()) >= begun + 4)
+        eventually(lambda: len(enqueued_slots()) >= initial + 4)
     finally:
         for process in running:
             process.kill()
             process.wait()
 
-    found = counted()
+    found = enqueued_slots()
     assert found == [found[0] + timedelta(seconds=second) for second in range(len(found))]
 
 
-# -- one that was down
+# -- downtime
 
 
-def look_at(engine: Engine, moment: datetime, schedules: list[Any], last: datetime | None = None) -> None:
-    """Look at *moment*, whatever the database's clock says."""
+def tick_at(engine: Engine, now: datetime, schedules: list[Any], last: datetime | None = None) -> None:
+    """Run one iteration of the scheduler as if the database time were *now*."""
 
     class Clock(Session):
         def scalars(self, *_: Any, **__: Any) -> Any:
             return self
 
         def one(self) -> datetime:
-            return moment
+            return now
 
     with Clock(engine) as session, session.begin():
-        assert schedule.look(session, last, schedules) == moment
+        assert schedule.look(session, last, schedules) == now
 
 
-def test_a_scheduler_that_was_down_makes_up_for_the_slots_of_its_window_only(engine: Engine) -> None:
-    look_at(engine, datetime(2026, 6, 1, 12, tzinfo=UTC), [nightly(catch_up=timedelta(hours=12))])
-    look_at(engine, datetime(2026, 6, 5, 12, tzinfo=UTC), [nightly(catch_up=timedelta(days=2))])
+def test_catch_up_is_limited_to_window(engine: Engine) -> None:
+    tick_at(engine, datetime(2026, 6, 1, 12, tzinfo=UTC), [nightly(catch_up=timedelta(hours=12))])
+    tick_at(engine, datetime(2026, 6, 5, 12, tzinfo=UTC), [nightly(catch_up=timedelta(days=2))])
 
     assert slots(engine) == [f"2026-06-{day:02}T00:30:00+00:00" for day in (1, 4, 5)]
 
 
-def test_a_look_too_early_finds_nothing_and_the_next_one_the_slot(engine: Engine) -> None:
+def test_early_tick_leaves_slot_for_next_tick(engine: Engine) -> None:
     slot = datetime(2026, 6, 1, 0, 30, tzinfo=UTC)
     early, late = slot - timedelta(milliseconds=5), slot + timedelta(milliseconds=400)
 
-    look_at(engine, early, [nightly()], slot - timedelta(hours=1))
+    tick_at(engine, early, [nightly()], slot - timedelta(hours=1))
     assert slots(engine) == []
-    look_at(engine, late, [nightly()], early)
-    look_at(engine, late + timedelta(seconds=1), [nightly()], late)
+    tick_at(engine, late, [nightly()], early)
+    tick_at(engine, late + timedelta(seconds=1), [nightly()], late)
 
     assert slots(engine) == [slot.isoformat()]
 
 
-def test_a_look_that_is_rolled_back_is_made_again(engine: Engine) -> None:
-    moment = datetime(2026, 6, 1, 12, tzinfo=UTC)
+def test_rolled_back_tick_is_repeated(engine: Engine) -> None:
+    now = datetime(2026, 6, 1, 12, tzinfo=UTC)
 
-    def refuse(_session: Session) -> None:
+    def fail(_session: Session) -> None:
         raise ConnectionError
 
-    event.listen(Session, "before_commit", refuse)
+    event.listen(Session, "before_commit", fail)
     try:
         with pytest.raises(ConnectionError):
-            look_at(engine, moment, [nightly()])
+            tick_at(engine, now, [nightly()])
     finally:
-        event.remove(Session, "before_commit", refuse)
+        event.remove(Session, "before_commit", fail)
     assert slots(engine) == []
 
-    look_at(engine, moment, [nightly()])
+    tick_at(engine, now, [nightly()])
     assert len(slots(engine)) == 2  # of the last 36 hours
 
 
-def test_a_slot_whose_row_is_deleted_within_the_window_is_enqueued_again(engine: Engine) -> None:
-    moment = datetime(2026, 6, 1, 12, tzinfo=UTC)
-    look_at(engine, moment, [nightly()])
+def test_deleted_job_within_window_is_enqueued_again(engine: Engine) -> None:
+    now = datetime(2026, 6, 1, 12, tzinfo=UTC)
+    tick_at(engine, now, [nightly()])
     before = slots(engine)
     with Session(engine) as session, session.begin():
         session.execute(delete(Job))
 
-    look_at(engine, moment, [nightly()])
+    tick_at(engine, now, [nightly()])
 
     assert slots(engine) == before
 
 
-# -- one that is still running
+# -- overlapping runs
 
 
-def test_a_handler_that_finds_another_one_at_work_comes_back_without_spending_an_attempt(engine: Engine) -> None:
+def test_overlapping_run_is_deferred_without_using_attempt(engine: Engine) -> None:
     (source,) = [block.text for block in blocks(PAGE) if block.text.startswith("@queue.handler")]
     queue = brooq.Queue(engine)
     names = {"queue": queue, "brooq": brooq, "Session": Session, "select": select, "func": func}

@@ -1,6 +1,4 @@
-"""The reference of the API is whole: each public name is there, says what it is and takes and raises, and links lead
-out.
-"""
+"""The reference pages match the code."""
 
 from __future__ import annotations
 
@@ -9,13 +7,123 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, select, text
+from prometheus_client import CollectorRegistry
+from sqlalchemy import CheckConstraint, Engine, Index, select, text
+from sqlalchemy.dialects import postgresql
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import migrations, testing, tracing
-from tests.support.doc_pages import blocks
+from sqlalchemy_brooq.cli import main
+from sqlalchemy_brooq.config import OPTIONS, SETTINGS, Setting
+from sqlalchemy_brooq.models import JOB, STORAGE_PARAMETERS
+from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, JobState
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from tests.support.doc_pages import blocks, read_table
 from tests.support.processes import ROOT
+from tests.support.scripts import import_script
+
+DOCS = ROOT / "docs"
+
+
+def test_settings_table() -> None:
+    page = DOCS / "reference/settings.md"
+
+    assert read_table(page, "variable") == [[f"`{row.variable}`", *setting_cells(row)] for row in SETTINGS.values()]
+    assert read_table(page, "option") == [[f"`{row.name}`", *setting_cells(row)] for row in OPTIONS.values()]
+
+
+def setting_cells(row: Setting) -> list[str]:
+    return [row.kind.name, row.default_text, row.rule.text, row.help]
+
+
+def test_transitions_table() -> None:
+    assert read_table(DOCS / "explanation/states.md", "event") == [
+        [f"`{event}`", ", ".join(f"`{state}`" for state in JobState if state in leaves), f"`{enters}`"]
+        for event, (leaves, enters) in TRANSITIONS.items()
+    ]
+
+
+def test_states_table() -> None:
+    rows = read_table(DOCS / "explanation/states.md", "state")
+
+    assert [(state, bool(claimed), bool(over)) for state, _, claimed, over in rows] == [
+        (f"`{state}`", state in CLAIMABLE, state in TERMINAL) for state in JobState
+    ]
+
+
+def test_schema_tables() -> None:
+    page = DOCS / "reference/schema.md"
+    dialect = postgresql.dialect()  # type: ignore[no-untyped-call]
+    types = {"timestamp with time zone": "timestamptz"}
+
+    columns = [(f"`{column.name}`", column.type.compile(dialect).lower(), column.nullable) for column in JOB.c]
+    assert [row[:3] for row in read_table(page, "column")] == [
+        [column, f"`{types.get(kind, kind)}`", "yes" if nullable else "no"] for column, kind, nullable in columns
+    ]
+    checks = [str(check.name) for check in JOB.constraints if isinstance(check, CheckConstraint)]
+    assert {row[0] for row in read_table(page, "constraint")} == {f"`{check}`" for check in ["job_pkey", *checks]}
+    assert sorted(read_table(page, "index")) == sorted(map(index_cells, JOB.indexes))
+    assert {row[0]: row[1] for row in read_table(page, "setting")} == {
+        f"`{key}`": value for key, value in STORAGE_PARAMETERS.items()
+    }
+
+
+def index_cells(index: Index) -> list[str]:
+    columns = ", ".join(str(column).removeprefix("job.").replace("job.", "") for column in index.expressions)
+    return [
+        f"`{index.name}`",
+        f"`{columns}`" + (", unique" if index.unique else ""),
+        f"`{index.dialect_options['postgresql']['where']}`",
+    ]
+
+
+def test_metrics_table() -> None:
+    registry = CollectorRegistry()
+    Metrics(registry)
+    labels = {"brooq_jobs": ("topic", "state"), "brooq_ready_oldest_age_seconds": ("topic",)}
+    for collector, names in registry._collector_to_names.items():
+        labels.setdefault(names[0], getattr(collector, "_labelnames", ()))
+
+    assert {tuple(row[:3]) for row in read_table(DOCS / "reference/metrics.md", "metric")} == {
+        (
+            f"`{family.name}{'_total' if family.type == 'counter' else ''}`",
+            family.type,
+            ", ".join(f"`{label}`" for label in labels[family.name]),
+        )
+        for family in registry.collect()
+    }
+
+
+def test_every_command_is_documented() -> None:
+    reference = (DOCS / "reference/command-line.md").read_text()
+
+    assert [command for command in main.commands if f"[`{command}`](#{command})" not in reference] == []
+    sections = {part.partition("\n")[0]: part for part in reference.split("\n## ")[1:]}
+    assert sections.keys() == main.commands.keys()
+    assert [command for command in sections if f"\nbrooq-worker {command} --help\n" not in sections[command]] == []
+
+
+@pytest.mark.slow
+def test_query_plans_use_documented_indexes(engine: Engine) -> None:
+    plans = import_script("plans.py")
+    page = (DOCS / "query-plans.md").read_text()
+    with engine.begin() as connection:
+        plans.fill(connection, 100_000)
+        taken = list(plans.plans(connection))
+
+    assert {plan.index for plan in taken} == {"job_pkey", *(index.name for index in JOB.indexes)}
+    for plan in taken:
+        assert f" {plan.index} " in plan.text, plan
+        assert "Seq Scan on job" not in plan.text, plan
+        shown = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
+        assert index_conditions(shown) == index_conditions(plan.text), "python docs/plans.py prints the new plan"
+
+
+def index_conditions(plan: str) -> set[str]:
+    """Return the index conditions of a plan, without the parameter numbers, which vary between server versions."""
+    return {re.sub(r"\$\d+|\(InitPlan \d+\)\.col\d+", "$", found) for found in re.findall("Index Cond: (.+)", plan)}
+
 
 REPLAYED = "019aa000-0000-7000-8000-000000000013"
 """The job that the page of SQL replays."""
@@ -35,7 +143,7 @@ def documented(module: ModuleType) -> str:
 
 
 @pytest.mark.parametrize(("module", "name"), public_names())
-def test_a_public_name_is_in_the_reference(module: ModuleType, name: str) -> None:
+def test_public_name_is_documented(module: ModuleType, name: str) -> None:
     assert re.search(rf"^\.\. (?:auto|py:)\w+:: {name}\b", documented(module), re.MULTILINE)
 
 
@@ -47,7 +155,7 @@ def test_a_public_name_is_in_the_reference(module: ModuleType, name: str) -> Non
 """Classes whose attributes a page lists, which is compared with the code: the settings, and the columns."""
 
 
-def test_a_replay_by_sql_and_one_by_python_are_the_same(engine: Engine) -> None:
+def test_sql_replay_matches_python_replay(engine: Engine) -> None:
     page = blocks(ROOT / "docs/reference/sql.md")
     [statement] = [
         block.text for block in page if block.language == "sql" and "'replays'" in block.text and "INSERT" in block.text

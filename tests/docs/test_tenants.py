@@ -21,9 +21,7 @@ FILES = ("shop.py", "orders.py", "serve.py")
 
 
 @pytest.mark.slow
-def test_one_process_serves_the_queues_of_several_schemas_and_ends_when_told(
-    engine: Engine, database_url: URL, tmp_path: Path
-) -> None:
+def test_one_process_serves_several_schemas(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     sources = {block.text.splitlines()[0].removeprefix("# "): block.text for block in blocks(PAGE)}
     for file in FILES:
         (tmp_path / file).write_text(sources[file])

@@ -164,7 +164,7 @@ def test_a_merged_chain_goes_on_until_the_next_revision_is_adopted(
 
     # As the page says, one line and a merge adopt it.
     with PageRunner(project.directory, project.database, path=project.path) as reader:
-        reader.follow(ROOT / "docs/how-to/alembic.md", "Adopt a later revision")
+        reader.run(ROOT / "docs/how-to/alembic.md", "Adopt a later revision")
     assert "note" in columns(project.database)
     assert "No new upgrade operations" in project.alembic("check").out
     with worker(project) as running:

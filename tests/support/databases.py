@@ -1,4 +1,4 @@
-"""Making databases on the run's server, dropping them, and looking at their locks."""
+"""Create and drop test databases, and inspect their locks."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from psycopg import sql
 from sqlalchemy import URL, Engine, text
 
 IN_CURRENT_DATABASE = "pid IN (SELECT pid FROM pg_stat_activity WHERE datname = current_database())"
-"""For the catalogs of all databases: of this one only, as other tests' databases are on the same server."""
+"""Restricts a server-wide view such as ``pg_locks`` to the test's database."""
 
 Admin = psycopg.Connection[dict[str, Any]]
 
 
 def has_lock_waiter(engine: Engine) -> bool:
-    """Whether anybody waits for a lock in the database of *engine*."""
+    """Return whether a transaction is waiting for a lock in the database of *engine*."""
     with engine.connect() as connection:
         return bool(
             connection.scalar(text(f"SELECT count(*) FROM pg_locks WHERE NOT granted AND {IN_CURRENT_DATABASE}"))
@@ -40,17 +40,15 @@ def fresh_database(admin: Admin, server_url: URL, template: str) -> Iterator[URL
 
 
 def clone(admin: Admin, template: str, name: str) -> None:
-    """Make the database *name* of *template*, file by file: writing all of it to the log of changes takes twice as
-    long.
-    """
-    by_files = admin.info.server_version >= 15_00_00  # before, there is no other way
-    how = sql.SQL("STRATEGY file_copy" if by_files else "")
+    """Create the database *name* from *template* by copying files, which is twice as fast as going through the WAL."""
+    has_strategy = admin.info.server_version >= 15_00_00  # older servers always copy files
+    strategy = sql.SQL("STRATEGY file_copy" if has_strategy else "")
     names = sql.Identifier(name), sql.Identifier(template)
-    admin.execute(sql.SQL("CREATE DATABASE {} TEMPLATE {} {}").format(*names, how))
+    admin.execute(sql.SQL("CREATE DATABASE {} TEMPLATE {} {}").format(*names, strategy))
 
 
 def _await_no_connection(admin: Admin, database: str) -> None:
-    """Wait until the server has noticed that its clients left, some of them killed."""
+    """Wait until the server has noticed that all clients have disconnected."""
     left = (
         "SELECT application_name, state, left(query, 200) AS query FROM pg_stat_activity"
         " WHERE datname = %s AND backend_type = 'client backend'"

@@ -1,29 +1,24 @@
-"""Pages of the documentation, followed as a reader would: block by block, in a folder and a database of one's own.
+"""Run the code blocks of a documentation page in order, in a temporary directory and database.
 
-What is done with a block, its language says:
+The language of a block decides what happens:
 
 ``python``
-    Is added to the file that its first line names: ``# jobs.py``.
+    Appended to the file named in its first line, such as ``# jobs.py``.
 ``diff``
-    Is a change to the file that its first line names: ``--- alembic.ini``. The lines that it takes out, and those that
-    it only shows, must stand there once, one below the other.
+    Applied to the file named in its first line, such as ``--- alembic.ini``. The context must match exactly once.
 ``shell``
-    Each line is a command. ``brooq-worker run`` goes on in the background until another one begins, or the page ends;
-    then it gets Ctrl-C, and must end with exit code 0. So must all others, but for one that the page says ``# fails``.
-    A web server, ``uvicorn`` or ``flask run``, goes on like a worker, on a port of its own, which takes the place of
-    the one that a page names.
-    ``brooq-worker web`` does so too, on any free port, which then stands for the one that the page names.
+    Each line is a command that must succeed, unless it ends with ``# fails``. ``brooq-worker run``,
+    ``brooq-worker web``, ``uvicorn`` and ``flask run`` run in the background until the next one starts or the page
+    ends. Servers use a free port, which is substituted in later commands.
 ``sql``
-    Is executed. What begins with SELECT is asked again until the answer is the one that the page shows.
+    Executed. A SELECT is repeated until its result matches.
 ``text``
-    Is the answer to the block before it, as psql or the shell shows it; ``…`` stands for anything within a line.
+    The expected output of the previous block. ``…`` matches anything within a line.
 ``output``
-    Some lines of what the worker prints, sooner or later.
+    Lines that the worker must eventually print.
 
-Where that can't be done, a comment above the block says why, in one line: ``<!-- not run: it installs something -->``.
-
-A block within a comment is followed like any other. So a page for somebody who has jobs already can bring those of its
-examples without showing them.
+To skip a block, put ``<!-- not run: REASON -->`` above it. Blocks inside an HTML comment do run, so a page can have
+hidden setup.
 """
 
 from __future__ import annotations
@@ -47,21 +42,19 @@ from sqlalchemy import URL, make_url
 
 from tests.support.commands import COMMAND, RunningWorker, environment, invoke, render_url
 from tests.support.processes import ROOT
-from tests.support.psql import libpq_variables, psql_folder
+from tests.support.psql import libpq_variables, psql_directory
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 PROGRAMS: Final = {"alembic": "alembic", "brooq-worker": "sqlalchemy_brooq", "pytest": "pytest"}
-"""Those that a shell is to find, and their modules."""
+"""Commands available in shell blocks, and their modules."""
 SERVERS: Final = {"uvicorn": "127.0.0.1:8000", "flask": "127.0.0.1:5000"}
-"""Web servers, and the address of each that pages name."""
+"""Web servers and their default addresses."""
 ANY_PORT: Final = {"UVICORN_PORT": "0", "FLASK_RUN_PORT": "0"}
 DASHBOARD: Final = "127.0.0.1:8091"
-"""Where ``brooq-worker web`` listens unless it is told otherwise."""
+"""The default address of ``brooq-worker web``."""
 
-ACTING: Final = frozenset({"diff", "python", "shell", "sql"})
-"""Languages that ask a reader to do something."""
-SHOWING: Final = frozenset({"ini", "json", "promql", "toml", "yaml"})
-"""Languages that only show something."""
+RUNNABLE_LANGUAGES: Final = frozenset({"diff", "python", "shell", "sql"})
+IGNORED_LANGUAGES: Final = frozenset({"ini", "json", "promql", "toml", "yaml"})
 
 _FENCE: Final = re.compile(r"^(?P<ticks>```+)(?P<language>[^\n]*)\n(?P<text>.*?)^(?P=ticks)$", re.MULTILINE | re.DOTALL)
 _HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
@@ -69,7 +62,7 @@ _NOT_RUN: Final = re.compile(r"<!-- not run: .+ -->\s*\Z")
 _FILE_NAME: Final = re.compile(r"# ([\w/]+\.py)\b")
 _DIFF_NAME: Final = re.compile(r"--- ([\w./]+)")
 _RULE: Final = re.compile(r"[-+]*")
-# The oldest alembic that we take writes a revision with another annotation than the newest, which pages show.
+# alembic 1.16 generates a different annotation from the one that the pages show.
 _OLDER_MERGE: Final = "down_revision: Union[str, None]"
 _NEWER_MERGE: Final = "down_revision: Union[str, Sequence[str], None]"
 
@@ -78,7 +71,7 @@ _NEWER_MERGE: Final = "down_revision: Union[str, Sequence[str], None]"
 class Block:
     """A fenced block of a page."""
 
-    place: str
+    location: str
     section: str
     language: str
     text: str
@@ -96,12 +89,11 @@ def blocks(page: Path) -> Iterator[Block]:
 
 
 def has_runnable_blocks(page: Path) -> bool:
-    """Tell whether a reader of *page* is to do something."""
-    return any(block.is_run and block.language in ACTING for block in blocks(page))
+    return any(block.is_run and block.language in RUNNABLE_LANGUAGES for block in blocks(page))
 
 
-def makes_the_table(page: Path) -> bool:
-    """Tell whether *page* begins with a database that has no table `job`."""
+def creates_table(page: Path) -> bool:
+    """Return whether *page* runs the migrations itself, and so needs an empty database."""
     return any(f"\n{command}" in page.read_text() for command in ("brooq-worker migrate\n", "alembic upgrade "))
 
 
@@ -113,22 +105,22 @@ def read_table(page: Path, first: str) -> list[list[str]]:
 
 
 class PageRunner:
-    """Follows pages.
+    """Runs documentation pages.
 
     Args:
-        folder: Where the files go and commands run.
-        database: What ``DATABASE_URL`` is for every command, and where SQL is executed.
-        patience: Seconds until an answer must be the one that is shown.
-        path: Where Python finds the library, and what pip would have installed beside it.
+        directory: The working directory.
+        database: The database for SQL blocks and ``DATABASE_URL``.
+        timeout: Seconds to wait for expected output.
+        path: The ``PYTHONPATH`` of commands.
     """
 
-    def __init__(self, directory: Path, database: URL, patience: float = 30.0, path: Iterable[Path] = (ROOT,)) -> None:
-        self._folder = directory
+    def __init__(self, directory: Path, database: URL, timeout: float = 30.0, path: Iterable[Path] = (ROOT,)) -> None:
+        self._directory = directory
         self._database = database
-        self._patience = patience
+        self._timeout = timeout
         self._url = render_url(database)
         self._python_path = ":".join(map(str, path))
-        self._answer: Callable[[], list[str]] = list
+        self._output: Callable[[], list[str]] = list
         self._worker: RunningWorker | None = None
         self._server: RunningWorker | None = None
         self._addresses: dict[str, str] = {}
@@ -144,46 +136,44 @@ class PageRunner:
     ) -> None:
         self._stack.close()
 
-    def follow(self, page: Path, section: str | None = None) -> None:
-        """Do what *page* says, and check that it answers what it shows.
+    def run(self, page: Path, section: str | None = None) -> None:
+        """Run the blocks of *page* and check their output.
 
-        Args:
-            page: The page.
-            section: The heading of a part of it that is to be followed alone, with what isn't run elsewhere.
+        With *section*, run only the blocks under that heading, including those marked "not run".
         """
         steps = {
-            "diff": self._change,
+            "diff": self._apply_diff,
             "python": self._write,
             "shell": self._command,
             "sql": self._query,
             "text": self._compare,
-            "output": self._listen,
+            "output": self._compare_worker_output,
         }
         for block in blocks(page):
-            is_meant = block.is_run if section is None else block.section == section
-            is_shown = block.language in SHOWING or block.language.startswith("{")  # a directive of Sphinx's
-            if is_meant and not is_shown:
-                assert block.language in steps, f"{block.place}: nobody knows how to follow {block.language!r}"
+            is_selected = block.is_run if section is None else block.section == section
+            is_ignored = block.language in IGNORED_LANGUAGES or block.language.startswith("{")  # a Sphinx directive
+            if is_selected and not is_ignored:
+                assert block.language in steps, f"{block.location}: cannot run {block.language!r}"
                 steps[block.language](block)
-        self._end_worker()
-        self._end_server()
+        self._stop_worker()
+        self._stop_server()
 
     def _write(self, block: Block) -> None:
         named = _FILE_NAME.match(block.text)
-        assert named, f"{block.place}: the first line doesn't name the file, as in '# jobs.py'"
-        compile(block.text, block.place, "exec")
-        with (self._folder / named[1]).open("a") as file:
+        assert named, f"{block.location}: the first line doesn't name the file, as in '# jobs.py'"
+        compile(block.text, block.location, "exec")
+        with (self._directory / named[1]).open("a") as file:
             file.write(block.text)
 
-    def _change(self, block: Block) -> None:
+    def _apply_diff(self, block: Block) -> None:
         named = _DIFF_NAME.match(block.text)
-        assert named, f"{block.place}: the first line doesn't name the file, as in '--- alembic.ini'"
+        assert named, f"{block.location}: the first line doesn't name the file, as in '--- alembic.ini'"
         lines = block.text.splitlines(keepends=True)[1:]
         old = "".join(line[1:] for line in lines if not line.startswith("+"))
         new = "".join(line[1:] for line in lines if not line.startswith("-"))
-        path = self._folder / named[1]
+        path = self._directory / named[1]
         before = path.read_text().replace(_OLDER_MERGE, _NEWER_MERGE)
-        assert before.count(old) == 1, f"{block.place}: {named[1]} has these lines {before.count(old)} times"
+        assert before.count(old) == 1, f"{block.location}: {named[1]} has these lines {before.count(old)} times"
         path.write_text(before.replace(old, new))
 
     def _command(self, block: Block) -> None:
@@ -201,42 +191,44 @@ class PageRunner:
                 case [server, *arguments] if server in SERVERS:
                     self._start_server(server, arguments)
                 case ["brooq-worker", "web", *arguments] if "--help" not in arguments:
-                    self._serve(arguments)
-                # "check" and "config" import the reader's program.
+                    self._start_dashboard(arguments)
+                # "check" and "config" import the application.
                 case _ if {"|", ">", "alembic", "check", "config", "curl", "psql", "pytest"} & set(words):
-                    self._answers(self._shell(line, f"{block.place}: {line}"))
+                    self._set_output(self._shell(line, f"{block.location}: {line}"))
                 case ["brooq-worker", *arguments]:
-                    answer = invoke(*arguments, url=self._database, cwd=self._folder)
-                    assert answer.code == 0, f"{block.place}: {line}: {answer}"
-                    self._answers(answer.out)
+                    result = invoke(*arguments, url=self._database, cwd=self._directory)
+                    assert result.code == 0, f"{block.location}: {line}: {result}"
+                    self._set_output(result.out)
                 case ["python", *arguments]:
-                    self._answers(self._done([sys.executable, *arguments], f"{block.place}: {line}"))
+                    self._set_output(self._run_process([sys.executable, *arguments], f"{block.location}: {line}"))
                 case _:
-                    raise AssertionError(f"{block.place}: nobody knows how to follow {line!r}")
+                    raise AssertionError(f"{block.location}: cannot run {line!r}")
 
-    def _shell(self, line: str, place: str) -> str:
-        path = os.pathsep.join([str(self._programs()), psql_folder(), os.environ["PATH"]])
+    def _shell(self, line: str, location: str) -> str:
+        path = os.pathsep.join([str(self._programs()), psql_directory(), os.environ["PATH"]])
         for named, real in self._addresses.items():
             line = line.replace(named, real)
         command = ["bash", "-euo", "pipefail", "-c", line]
-        return self._done(command, place, PATH=path, **libpq_variables(self._database))
+        return self._run_process(command, location, PATH=path, **libpq_variables(self._database))
 
-    def _done(self, command: list[str], place: str, **variables: str) -> str:
-        done = subprocess.run(
+    def _run_process(self, command: list[str], location: str, **variables: str) -> str:
+        process = subprocess.run(
             command,
-            cwd=self._folder,
+            cwd=self._directory,
             env=environment({"DATABASE_URL": self._url, "PYTHONPATH": self._python_path, **variables}),
             capture_output=True,
             text=True,
             timeout=WAIT_TIMEOUT,
             check=False,
         )
-        assert (done.returncode != 0) == place.endswith("# fails"), f"{place}: {done.stdout}{done.stderr}"
-        return done.stdout
+        assert (process.returncode != 0) == location.endswith("# fails"), (
+            f"{location}: {process.stdout}{process.stderr}"
+        )
+        return process.stdout
 
     def _programs(self) -> Path:
-        """Return a folder with the programs that a shell is to find: those of this Python, installed or not."""
-        directory = self._folder / ".programs"
+        """Return a directory with a launcher for each of `PROGRAMS`."""
+        directory = self._directory / ".programs"
         if not directory.exists():
             directory.mkdir()
             for name, module in PROGRAMS.items():
@@ -246,31 +238,31 @@ class PageRunner:
         return directory
 
     def _start_worker(self, arguments: list[str]) -> None:
-        self._end_worker()
-        worker = RunningWorker(*arguments, cwd=self._folder, DATABASE_URL=self._url, PYTHONPATH=self._python_path)
+        self._stop_worker()
+        worker = RunningWorker(*arguments, cwd=self._directory, DATABASE_URL=self._url, PYTHONPATH=self._python_path)
         self._worker = self._stack.enter_context(worker)
         worker.announcement()
 
-    def _serve(self, arguments: list[str]) -> None:
-        self._end_worker()
+    def _start_dashboard(self, arguments: list[str]) -> None:
+        self._stop_worker()
         command = (*COMMAND, "web", "--listen", "127.0.0.1:0")
         web = RunningWorker(
-            *arguments, cwd=self._folder, command=command, DATABASE_URL=self._url, PYTHONPATH=self._python_path
+            *arguments, cwd=self._directory, command=command, DATABASE_URL=self._url, PYTHONPATH=self._python_path
         )
         self._worker = self._stack.enter_context(web)
         self._addresses[DASHBOARD] = web.announcement().partition("//")[2].rstrip("/")
 
-    def _end_worker(self) -> None:
+    def _stop_worker(self) -> None:
         if self._worker is not None:
             code = self._worker.end(SIGINT)
             assert code == 0, self._worker.err
             self._worker = None
 
     def _start_server(self, server: str, arguments: list[str]) -> None:
-        self._end_server()
-        directory = self._folder / ".server"
+        self._stop_server()
+        directory = self._directory / ".server"
         directory.mkdir(exist_ok=True)
-        variables = {"DATABASE_URL": self._url, "PYTHONPATH": f"{self._folder}:{self._python_path}"} | ANY_PORT
+        variables = {"DATABASE_URL": self._url, "PYTHONPATH": f"{self._directory}:{self._python_path}"} | ANY_PORT
         started = RunningWorker(
             *arguments, cwd=directory, stdout=None, command=(sys.executable, "-m", server), **variables
         )
@@ -281,65 +273,65 @@ class PageRunner:
         assert found, started.err
         self._addresses[SERVERS[server]] = found[1]
 
-    def _end_server(self) -> None:
+    def _stop_server(self) -> None:
         if self._server is not None:
             self._server.end(SIGINT)
             self._server = None
 
-    def _answers(self, output: str) -> None:
-        self._answer = output.splitlines
+    def _set_output(self, output: str) -> None:
+        self._output = output.splitlines
 
     def _query(self, block: Block) -> None:
         if block.text.lstrip().startswith("SELECT"):
-            self._answer = lambda: answers(self._connection, block.text)
-            self._answer()
+            self._output = lambda: psql_output(self._connection, block.text)
+            self._output()
         else:
-            answer = answers(self._connection, block.text)
-            self._answer = lambda: answer
+            result = psql_output(self._connection, block.text)
+            self._output = lambda: result
 
     def _compare(self, block: Block) -> None:
         expected = _patterns(block)
 
         def matches() -> bool:
-            lines = _normal(self._answer())
+            lines = _normalize(self._output())
             return len(lines) == len(expected) and all(map(re.Pattern.fullmatch, expected, lines))
 
-        self._await(matches, block, self._answer)
+        self._await(matches, block, self._output)
 
-    def _listen(self, block: Block) -> None:
+    def _compare_worker_output(self, block: Block) -> None:
         worker, expected = self._worker, _patterns(block)
-        assert worker is not None, f"{block.place} shows the output of a worker, and none runs"
+        assert worker is not None, f"{block.location} shows the output of a worker, and none runs"
 
-        def said() -> list[str]:
+        def worker_output() -> list[str]:
             return [*worker.out.splitlines(), *worker.err.splitlines()]
 
-        # Not the whole of a line: print() sends text and line's end apart, so that those of two handlers may share one.
-        self._await(lambda: all(any(map(line.search, _normal(said()))) for line in expected), block, said)
+        # Match substrings: print() writes the newline separately, so two handlers can share a line.
+        self._await(
+            lambda: all(any(map(line.search, _normalize(worker_output()))) for line in expected), block, worker_output
+        )
 
-    def _await(self, condition: Callable[[], bool], block: Block, answer: Callable[[], list[str]]) -> None:
+    def _await(self, condition: Callable[[], bool], block: Block, result: Callable[[], list[str]]) -> None:
         try:
-            eventually(condition, self._patience)
+            eventually(condition, self._timeout)
         except pytest.fail.Exception:
-            text = "\n".join([f"{block.place} shows", block.text, "but the answer is", *answer()])
+            text = "\n".join([f"{block.location} shows", block.text, "but the output is", *result()])
             raise pytest.fail.Exception(text, pytrace=False) from None
 
 
 def run_page(page: Path, request: pytest.FixtureRequest) -> None:
-    """Follow *page* as a reader who has installed what it needs; the database has our table unless the page makes
-    it.
-    """
-    database = "empty_database_url" if makes_the_table(page) else "database_url"
+    """Run *page* with the fixtures of the current test."""
+    database = "empty_database_url" if creates_table(page) else "database_url"
     directory, url, installed = map(request.getfixturevalue, ("tmp_path", database, "installed"))
-    with PageRunner(directory, url, path=(installed, ROOT)) as reader:
-        reader.follow(page)
+    with PageRunner(directory, url, path=(installed, ROOT)) as runner:
+        runner.run(page)
 
 
 def _patterns(block: Block) -> list[re.Pattern[str]]:
-    return [re.compile(".*".join(map(re.escape, line.split("…")))) for line in _normal(block.text.splitlines())]
+    return [re.compile(".*".join(map(re.escape, line.split("…")))) for line in _normalize(block.text.splitlines())]
 
 
-def answers(connection: psycopg.Connection[tuple[object, ...]], statements: str) -> list[str]:
-    """Return what psql prints about *statements*, but for the spaces that align it."""
+def psql_output(connection: psycopg.Connection[tuple[object, ...]], statements: str) -> list[str]:
+    """Execute *statements* and return what psql would print, without alignment."""
     cursor = connection.execute(statements.encode())
     lines: list[str] = []
     while True:
@@ -357,6 +349,6 @@ def answers(connection: psycopg.Connection[tuple[object, ...]], statements: str)
             return lines
 
 
-def _normal(lines: Iterable[str]) -> list[str]:
-    """Return *lines* without what only aligns them."""
+def _normalize(lines: Iterable[str]) -> list[str]:
+    """Strip the padding and rules of tables."""
     return ["|".join(cell.strip() for cell in line.split("|")) for line in lines if not _RULE.fullmatch(line.strip())]

@@ -17,7 +17,7 @@ from pytest_postgresql.executors import NoopExecutor
 from sqlalchemy import URL, Engine, create_engine
 
 from tests.support.databases import Admin, clone, fresh_database
-from tests.support.postgres import conninfo, name_in_run
+from tests.support.postgres import conninfo, shared_database_name
 
 HISTORY: Final = 1_000_000
 """How many jobs there are, all of them terminal: 97 of 100 ``done``, 2 ``dead`` and 1 ``canceled``."""
@@ -54,7 +54,7 @@ FROM
 @pytest.fixture(scope="session")
 def history_template(request: pytest.FixtureRequest, admin: Admin, server_url: URL, migrated: NoopExecutor) -> str:
     """The name of the database to clone."""
-    name = name_in_run(request.config, "history")
+    name = shared_database_name(request.config, "history")
     with _one_at_a_time(admin, name):
         if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [name]).fetchall():
             unfinished = f"{name}_unfinished"

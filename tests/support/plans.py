@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Executable
 
-from tests.support.scripts import script
+from tests.support.scripts import import_script
 
 #: Ways in which the plan cache may plan: for these values, or for any.
 PLANS: Final = ("force_custom_plan", "force_generic_plan")
@@ -44,7 +44,9 @@ def pages(plan: dict[str, Any], alias: str | None = None) -> int:
 
 def explained(connection: Connection, statement: Executable, parameters: dict[str, Any], mode: str) -> Plan:
     """Return the plan of *statement* by plan cache *mode*, executed once and rolled back."""
-    [[printed]] = script("plans.py").executed(connection, statement, parameters, "ANALYZE, BUFFERS, FORMAT JSON", mode)
+    [[printed]] = import_script("plans.py").executed(
+        connection, statement, parameters, "ANALYZE, BUFFERS, FORMAT JSON", mode
+    )
     root = printed["Plan"]
     return Plan(tuple(_nodes(root)), pages(root), int(root["Actual Rows"]))
 

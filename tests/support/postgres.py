@@ -1,9 +1,7 @@
-"""The run's one server: started when the first test needs it, used by every process of the run, and ended with the
-run.
+"""The PostgreSQL server shared by a test run.
 
-It is the one that ``BROOQ_TEST_DATABASE_URL`` names (a superuser's or CREATEDB role's URL), or an embedded one. Where
-there is neither, tests fail: none is skipped for want of a database. Under pytest-xdist the process that starts the
-workers starts it as well, and tells them its address. It lives no longer than that process, however that ends.
+It is the server in ``BROOQ_TEST_DATABASE_URL`` (the role needs CREATEDB), or else an embedded one. Without a server,
+tests fail instead of being skipped. Under pytest-xdist, the controller starts it and passes the URL to its workers.
 """
 
 from __future__ import annotations
@@ -30,46 +28,45 @@ SERVER_VARIABLE: Final = "BROOQ_TEST_DATABASE_URL"
 
 _SERVER: Final = pytest.StashKey[LocalPostgres]()
 _RUN: Final = pytest.StashKey[str]()
-_TOLD_SERVER: Final = "brooq_server"
-_TOLD_RUN: Final = "brooq_run"
+_SERVER_KEY: Final = "brooq_server"
+_RUN_KEY: Final = "brooq_run"
 
 
-def server_of(config: pytest.Config) -> URL:
-    """Return the address of the run's server, started if it has to be."""
+def get_server_url(config: pytest.Config) -> URL:
+    """Return the URL of the shared server, starting it if necessary."""
     if given := os.environ.get(SERVER_VARIABLE):
-        return _checked(given)
-    if told := _told(config).get(_TOLD_SERVER):
-        return make_url(told)
+        return _validate_url(given)
+    if inherited := _worker_input(config).get(_SERVER_KEY):
+        return make_url(inherited)
     try:
-        return _started(config).url()
+        return _start_server(config).url()
     except PostgresUnavailable as error:
         raise _failure(f"the tests need a PostgreSQL, or its URL in {SERVER_VARIABLE}: {error}") from None
 
 
-def name_in_run(config: pytest.Config, what: str) -> str:
-    """Return the name of a database that the whole run shares; two runs may share a server."""
-    run = _told(config).get(_TOLD_RUN) or config.stash.setdefault(_RUN, token_hex(3))
-    return f"brooq_test_{run}_{what}"
+def shared_database_name(config: pytest.Config, suffix: str) -> str:
+    """Return a database name that is the same in all processes of this run, and different in other runs."""
+    run = _worker_input(config).get(_RUN_KEY) or config.stash.setdefault(_RUN, token_hex(3))
+    return f"brooq_test_{run}_{suffix}"
 
 
 def conninfo(url: URL) -> str:
-    """Return *url* as psycopg itself takes it."""
+    """Return *url* as a psycopg connection string."""
     return url.set(drivername="postgresql").render_as_string(hide_password=False)
 
 
-def _told(config: pytest.Config) -> dict[str, Any]:
-    """Return what the process that started this worker told it; nothing where there are no workers."""
-    told: dict[str, Any] = getattr(config, "workerinput", {})
-    return told
+def _worker_input(config: pytest.Config) -> dict[str, Any]:
+    inherited: dict[str, Any] = getattr(config, "workerinput", {})
+    return inherited
 
 
-def _started(config: pytest.Config) -> LocalPostgres:
+def _start_server(config: pytest.Config) -> LocalPostgres:
     if _SERVER not in config.stash:
         config.stash[_SERVER] = LocalPostgres(durable=False, settings={"max_connections": "200"}).start()
     return config.stash[_SERVER]
 
 
-def _checked(given: str) -> URL:
+def _validate_url(given: str) -> URL:
     try:
         url = make_url(given).set(drivername="postgresql+psycopg")
         psycopg.connect(conninfo(url)).close()
@@ -83,7 +80,7 @@ def _failure(text: str) -> BaseException:
 
 
 def load_schema(host: str, port: int, user: str, dbname: str, password: str | None, **_: object) -> None:
-    """Give a database our schema: called once, for the template of every test's database."""
+    """Migrate the template from which the test databases are cloned."""
     from sqlalchemy_brooq.migrations import migrate
 
     url = URL.create("postgresql+psycopg", user, password, database=dbname, query={"host": host, "port": str(port)})
@@ -92,13 +89,13 @@ def load_schema(host: str, port: int, user: str, dbname: str, password: str | No
 
 @pytest.fixture(scope="session")
 def server_url(request: pytest.FixtureRequest) -> URL:
-    """The run's server; no test should stop it or change its settings."""
-    return server_of(request.config)
+    """The shared server. Tests must not stop or reconfigure it."""
+    return get_server_url(request.config)
 
 
 @pytest.fixture(scope="session")
 def server_address(server_url: URL) -> SimpleNamespace:
-    """The run's server, in the words of pytest-postgresql."""
+    """The shared server, in the form that pytest-postgresql expects."""
     with psycopg.connect(conninfo(server_url)) as connection:
         info = connection.info
         return SimpleNamespace(
@@ -112,7 +109,7 @@ def server_address(server_url: URL) -> SimpleNamespace:
         )
 
 
-# A name of the run's own: two runs may share a server.
+# The name is random because two runs may share a server.
 migrated = factories.postgresql_noproc(
     depends_on="server_address", dbname=f"brooq_test_{token_hex(3)}_", load=[load_schema]
 )
@@ -120,27 +117,30 @@ migrated = factories.postgresql_noproc(
 
 @pytest.fixture(scope="session")
 def admin(server_url: URL) -> Iterator[Admin]:
-    """A connection to make and drop databases with."""
+    """A connection for creating and dropping databases."""
     with psycopg.connect(conninfo(server_url), autocommit=True, row_factory=dict_row) as connection:
         yield connection
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
-    """Tell a worker of pytest-xdist, before it starts, what its run has."""
-    node.workerinput[_TOLD_RUN] = node.config.stash.setdefault(_RUN, token_hex(3))
+    """Pass the run's id and the server's URL to a pytest-xdist worker."""
+    node.workerinput[_RUN_KEY] = node.config.stash.setdefault(_RUN, token_hex(3))
     if not os.environ.get(SERVER_VARIABLE):
         with suppress(PostgresUnavailable):  # then each worker tries, and its tests say why they fail
-            node.workerinput[_TOLD_SERVER] = _started(node.config).url().render_as_string(hide_password=False)
+            node.workerinput[_SERVER_KEY] = _start_server(node.config).url().render_as_string(hide_password=False)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """End what the run started; a server that was there before loses what the run left on it."""
+    """Stop the embedded server, or drop this run's databases from an external one."""
     if server := config.stash.get(_SERVER, None):
         server.close()
     elif _RUN in config.stash and (given := os.environ.get(SERVER_VARIABLE)):
-        with suppress(pytest.fail.Exception), psycopg.connect(conninfo(_checked(given)), autocommit=True) as connection:
-            _drop_shared(connection, name_in_run(config, ""))
+        with (
+            suppress(pytest.fail.Exception),
+            psycopg.connect(conninfo(_validate_url(given)), autocommit=True) as connection,
+        ):
+            _drop_shared(connection, shared_database_name(config, ""))
 
 
 def _drop_shared(connection: psycopg.Connection[Any], prefix: str) -> None:

@@ -1,4 +1,4 @@
-"""Looking at processes from outside, and running Python as another user."""
+"""Inspect processes, and run Python as another user."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ needs_root = pytest.mark.skipif(not IS_ROOT, reason="only root can become anothe
 
 
 def is_alive(pid: int) -> bool:
-    """Whether *pid* is a process that runs; one that ended, and that nobody has reaped, doesn't."""
+    """Return whether *pid* is running. A zombie is not."""
     if sys.platform != "linux":
         with suppress(ProcessLookupError):
             os.kill(pid, 0)
@@ -34,7 +34,7 @@ def is_alive(pid: int) -> bool:
         return False
 
 
-def nobody() -> dict[str, Any]:
+def as_nobody() -> dict[str, Any]:
     """Return the arguments with which `subprocess` runs a command as an ordinary user; needs root."""
     entry = pwd.getpwnam("nobody")
     return {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": [], "cwd": "/"}
@@ -42,10 +42,9 @@ def nobody() -> dict[str, Any]:
 
 @cache
 def python_for_nobody() -> str | None:
-    """Return a Python with which an ordinary user can import this checkout and its drivers; ``None`` if there is
-    none.
+    """Return an interpreter with which the user ``nobody`` can import this checkout, if there is one.
 
-    Ours may lie below a home that nobody else can enter. Then another of the same version will do.
+    The current interpreter may be in a private home directory.
     """
     version = f"python3.{sys.version_info.minor}"
     for python in (sys.executable, shutil.which(version, path="/usr/bin:/usr/local/bin")):
@@ -55,22 +54,20 @@ def python_for_nobody() -> str | None:
 
 
 def checkout_environment() -> dict[str, str]:
-    """Return an environment in which any Python of our version finds this checkout and what is installed beside
-    pytest.
-    """
+    """Return an environment in which another interpreter finds this checkout and its dependencies."""
     paths = [str(ROOT), *(path for path in sys.path if path.endswith("-packages"))]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONDONTWRITEBYTECODE": "1"}
 
 
 def _succeeds(command: list[str]) -> bool:
     try:
-        answer = subprocess.run(command, env=checkout_environment(), capture_output=True, check=False, **nobody())
+        result = subprocess.run(command, env=checkout_environment(), capture_output=True, check=False, **as_nobody())
     except OSError:
         return False
-    return answer.returncode == 0
+    return result.returncode == 0
 
 
-def ask(url: URL, statement: str) -> Any:
+def query_scalar(url: URL, statement: str) -> Any:
     conninfo = url.set(drivername="postgresql").render_as_string(hide_password=False)
     with psycopg.connect(conninfo, autocommit=True) as connection:
         cursor = connection.execute(statement)

@@ -1,4 +1,4 @@
-"""Queues for tests: quick settings, a table of executions, and the end of every queue that a test built."""
+"""Queue fixtures with short intervals, and helpers to add and count jobs."""
 
 from __future__ import annotations
 
@@ -31,47 +31,46 @@ FAST_SETTINGS: dict[str, Any] = {
 }
 
 SHORT_LEASE: Final = timedelta(seconds=3)
-"""For a test that waits until a lease has ended or was renewed. A busy machine may lose a shorter one."""
+"""For tests that wait for a lease to expire or be renewed. A busy machine could lose a shorter one."""
 
 MakeQueue = Callable[..., brooq.Queue]
 
 
 def fast_config(**settings: Any) -> brooq.Config:
-    """Return settings that make a test quick, changed by *settings*."""
+    """Return `FAST_SETTINGS`, overridden by *settings*."""
     return brooq.Config(**{**FAST_SETTINGS, **settings})
 
 
 @pytest.fixture(params=["Engine", "AsyncEngine"])
 def engine_kind(request: pytest.FixtureRequest) -> str:
-    """Lets a test run twice: its queues are built on an ``Engine``, and on an ``AsyncEngine`` for the same database."""
+    """Run a test twice: `make_queue` uses an ``Engine``, then an ``AsyncEngine``."""
     return str(request.param)
 
 
 @pytest.fixture
 def make_queue(request: pytest.FixtureRequest) -> Iterator[MakeQueue]:
-    """A function that builds queues with quick settings and metrics of their own; they are closed after the test."""
-    built: list[brooq.Queue] = []
-    asyncs = "engine_kind" in request.fixturenames and request.getfixturevalue("engine_kind") == "AsyncEngine"
+    """A factory of queues with fast settings and separate metrics. They are closed after the test."""
+    queues: list[brooq.Queue] = []
+    use_async = "engine_kind" in request.fixturenames and request.getfixturevalue("engine_kind") == "AsyncEngine"
 
     def make(
         engine: Engine | AsyncEngine, *, registry: CollectorRegistry | None = None, options: Any = None, **settings: Any
     ) -> brooq.Queue:
-        if asyncs and isinstance(engine, Engine):
+        if use_async and isinstance(engine, Engine):
             # Lazy: it connects to nothing unless a handler uses it.
             engine = create_async_engine(engine.url)
         queue = brooq.Queue(
             engine, fast_config(**settings), registry=registry or CollectorRegistry(), **(options or {})
         )
-        built.append(queue)
+        queues.append(queue)
         return queue
 
     yield make
-    for queue in built:
+    for queue in queues:
         queue.close()
 
 
 def transactions_on(engine: Engine) -> Transactions:
-    """Return what lends connections of *engine* to a store."""
     return partial(short_transaction, engine)
 
 
@@ -83,14 +82,13 @@ def add_jobs(engine: Engine, *jobs: brooq.Job) -> list[UUID]:
 
 
 def count_by_state(engine: Engine) -> dict[str, int]:
-    """Return how many jobs are in which state."""
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT state, count(*) FROM job GROUP BY state"))
         return {state: number for state, number in rows}  # noqa: C416 - dict() of rows isn't typed
 
 
 def all_settled(engine: Engine) -> Callable[[], bool]:
-    """Return a condition: every job is in a terminal state, and there is one."""
+    """Return a predicate that is true once jobs exist and all of them are finished."""
 
     def settled() -> bool:
         found = count_by_state(engine)
@@ -99,13 +97,12 @@ def all_settled(engine: Engine) -> Callable[[], bool]:
     return settled
 
 
-def probe_table(engine: Engine) -> None:
-    """Make the consumer's table that effects are counted in."""
+def create_probe_table(engine: Engine) -> None:
+    """Create the table in which handlers record their effects."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE probe (n int, job_id uuid, note text, at timestamptz DEFAULT now())"))
 
 
 def count_rows(engine: Engine, table: str = "probe") -> int:
-    """Return how many rows *table* has."""
     with engine.connect() as connection:
         return int(connection.execute(text(f"SELECT count(*) FROM {table}")).scalar_one())

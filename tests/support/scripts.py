@@ -1,4 +1,4 @@
-"""The programs that lie in ``docs``, imported from there."""
+"""Import the scripts and examples in ``docs``."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ from tests.support.processes import ROOT
 EXAMPLES: Final = ROOT / "docs" / "examples"
 
 
-def script(file: str) -> Any:
-    """Return what draws or measures for the documentation, as a module."""
-    return _imported(ROOT / "docs" / file)
+def import_script(file: str) -> Any:
+    return _import_file(ROOT / "docs" / file)
 
 
-def _imported(path: Path) -> Any:
+def _import_file(path: Path) -> Any:
     spec = importlib.util.spec_from_file_location(path.stem, path)
     assert spec is not None
     assert spec.loader is not None
@@ -35,12 +34,10 @@ def _imported(path: Path) -> Any:
 
 @pytest.fixture
 def example(request: pytest.FixtureRequest, database_url: URL, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """The example that the test names, imported with the test's database; its queue and its engine are closed at the
-    end.
-    """
+    """The example named by the parameter, imported with the test's database and closed afterwards."""
     monkeypatch.setenv("DATABASE_URL", render_url(database_url))
     monkeypatch.setenv("SECRET_KEY", token_hex())
-    module = _imported(EXAMPLES / f"{request.param}.py")
+    module = _import_file(EXAMPLES / f"{request.param}.py")
     yield module
     module.queue.close()
     if isinstance(engine := getattr(module, "engine", None), Engine):

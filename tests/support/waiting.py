@@ -1,4 +1,4 @@
-"""Waiting for conditions, instead of sleeping and hoping."""
+"""Helpers that wait for a condition instead of a fixed time."""
 
 from __future__ import annotations
 
@@ -13,28 +13,27 @@ from sqlalchemy import Engine, text
 T = TypeVar("T")
 
 WAIT_TIMEOUT: Final = 120.0
-"""Seconds to wait for what must come, where no promise says how soon. A busy machine is slow; no green test waits so
-long for nothing."""
+"""Seconds to wait for a condition. Generous, because only a failing test waits this long."""
 
 
-def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, message: str = "it never came true") -> T:
-    """Return the first true value of *predicate*; fail with the last value after *timeout* seconds.
+def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, message: str = "condition not met") -> T:
+    """Poll *predicate* and return its first true value, or fail after *timeout* seconds.
 
-    It is asked every 10 ms, and less often where the answer takes longer: what is waited for needs the machine as well.
+    A slow predicate is polled less often, to leave CPU time for the code under test.
     """
     __tracebackhide__ = True
     deadline = time.monotonic() + timeout
-    asked = time.monotonic()
+    started = time.monotonic()
     while not (value := predicate()):
-        answered = time.monotonic()
-        if answered > deadline:
+        finished = time.monotonic()
+        if finished > deadline:
             pytest.fail(f"{message}: still {value!r} after {timeout:g} s")
-        time.sleep(max(0.01, 2 * (answered - asked)))
-        asked = time.monotonic()
+        time.sleep(max(0.01, 2 * (finished - started)))
+        started = time.monotonic()
     return value
 
 
 def job_row(engine: Engine, job_id: UUID) -> Mapping[str, Any]:
-    """Return the row of a job as it is committed now, read on a connection of its own."""
+    """Return the committed row of a job."""
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         return dict(connection.execute(text("SELECT * FROM job WHERE id = :id"), {"id": job_id}).mappings().one())

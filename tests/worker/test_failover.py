@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
 from tests.support.handlers import both
-from tests.support.queues import probe_table
+from tests.support.queues import create_probe_table
 from tests.support.sync_async import QueueHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -108,7 +108,7 @@ def pair() -> Iterator[Pair]:
 @pytest.fixture
 def engine(pair: Pair) -> Iterator[Engine]:
     with disposing(create_engine(pair.url, pool_pre_ping=True)) as engine:
-        probe_table(engine)
+        create_probe_table(engine)
         yield engine
 
 

@@ -20,7 +20,7 @@ from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
 from tests.support.networks import Network
 from tests.support.programs import Program, program
-from tests.support.queues import probe_table
+from tests.support.queues import create_probe_table
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 #: A worker on one host. What its handlers are told is in files of the *folder*, and so is what lets them go.
@@ -136,7 +136,7 @@ def scene(network: Network, tmp_path: Path) -> Iterator[Scene]:
     with LocalPostgres(durable=False, listen_addresses=network.address, port=port) as server:
         migrate(server.url())
         engine = create_engine(server.url())
-        probe_table(engine)
+        create_probe_table(engine)
         with engine.begin() as connection:
             connection.execute(text(MOVES))
             hba = Path(connection.execute(text("SHOW hba_file")).scalar_one())

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, probe_table
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
 from tests.support.waiting import eventually, job_row
 
 DEEDS: dict[str, Callable[[Session, brooq.Claim], object]] = {
@@ -29,7 +29,7 @@ DEEDS: dict[str, Callable[[Session, brooq.Claim], object]] = {
 def test_a_handler_that_changes_its_own_row_is_rolled_back_and_told_what_to_do_instead(
     engine: Engine, make_queue: MakeQueue, name: str
 ) -> None:
-    probe_table(engine)
+    create_probe_table(engine)
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=2)
 

@@ -25,7 +25,7 @@ from tests.support.commands import RunningWorker, render_url
 from tests.support.doc_pages import PageRunner
 from tests.support.pgbouncer import SESSIONS, Pooled, needs_pgbouncer, pgbouncer
 from tests.support.processes import ROOT
-from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled, count_by_state, probe_table
+from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import eventually, job_row
 
 pytestmark = needs_pgbouncer
@@ -65,7 +65,7 @@ def engine(pooled: Pooled) -> Iterator[Engine]:
     engine = create_engine(pooled.direct)
     with engine.begin() as connection:
         connection.execute(text("TRUNCATE job; DROP TABLE IF EXISTS probe"))
-    probe_table(engine)
+    create_probe_table(engine)
     yield engine
     engine.dispose()
 
@@ -366,4 +366,4 @@ def test_the_command_works_behind_it_also_with_several_processes(
 @pytest.mark.slow
 def test_the_page_about_it_works_as_it_is_written(tmp_path: Path, pooled: Pooled, engine: Engine) -> None:
     with PageRunner(tmp_path, pooled.url) as reader:
-        reader.follow(ROOT / "docs/how-to/pgbouncer.md")
+        reader.run(ROOT / "docs/how-to/pgbouncer.md")

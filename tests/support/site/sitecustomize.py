@@ -1,7 +1,4 @@
-"""Run by Python at the start of each process that the tests start: it then ends at once.
-
-Otherwise Python looks for cycles in all that was imported, which takes a third of the time of a short command.
-"""
+"""Skip the final garbage collection in test subprocesses, where it takes a third of a short command's time."""
 
 import atexit
 import gc

@@ -1,0 +1,47 @@
+"""Run the code blocks of the README and of every documentation page."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from sqlalchemy import URL, Engine
+
+from tests.support.doc_pages import PageRunner, has_runnable_blocks, run_page
+from tests.support.processes import ROOT
+from tests.support.queues import count_by_state
+
+DOCS = ROOT / "docs"
+PAGES = [page for page in sorted(DOCS.rglob("*.md")) if has_runnable_blocks(page)]
+
+
+def test_readme_example_runs_job_to_done(request: pytest.FixtureRequest, empty_engine: Engine) -> None:
+    run_page(ROOT / "README.md", request)
+
+    assert count_by_state(empty_engine) == {"done": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(DOCS)))
+def test_page(request: pytest.FixtureRequest, page: Path) -> None:
+    run_page(page, request)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "```sql\nSELECT 1 AS one;\n```\n```text\none\n-\n2\n(1 row)\n```\n",
+        "```sql\nSELECT 1 AS one;\n```\n```text\none\n-\n1\n```\n",
+        "```shell\npython -c 'print(1)'\n```\n```text\n2\n```\n",
+        "```shell\npython -c '1 / 0'\n```\n",
+        "```shell\nmake tea\n```\n",
+        "```python\nprint('in no file')\n```\n",
+    ],
+)
+def test_incorrect_page_fails(tmp_path: Path, empty_database_url: URL, content: str) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(content)
+
+    with PageRunner(tmp_path, empty_database_url, timeout=0.1) as runner:  # noqa: SIM117
+        with pytest.raises(BaseException, match=r"page\.md:"):
+            runner.run(page)
