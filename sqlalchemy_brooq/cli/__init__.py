@@ -16,16 +16,11 @@ from typing import Any, Final
 import click
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.cli.check import check_command
-from sqlalchemy_brooq.cli.config import config_command
-from sqlalchemy_brooq.cli.demo import demo_command
-from sqlalchemy_brooq.cli.errors import Failed
-from sqlalchemy_brooq.cli.jobs import jobs_command, show_command
-from sqlalchemy_brooq.cli.migrate import migrate_command
-from sqlalchemy_brooq.cli.operate import cancel_command, replay_command
+from sqlalchemy_brooq.cli.database import check_command, migrate_command
+from sqlalchemy_brooq.cli.errors import CommandError
+from sqlalchemy_brooq.cli.jobs import cancel_command, jobs_command, replay_command, show_command, stats_command
 from sqlalchemy_brooq.cli.output import speak_any_text
-from sqlalchemy_brooq.cli.run import run_command
-from sqlalchemy_brooq.cli.stats import stats_command
+from sqlalchemy_brooq.cli.run import config_command, demo_command, run_command
 from sqlalchemy_brooq.cli.web import web_command
 
 __all__ = ["main"]
@@ -56,7 +51,7 @@ def _writing() -> Iterator[None]:
         if error.errno not in UNWRITABLE:
             raise
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115, PTH123 - what is still buffered goes there as well
-        raise Failed(f"the answer can't be written: {error.strerror}") from None
+        raise CommandError(f"the answer can't be written: {error.strerror}") from None
 
 
 @click.group(cls=Commands, name="brooq-worker", context_settings={"help_option_names": ["-h", "--help"]})

@@ -17,8 +17,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy_brooq.db.errors import server_message
 from sqlalchemy_brooq.errors import BrooqError, ConfigError
 
-FAILED: Final = 1
-REFUSED: Final = 2
+EXIT_FAILURE: Final = 1
+EXIT_USAGE: Final = 2
 
 #: A password before the host of an address, also of a misspelt one without "//" or with "@" in the password.
 _USERINFO: Final = re.compile(r":(//[^\s:@]*:)?\S*@")
@@ -27,14 +27,14 @@ _SHORTEST: Final = 6
 _PARAMETER: Final = re.compile(r"\b((?:ssl)?password|passwd)=('[^']*'|[^\s&]+)", re.IGNORECASE)
 
 
-class Failed(click.ClickException):
+class CommandError(click.ClickException):
     """The command failed.
 
     Args:
         problems: The messages, each of which is printed on a line of its own.
     """
 
-    exit_code: ClassVar[int] = FAILED
+    exit_code: ClassVar[int] = EXIT_FAILURE
 
     def __init__(self, *problems: str) -> None:
         super().__init__("; ".join(problems))
@@ -43,34 +43,34 @@ class Failed(click.ClickException):
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the problems to stderr."""
         for problem in self.problems:
-            click.echo(f"Error: {masked(_in_one_line(problem))}", file=file, err=file is None)
+            click.echo(f"Error: {mask_secrets(_in_one_line(problem))}", file=file, err=file is None)
 
 
-class Refused(Failed):
+class UsageError(CommandError):
     """The arguments or settings are wrong."""
 
-    exit_code: ClassVar[int] = REFUSED
+    exit_code: ClassVar[int] = EXIT_USAGE
 
 
 @contextlib.contextmanager
-def explained() -> Iterator[None]:
-    """Convert the exceptions of the library and the database to `Failed` and `Refused`."""
+def translate_errors() -> Iterator[None]:
+    """Convert the exceptions of the library and the database to `CommandError` and `UsageError`."""
     try:
         yield
     except ConfigError as error:
-        raise Refused(*error.problems) from None
+        raise UsageError(*error.problems) from None
     except BrooqError as error:
-        raise Failed(str(error)) from None
+        raise CommandError(str(error)) from None
     except SQLAlchemyError as error:
-        raise Failed(f"database error: {said_by_database(error)}") from None
+        raise CommandError(f"database error: {said_by_database(error)}") from None
     except UnicodeError as error:  # psycopg looks for the host itself, and doesn't make this an error of its own
         # Before Python 3.13 the codec for host names doesn't say that it is the one.
         is_host = getattr(error, "encoding", "idna") == "idna"
         what = "the host in the database URL is not a valid name" if is_host else "a text can't be encoded"
-        raise Failed(f"{what}: {error}") from None
+        raise CommandError(f"{what}: {error}") from None
     except ImportError as error:
         # psycopg's own text tells that its libpq is missing, but not what to do about it in one line.
-        raise Failed(f"the driver can't be imported ({first_line(error)}): install 'psycopg[binary]'") from None
+        raise CommandError(f"the driver can't be imported ({first_line(error)}): install 'psycopg[binary]'") from None
 
 
 def said_by_database(error: SQLAlchemyError) -> str:
@@ -84,7 +84,7 @@ def first_line(error: BaseException) -> str:
     return lines[0] if lines else type(error).__name__
 
 
-def masked(text: str) -> str:
+def mask_secrets(text: str) -> str:
     """Return *text* with all secrets replaced: passwords in URLs, and the values of ``DATABASE_URL`` and
     ``QUEUE_API_TOKEN``.
     """

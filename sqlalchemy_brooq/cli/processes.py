@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, Self
 
 from sqlalchemy_brooq.cli import supervisor
-from sqlalchemy_brooq.cli.errors import Refused
+from sqlalchemy_brooq.cli.errors import UsageError
 from sqlalchemy_brooq.cli.logs import TEXT
 from sqlalchemy_brooq.cli.supervisor.channel import COUNTED, HEALTH, SAMPLED, VARIABLE, Channel, ParentLink
 from sqlalchemy_brooq.cli.supervisor.metrics import plain
@@ -50,7 +50,7 @@ def supervise(processes: int, level: str | None, form: str | None) -> NoReturn:
     forking is cheap and safe.
     """
     if not any(word.partition("=")[0] == OPTION for word in sys.argv):
-        raise Refused(f"{OPTION} is for the command line: a program that calls it has no command to start again")
+        raise UsageError(f"{OPTION} is for the command line: a program that calls it has no command to start again")
     command = [sys.executable, *sys.orig_argv[1:]]
     log_as = {"level": (level or "info").upper(), "text": None if form == "json" else TEXT}
     orders = json.dumps({"command": command, "processes": processes, "log": log_as})
@@ -94,7 +94,7 @@ class Supervision:
         try:
             return cls(ParentLink.parse(text))
         except (ValueError, OSError):
-            raise Refused(
+            raise UsageError(
                 f"{VARIABLE} is {text!r}, which no supervisor said: unset it, they set it themselves"
             ) from None
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import click
 
-from sqlalchemy_brooq.cli.errors import Failed, Refused, first_line, masked
+from sqlalchemy_brooq.cli.errors import CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
 
@@ -49,7 +49,7 @@ def load_queue(target: str, directory: Path, *, show_traceback: bool | None = No
     try:
         directory = directory.absolute()
     except FileNotFoundError:
-        raise Refused("the current folder is gone: change into one that is there") from None
+        raise UsageError("the current folder is gone: change into one that is there") from None
     sys.path.insert(0, str(directory))
     with _program_code(target, directory, show_traceback):
         module = _imported(module_name, directory)
@@ -61,14 +61,16 @@ def load_queue(target: str, directory: Path, *, show_traceback: bool | None = No
         return found
     if inspect.iscoroutine(found):
         found.close()
-        raise Refused(f"{target} is an async def function, and this is no event loop: {_RULE}")
-    raise Refused(f"{target} returned {_kind(found)}: {_RULE}")
+        raise UsageError(f"{target} is an async def function, and this is no event loop: {_RULE}")
+    raise UsageError(f"{target} returned {_kind(found)}: {_RULE}")
 
 
 def _parts(target: str) -> tuple[str, str]:
     module, _, path = target.partition(":")
     if not all(part.isidentifier() for part in [*module.split("."), *path.split(".")]):
-        raise Refused(f"{target!r} is not MODULE:QUEUE: write it like shop.jobs:queue, the module as import names it")
+        raise UsageError(
+            f"{target!r} is not MODULE:QUEUE: write it like shop.jobs:queue, the module as import names it"
+        )
     return module, path
 
 
@@ -79,7 +81,7 @@ def _imported(name: str, directory: Path) -> ModuleType:
         missing = error.name or ""
         if name == missing or name.startswith(f"{missing}."):
             advice = "leave out .py" if missing.endswith(".py") else "check the name, or --app-dir"
-            raise Refused(
+            raise UsageError(
                 f"there is no module {missing!r} in {directory.absolute()} or on Python's path: {advice}"
             ) from None
         raise  # something that the module itself imports
@@ -91,20 +93,20 @@ def _attribute(module: ModuleType, path: str) -> Any:
         if not hasattr(found, name):
             queues = [key for key, value in vars(module).items() if isinstance(value, Queue)]
             hint = f"; its queues are called {', '.join(queues)}" if queues else ""
-            raise Refused(f"the module {module.__name__!r} has no {path!r}{hint}")
+            raise UsageError(f"the module {module.__name__!r} has no {path!r}{hint}")
         found = getattr(found, name)
     return found
 
 
 def _check_factory(target: str, found: Any) -> None:
     if not callable(found):
-        raise Refused(f"{target} is {_kind(found)}: {_RULE}")
+        raise UsageError(f"{target} is {_kind(found)}: {_RULE}")
     try:
         inspect.signature(found).bind()
     except ValueError:  # a builtin without a signature: the call will tell
         return
     except TypeError as error:
-        raise Refused(f"{target} can't be called without arguments ({error}): {_RULE}") from None
+        raise UsageError(f"{target} can't be called without arguments ({error}): {_RULE}") from None
 
 
 def _kind(value: object) -> str:
@@ -115,15 +117,15 @@ def _kind(value: object) -> str:
 def _program_code(target: str, directory: Path, show_traceback: bool | None) -> Iterator[None]:
     try:
         yield
-    except (Refused, KeyboardInterrupt):
+    except (UsageError, KeyboardInterrupt):
         raise
     except ConfigError as error:
         _trace(error, show_traceback)
-        raise Refused(*error.problems) from None
+        raise UsageError(*error.problems) from None
     except BaseException as error:  # noqa: BLE001 - also the SystemExit of a module that is a script
         _trace(error, show_traceback)
         hint = "; --log-level debug shows the traceback" if show_traceback is False else ""
-        kind = Failed if _is_outage(error) else Refused
+        kind = CommandError if _is_outage(error) else UsageError
         raise kind(f"{target} can't be loaded: {_described(error)}{_place(error, directory)}{hint}") from None
 
 
@@ -144,7 +146,7 @@ def _is_outage(error: BaseException) -> bool:
 
 def _trace(error: BaseException, show_traceback: bool | None) -> None:
     if show_traceback:
-        click.echo(masked("".join(traceback.format_exception(error))), err=True, nl=False)
+        click.echo(mask_secrets("".join(traceback.format_exception(error))), err=True, nl=False)
 
 
 def _described(error: BaseException) -> str:

@@ -15,10 +15,9 @@ from wsgiref.types import WSGIApplication
 import click
 from sqlalchemy import Engine
 
-from sqlalchemy_brooq.cli.database import database_engine, database_options
-from sqlalchemy_brooq.cli.errors import Failed, Refused, explained, first_line
+from sqlalchemy_brooq.cli.errors import CommandError, UsageError, first_line, translate_errors
 from sqlalchemy_brooq.cli.logs import FORMATS, LEVELS, log_to_stderr
-from sqlalchemy_brooq.cli.settings import load_dotenv, settings_over, text_of
+from sqlalchemy_brooq.cli.options import database_engine, database_options, load_dotenv, settings_over, text_of
 from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
 from sqlalchemy_brooq.config import SECRET, Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.connection import short_transaction
@@ -105,7 +104,7 @@ def web_command(
     _check_proxy(options["trust_proxy"])
     _check_exposure(place[0], config, options, [token for token in tokens.values() if token])
     log_to_stderr(log_level, log_format)
-    with explained(), _source(queue, database_url, schema) as source:
+    with translate_errors(), _source(queue, database_url, schema) as source:
         in_schema = schema if source is queue else None  # an engine of our own has been told
         application = _application(source, {**options, **tokens, "schema": in_schema})
         with _listening(application, place, options) as server:
@@ -116,7 +115,7 @@ def _config(queue: Queue | None) -> Config:
     """Return the settings in force, and apply them to *queue* if there is one."""
     if queue is None:
         return replace(Config(), **cast(dict[str, Any], settings_over(Config(), {}, {})))
-    with explained():
+    with translate_errors():
         queue.reconfigure(**settings_over(queue.config, {}, {}))
     return queue.config
 
@@ -125,7 +124,7 @@ def _place(listen: str) -> tuple[str, int]:
     try:
         return host_and_port(listen)
     except ValueError as error:
-        raise Refused(f"--listen: {error}") from None
+        raise UsageError(f"--listen: {error}") from None
 
 
 def _check_proxy(address: str | None) -> None:
@@ -133,7 +132,7 @@ def _check_proxy(address: str | None) -> None:
     try:
         ipaddress.ip_address(address or "127.0.0.1")
     except ValueError:
-        raise Refused(
+        raise UsageError(
             f"--trust-proxy: {address!r} is no address: name the one that the proxy connects from, such as 127.0.0.1"
         ) from None
 
@@ -141,19 +140,19 @@ def _check_proxy(address: str | None) -> None:
 def _check_exposure(host: str, config: Config, options: Mapping[str, Any], tokens: Sequence[str]) -> None:
     """Refuse to serve without enough protection for the given address."""
     if not tokens and options["anonymous"] is None:
-        raise Refused(
+        raise UsageError(
             "there is no token: set QUEUE_API_TOKEN or QUEUE_API_TOKEN_FILE; for yourself alone, --anonymous read"
             " shows everything to whoever sits at this machine"
         )
     if options["anonymous"] is not None and (not is_loopback(host) or options["trust_proxy"]):
-        raise Refused("--anonymous is for this machine alone: listen on 127.0.0.1, and without --trust-proxy")
+        raise UsageError("--anonymous is for this machine alone: listen on 127.0.0.1, and without --trust-proxy")
     if not is_loopback(host) and not (config.allow_public and tokens):
-        raise Refused(
+        raise UsageError(
             f"--listen: {host!r} is not a loopback address, so other hosts could reach it: use 127.0.0.1, or allow it"
             " with QUEUE_ALLOW_PUBLIC=1 and a token"
         )
     if not is_loopback(host) and min(map(len, tokens)) < SHORTEST:
-        raise Refused(
+        raise UsageError(
             f"a token of fewer than {SHORTEST} characters can be guessed by other hosts, which --listen lets in:"
             " openssl rand -hex 32 makes a better one"
         )
@@ -166,9 +165,9 @@ def _read_token(path: str | None) -> str | None:
     try:
         token = SECRET.check(text_of(Path(path), label).rstrip("\r\n"))
     except ValueError as error:
-        raise Refused(f"{label}: {error}") from None
+        raise UsageError(f"{label}: {error}") from None
     if token is None:
-        raise Refused(f"{label} is empty: put the token into it")
+        raise UsageError(f"{label} is empty: put the token into it")
     return str(token)
 
 
@@ -227,16 +226,16 @@ def _listening(application: WSGIApplication, place: tuple[str, int], options: Ma
         )
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        raise Refused(
+        raise UsageError(
             f"can't listen on {host}:{port}: {reason}; stop what listens there, or --listen elsewhere"
         ) from None
     with contextlib.closing(server):
         yield server
 
 
-def _missing(error: ImportError) -> Failed:
+def _missing(error: ImportError) -> CommandError:
     reason = error.__cause__ or error  # the package's own error says to install the extra, too
-    return Failed(
+    return CommandError(
         f"the dashboard needs more than a worker does ({first_line(reason)}): "
         "pip install 'sqlalchemy-brooq[web]', then try again"
     )

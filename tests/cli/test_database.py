@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.cli.errors import Refused, masked
-from sqlalchemy_brooq.cli.settings import database_url
+from sqlalchemy_brooq.cli.errors import UsageError, mask_secrets
+from sqlalchemy_brooq.cli.options import database_url
 from tests.support.commands import SECRET, UNREACHABLE_URL, invoke
 
 FILE = "DATABASE_URL_FILE"
@@ -54,7 +54,7 @@ def test_another_address_is_refused_by_name_and_without_its_password(
     if source != "--database-url":
         os.environ[source] = text if source == "DATABASE_URL" else str(tmp_path / "address")
 
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(UsageError) as refused:
         database_url(text if source == "--database-url" else None)
 
     (problem,) = refused.value.problems
@@ -79,7 +79,7 @@ def test_the_address_can_stand_in_a_file(tmp_path: Path) -> None:
 def test_two_addresses_are_one_too_many() -> None:
     os.environ.update({"DATABASE_URL": UNREACHABLE_URL, FILE: "/somewhere"})
 
-    with pytest.raises(Refused, match="DATABASE_URL is set as well: keep one"):
+    with pytest.raises(UsageError, match="DATABASE_URL is set as well: keep one"):
         database_url(None)
 
 
@@ -97,7 +97,7 @@ def test_a_file_without_an_address_is_one_error(tmp_path: Path, make: Any, reaso
     make(tmp_path / "address")
     os.environ[FILE] = str(tmp_path / "address")
 
-    with pytest.raises(Refused, match=reason) as refused:
+    with pytest.raises(UsageError, match=reason) as refused:
         database_url(None)
 
     assert len(refused.value.problems) == 1
@@ -111,7 +111,7 @@ PASSWORDS = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size
 
 @given(PASSWORDS, st.sampled_from(["postgres://shop:{}@db/shop", "postgres//shop:{}@db", "shop:{}@db", "://:{}@"]))
 def test_no_password_in_an_address_is_shown_however_it_is_misspelt(password: str, address: str) -> None:
-    said = masked(f"the address {address.format(password)} is no good")
+    said = mask_secrets(f"the address {address.format(password)} is no good")
 
     assert "S3cr" not in said
     assert said.startswith("the address ")
@@ -120,13 +120,13 @@ def test_no_password_in_an_address_is_shown_however_it_is_misspelt(password: str
 
 @pytest.mark.parametrize("text", [f"host=db password={SECRET} x", f"host=db password='{SECRET} {SECRET}'"])
 def test_no_password_in_a_connection_string_is_shown(text: str) -> None:
-    assert "S3cr" not in masked(text)
+    assert "S3cr" not in mask_secrets(text)
 
 
 def test_what_stands_in_the_secret_variables_is_never_shown() -> None:
     os.environ.update(DATABASE_URL=f"a b {SECRET}", QUEUE_API_TOKEN="t0k3n-1")  # noqa: S106 - as above
 
-    assert masked(f"no: 'a b {SECRET}' t0k3n-1") == "no: '<DATABASE_URL>' <QUEUE_API_TOKEN>"
+    assert mask_secrets(f"no: 'a b {SECRET}' t0k3n-1") == "no: '<DATABASE_URL>' <QUEUE_API_TOKEN>"
 
 
 @pytest.mark.parametrize("command", [("stats",), ("migrate",), ("check",), ("show", str(UUID(int=1)))])

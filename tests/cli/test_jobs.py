@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.cli.database import database_engine
+from sqlalchemy_brooq.cli.options import database_engine
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, parsed, render_url
 from tests.support.processes import ROOT

@@ -13,9 +13,9 @@ from sqlalchemy import create_engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
-from sqlalchemy_brooq.cli.errors import Refused
+from sqlalchemy_brooq.cli.errors import UsageError
+from sqlalchemy_brooq.cli.options import database_url, load_dotenv, settings_over
 from sqlalchemy_brooq.cli.run import FLAGS
-from sqlalchemy_brooq.cli.settings import database_url, load_dotenv, settings_over
 from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
 from tests.support.commands import SECRET, UNREACHABLE_URL, brooq_worker, invoke
@@ -28,7 +28,7 @@ def over(config: Config | None = None, /, **options: str) -> ConfigKeywords:
 
 
 def refusal(**options: str) -> tuple[str, ...]:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(UsageError) as refused:
         over(**options)
     assert refused.value.exit_code == 2
     return refused.value.problems
@@ -85,7 +85,7 @@ def test_settings_are_judged_together_with_what_the_program_gave() -> None:
 
     assert "QUEUE_MAX_EXECUTION_TIMEOUT, 5m (the default)" in refusal()[0]
     assert over(Config(max_execution_timeout="1h")).keys() == {"attempt_timeout"}
-    with pytest.raises(Refused, match="QUEUE_ATTEMPT_TIMEOUT: 10m is longer than max_execution_timeout, 9m"):
+    with pytest.raises(UsageError, match="QUEUE_ATTEMPT_TIMEOUT: 10m is longer than max_execution_timeout, 9m"):
         over(Config(max_execution_timeout="9m"))
 
 
@@ -235,7 +235,7 @@ def test_a_line_that_is_not_understood_is_warned_about_with_its_number(
 def test_a_dotenv_file_that_is_no_text_is_one_error(tmp_path: Path, content: bytes) -> None:
     (tmp_path / ".env").write_bytes(content)
 
-    with pytest.raises(Refused, match=rf"^{tmp_path}/\.env"):
+    with pytest.raises(UsageError, match=rf"^{tmp_path}/\.env"):
         load_dotenv(tmp_path)
 
 

@@ -18,8 +18,8 @@ from sqlalchemy import URL
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
-from sqlalchemy_brooq.cli.errors import REFUSED
-from sqlalchemy_brooq.cli.settings import URL_FILE, URL_VARIABLE
+from sqlalchemy_brooq.cli.errors import EXIT_USAGE
+from sqlalchemy_brooq.cli.options import URL_FILE, URL_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, TOKEN
 from sqlalchemy_brooq.worker.worker import FLUSH, JOIN, OBEY
 from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
@@ -136,7 +136,7 @@ def test_stop_timeouts_exceed_shutdown_time() -> None:
 
 def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> None:
     assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE, TOKEN]
-    assert unit_values("RestartPreventExitStatus") == [str(REFUSED)]
+    assert unit_values("RestartPreventExitStatus") == [str(EXIT_USAGE)]
     assert unit_values("KillMode") == ["mixed"]
 
 

@@ -1,23 +1,33 @@
-"""Reads the settings of the commands from options, the environment and a ``.env`` file, in this order of precedence.
-
-This includes the database URL. The meaning and the limits of each setting are in `config`.
-"""
+"""The database options of the commands that read and change jobs, and the connections for them."""
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
+from uuid import UUID
 
 import click
-from sqlalchemy import URL
+from sqlalchemy import URL, Engine, create_engine, event
 
 from sqlalchemy_brooq import config as environment
-from sqlalchemy_brooq.cli.errors import Refused
+from sqlalchemy_brooq.admin.jobs import Transactions
+from sqlalchemy_brooq.cli.errors import UsageError, translate_errors
 from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, make_readable, short_transaction
+from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import ConfigError
+from sqlalchemy_brooq.util.durations import parse_duration, short_repr
+
+# Reads the settings of the commands from options, the environment and a ``.env`` file, in this order of precedence.
+#
+# This includes the database URL. The meaning and the limits of each setting are in `config`.
+
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -54,7 +64,7 @@ def load_dotenv(directory: Path) -> dict[str, Path]:
         try:
             os.environ[name] = value
         except (ValueError, OSError):
-            raise Refused(f"{path}: {name!r} can't be set, a variable can't hold that name or value") from None
+            raise UsageError(f"{path}: {name!r} can't be set, a variable can't hold that name or value") from None
     return dict.fromkeys(missing, path)
 
 
@@ -73,16 +83,16 @@ def database_url(option: str | None) -> URL:
     try:
         url = migrations.database_url(text)
     except ConfigError as error:
-        raise Refused(*(f"{source}: {problem}" for problem in error.problems)) from None
+        raise UsageError(*(f"{source}: {problem}" for problem in error.problems)) from None
     if url.drivername != DRIVER:
-        raise Refused(
+        raise UsageError(
             f"{source}: the database URL names the driver {url.get_driver_name()!r}: "
             f"this command connects with psycopg, so write postgresql:// or {DRIVER}://"
         )
     if wrong := sorted(NO_TEXT & url.query.keys()):
-        raise Refused(f"{source}: the database URL has the option {wrong[0]!r}, which can't be text: remove it")
+        raise UsageError(f"{source}: the database URL has the option {wrong[0]!r}, which can't be text: remove it")
     if "@" in (url.host or ""):
-        raise Refused(f"{source}: the user or the password in the database URL has an '@': write it as %40")
+        raise UsageError(f"{source}: the user or the password in the database URL has an '@': write it as %40")
     return url
 
 
@@ -120,7 +130,7 @@ def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapp
         read = Config.from_env(environ, **cast(ConfigKeywords, kept))
     except ConfigError as error:
         labels = {SETTINGS[name].variable: flags[name] for name in texts}
-        raise Refused(*(_relabelled(problem, labels) for problem in error.problems)) from None
+        raise UsageError(*(_relabelled(problem, labels) for problem in error.problems)) from None
     return cast(ConfigKeywords, {name: getattr(read, name) for name in given})
 
 
@@ -162,17 +172,17 @@ def database_address(option: str | None) -> tuple[str, str]:
         return _URL_OPTION, option.strip()
     text, file = (os.environ.get(name, "").strip() for name in (URL_VARIABLE, URL_FILE))
     if text and file:
-        raise Refused(f"{URL_FILE}: {URL_VARIABLE} is set as well: keep one of the two")
+        raise UsageError(f"{URL_FILE}: {URL_VARIABLE} is set as well: keep one of the two")
     if text:
         return URL_VARIABLE, text
     credential = environment.secret_file(os.environ, URL_VARIABLE)
     if credential is None:
-        raise Refused(f"there is no database to work on: give {_URL_OPTION}, or set {URL_VARIABLE} or {URL_FILE}")
+        raise UsageError(f"there is no database to work on: give {_URL_OPTION}, or set {URL_VARIABLE} or {URL_FILE}")
     source = URL_FILE if file else URL_VARIABLE
     label = f"{source}: {credential.name!r}"
     text = text_of(Path(credential.name), label).strip()
     if not text:
-        raise Refused(f"{label} is empty: put the address of the database into it")
+        raise UsageError(f"{label} is empty: put the address of the database into it")
     return source, text
 
 
@@ -186,15 +196,104 @@ def text_of(path: Path, label: str) -> str:
         with path.open("rb") as file:
             content = file.read(_LONGEST_FILE + 1)
         if len(content) > _LONGEST_FILE:
-            raise Refused(f"{label} is longer than {_LONGEST_FILE} bytes: that is not what belongs there")
+            raise UsageError(f"{label} is longer than {_LONGEST_FILE} bytes: that is not what belongs there")
         return content.decode("utf-8-sig")
     except UnicodeDecodeError:
-        raise Refused(f"{label} can't be read: it is not UTF-8 text") from None
+        raise UsageError(f"{label} can't be read: it is not UTF-8 text") from None
     except (OSError, ValueError) as error:  # ValueError: a NUL in the path
         reason = error.strerror if isinstance(error, OSError) else error
-        raise Refused(f"{label} can't be read: {reason}") from None
+        raise UsageError(f"{label} can't be read: {reason}") from None
 
 
 def _relabelled(problem: str, labels: Mapping[str, str]) -> str:
     label, colon, rest = problem.partition(":")
     return labels.get(label, label) + colon + rest
+
+
+APPLICATION: Final = "brooq-worker"
+"""The ``application_name`` of these connections."""
+
+
+def database_options(function: Function) -> Function:
+    """Decorate a command with ``--database-url`` and ``--schema``."""
+    for option in (_SCHEMA, _URL):
+        function = option(function)
+    return function
+
+
+_URL: Final = click.option(
+    "--database-url",
+    metavar="URL",
+    help="The database, such as postgresql://user@host:5432/name. Other users of this machine can read options, so put"
+    " a password into the environment instead. [DATABASE_URL, or a file: DATABASE_URL_FILE]",
+)
+_SCHEMA: Final = click.option(
+    "--schema",
+    metavar="NAME",
+    help="The schema of the table; by default the search_path decides.",
+)
+
+
+@contextlib.contextmanager
+def jobs_database(url: str | None, schema: str | None) -> Iterator[Transactions]:
+    """Check that the table exists, and yield a function that begins short transactions.
+
+    Errors of the library and the database within the ``with`` block end the command with a message.
+
+    Args:
+        url: The value of ``--database-url``.
+        schema: The value of ``--schema``.
+    """
+    with translate_errors(), database_engine(url, schema) as engine:
+        transactions = partial(short_transaction, engine)
+        with transactions() as connection:
+            check_schema(connection)
+        yield transactions
+
+
+@contextlib.contextmanager
+def database_engine(url: str | None, schema: str | None, *, connections: int = 2) -> Iterator[Engine]:
+    """Yield an engine for the database that the options or the environment name.
+
+    Args:
+        url: The value of ``--database-url``.
+        schema: The value of ``--schema``.
+        connections: The engine opens no more connections than this.
+    """
+    load_dotenv(Path())
+    address = database_url(url)
+    defaults = {"connect_timeout": str(CONNECT_TIMEOUT), "application_name": APPLICATION}
+    given = {name: value for name, value in defaults.items() if name not in address.query}
+    # Nothing of the session's state is used, so that a pooler in transaction mode may stand in between.
+    arguments = {**given, "prepare_threshold": None}
+    engine = create_engine(address, connect_args=arguments, pool_size=connections, max_overflow=0)
+    event.listen(engine, "connect", make_readable, insert=True)  # before SQLAlchemy reads the version
+    try:
+        yield engine.execution_options(schema_translate_map={None: schema}) if schema else engine
+    finally:
+        engine.dispose()
+
+
+def duration(text: str) -> timedelta:
+    """Convert the value of an option to a duration."""
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def parsed_id(text: str) -> UUID:
+    """Convert an argument to the ID of a job. It may have spaces around it, as in the output of psql."""
+    try:
+        return UUID(text.strip())
+    except ValueError:
+        raise click.BadParameter(f"{short_repr(text)} is not the ID of a job, which is a UUID") from None
+
+
+def plain_text(text: str) -> str:
+    """Return the value of an option, and refuse it if it is not valid UTF-8, which the database couldn't store."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise click.BadParameter(f"{short_repr(text)} is not UTF-8 text") from None
+    return text
