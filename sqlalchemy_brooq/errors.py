@@ -190,11 +190,11 @@ def delay_of(error: BaseException) -> timedelta | None:
 
     Returns ``None`` if there is none.
     """
-    found = find_in(error, RetryLater)
+    found = find_exception(error, RetryLater)
     return found.delay if found else None
 
 
-def find_in(error: BaseException, kind: type[E]) -> E | None:
+def find_exception(error: BaseException, kind: type[E]) -> E | None:
     """Return the first exception of type *kind* among *error*, its causes (``raise … from``) and the members of
     groups.
     """

@@ -224,7 +224,7 @@ class Queue:
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
         with self._database.plain("enqueue", "aenqueue").connect() as connection:
-            return api.enqueue_alone(connection, job)
+            return api.enqueue_and_commit(connection, job)
 
     def cancel(self, job_id: UUID | str) -> bool:
         """Cancel the job *job_id* in a transaction of its own.
@@ -244,7 +244,7 @@ class Queue:
     async def aenqueue(self, job: Job) -> Enqueued:
         """`enqueue` for a queue with an ``AsyncEngine``."""
         async with self._database.asyncs("aenqueue", "enqueue").connect() as connection:
-            return await connection.run_sync(api.enqueue_alone, job)
+            return await connection.run_sync(api.enqueue_and_commit, job)
 
     async def acancel(self, job_id: UUID | str) -> bool:
         """`cancel` for a queue with an ``AsyncEngine``."""
@@ -409,7 +409,7 @@ class Queue:
             self._worker = self._loop = None
             self.metrics.workers(-self.config.workers)
 
-    def _enqueued(self, note: api.EnqueuedNote) -> None:
+    def _enqueued(self, note: api.CommittedChanges) -> None:
         """Wake the worker for what a transaction of this process has committed: new jobs, or cancels of its own
         jobs.
         """

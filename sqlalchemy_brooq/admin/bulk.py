@@ -22,7 +22,7 @@ from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.jobs import Filter
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.producer.notify import Tally
+from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Enqueued, Event, JobState
 from sqlalchemy_brooq.util.uuid7 import new_id
 
@@ -134,9 +134,9 @@ def cancel_jobs(
     """
     statement = jobs_sql.cancel_slice(states)
 
-    def cancel(connection: Connection, ids: list[UUID]) -> tuple[set[UUID], Tally]:
+    def cancel(connection: Connection, ids: list[UUID]) -> tuple[set[UUID], PendingChanges]:
         rows = connection.execute(statement, {"job_id": ids}).all()
-        return {row.id for row in rows}, Tally(holders={row.locked_by for row in rows if row.locked_by})
+        return {row.id for row in rows}, PendingChanges(holders={row.locked_by for row in rows if row.locked_by})
 
     def judge(row: Any) -> str | None:
         if row.state in TERMINAL:
@@ -164,11 +164,11 @@ def replay_jobs(
         progress: Called after each transaction.
     """
 
-    def replay(connection: Connection, ids: list[UUID]) -> tuple[set[UUID], Tally]:
+    def replay(connection: Connection, ids: list[UUID]) -> tuple[set[UUID], PendingChanges]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_LIMIT})
         originals = {new_id(): one for one in ids}
         rows = connection.execute(jobs_sql.replay_slice(), {"copy_job_id": ids, "copy_id": list(originals)}).all()
-        tally = Tally()
+        tally = PendingChanges()
         for row in rows:
             tally.counts[row.topic, True] += 1
         made = {originals[row.id]: Enqueued(row.id, created=True) for row in rows}
@@ -188,7 +188,7 @@ def replay_jobs(
     _Work(transactions, replay, judge, counts, progress).run(ids)
 
 
-Act: TypeAlias = Callable[[Connection, list[UUID]], tuple[set[UUID], Tally]]
+Act: TypeAlias = Callable[[Connection, list[UUID]], tuple[set[UUID], PendingChanges]]
 """Changes as many of the given jobs as it can without waiting. Returns their IDs, and what to notify of."""
 Judge: TypeAlias = Callable[[Any], str | None]
 """Returns the field of `Counts` for a job that was not changed; ``None`` if another transaction has it locked."""
@@ -237,7 +237,7 @@ class _Work:
                 done, tally = self.act(connection, ids)
                 rest = [one for one in ids if one not in done]
                 found = {row.id: row for row in self._fates(connection, rest)}
-                tally.announced.append(notify.wake(connection, tally.wakeups()))
+                notify.send(connection, tally)
         except DBAPIError as error:
             is_refused = is_row_rejected(error)
             if not is_refused and sqlstate(error) not in LOCK_ERRORS:

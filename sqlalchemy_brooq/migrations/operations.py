@@ -21,7 +21,7 @@ BASE: Final = "base"
 HEAD: Final = "head"
 
 
-def chain_config() -> Config:
+def alembic_config() -> Config:
     """Return the alembic configuration for this package's environment, with all of its revisions."""
     from alembic.config import Config
 
@@ -53,7 +53,7 @@ def modules(since: str | None, to: str | None) -> Iterator[ModuleType]:
     """Load and yield the modules of the revisions after *since* up to and including *to*. ``None`` means base."""
     from alembic.script import ScriptDirectory
 
-    scripts = ScriptDirectory.from_config(chain_config())
+    scripts = ScriptDirectory.from_config(alembic_config())
     for revision in REVISIONS[rank(since) + 1 : rank(to) + 1]:
         script = scripts.get_revision(revision)
         yield script.module

@@ -38,7 +38,7 @@ from sqlalchemy_brooq.db.errors import LOCK_NOT_AVAILABLE, sqlstate
 from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, creation_schema, schema_state, translated_schema
 from sqlalchemy_brooq.db.sql.catalog import visible_in
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
-from sqlalchemy_brooq.migrations.operations import BASE, HEAD, chain_config, rank, target
+from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, rank, target
 from sqlalchemy_brooq.models import REVISION
 from sqlalchemy_brooq.util.durations import format_duration
 
@@ -316,7 +316,7 @@ def migration_sql(to: str = HEAD) -> str:
     from alembic import command
 
     end = target(to)
-    config = chain_config()
+    config = alembic_config()
     config.output_buffer = buffer = StringIO()
     with _alembic_in_use:
         if end == BASE:
@@ -426,7 +426,7 @@ def _run(connection: Connection, state: SchemaState, end: str, patience: Patienc
 
 
 def _configured(connection: Connection, state: SchemaState) -> Config:
-    config = chain_config()
+    config = alembic_config()
     config.attributes["connection"] = connection
     config.attributes["schema"] = state.schema
     return config

@@ -21,7 +21,7 @@ from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.producer import bulk, notify
 from sqlalchemy_brooq.producer import session as unit_of_work
 from sqlalchemy_brooq.producer.insert import ROUNDS
-from sqlalchemy_brooq.producer.notify import EnqueuedNote, Tally, subscribe
+from sqlalchemy_brooq.producer.notify import CommittedChanges, PendingChanges, subscribe
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util.durations import short_repr
 from sqlalchemy_brooq.util.uuid7 import new_id
@@ -32,7 +32,7 @@ from sqlalchemy_brooq.util.uuid7 import new_id
 # the consumer's transaction in a failed state.
 
 
-__all__ = ["EnqueuedNote", "SessionLike", "cancel", "enqueue", "enqueue_many", "replay", "subscribe"]
+__all__ = ["CommittedChanges", "SessionLike", "cancel", "enqueue", "enqueue_many", "replay", "subscribe"]
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 """What the functions for producers take as ``session``."""
@@ -61,7 +61,7 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
         InvalidJob: The job is not valid; no SQL was sent. It is a `PayloadError` if ``jsonb`` can't store the payload.
         TypeError: *session* or *job* has the wrong type.
     """
-    target = target_of("enqueue", session)
+    target = resolve_session("enqueue", session)
     bulk.check("enqueue", job)
     if isinstance(target, Session):
         return unit_of_work.enqueue(target, job)
@@ -92,7 +92,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
         InvalidJob: A job is not valid.
         TypeError: *session*, *jobs* or one of the jobs has the wrong type.
     """
-    target = target_of("enqueue_many", session)
+    target = resolve_session("enqueue_many", session)
     if not isinstance(jobs, Iterable):
         raise TypeError(f"enqueue_many() takes an iterable of Job objects, not a {type(jobs).__name__}")
     results, tally = bulk.write(target, jobs)
@@ -100,7 +100,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     return results
 
 
-def enqueue_alone(connection: Connection, job: Job) -> Enqueued:
+def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     """Enqueue *job* in a READ COMMITTED transaction of its own, on a *connection* without a transaction.
 
     If one statement is enough, because no worker has to be woken, it runs in autocommit mode, which saves the round
@@ -135,12 +135,12 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
         InvalidJob: *job_id* is not a UUID.
         TypeError: *session* has the wrong type.
     """
-    target = target_of("cancel", session)
-    job_id = checked_id(job_id)
+    target = resolve_session("cancel", session)
+    job_id = parse_job_id(job_id)
     fate = _canceled(bulk.connect(target), job_id)
     if isinstance(target, Session):
         unit_of_work.show(target, job_id, {"state": fate.state, "updated_at": fate.updated_at})
-    _note(target, Tally(holders={fate.holder} if fate.holder else ()))
+    _note(target, PendingChanges(holders={fate.holder} if fate.holder else ()))
     return fate.canceled
 
 
@@ -192,9 +192,9 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
         BrooqError: The new job could neither be inserted nor found, since others insert and delete it again and again.
         TypeError: *session* has the wrong type.
     """
-    target = target_of("replay", session)
-    topic, answer = _replayed(bulk.connect(target), checked_id(job_id))
-    _note(target, Tally({(topic, answer.created): 1}))
+    target = resolve_session("replay", session)
+    topic, answer = _replayed(bulk.connect(target), parse_job_id(job_id))
+    _note(target, PendingChanges({(topic, answer.created): 1}))
     return answer
 
 
@@ -224,7 +224,7 @@ def _replayed(connection: Connection, job_id: UUID) -> tuple[str, Enqueued]:
     )
 
 
-def target_of(door: str, session: SessionLike) -> Session | Connection:
+def resolve_session(door: str, session: SessionLike) -> Session | Connection:
     """Return *session* as a ``Session`` or ``Connection``; raise ``TypeError`` if it is neither.
 
     Args:
@@ -244,7 +244,7 @@ def target_of(door: str, session: SessionLike) -> Session | Connection:
     raise TypeError(f"{door}() takes a Session, scoped_session or Connection, not {name}{hint}")
 
 
-def checked_id(job_id: UUID | str) -> UUID:
+def parse_job_id(job_id: UUID | str) -> UUID:
     """Return *job_id* as a UUID; raise `InvalidJob` if it is none."""
     if isinstance(job_id, UUID):
         return job_id
@@ -254,7 +254,7 @@ def checked_id(job_id: UUID | str) -> UUID:
         raise InvalidJob(f"job id {short_repr(job_id)} is refused: a UUID, or its text") from None
 
 
-def _note(target: Session | Connection, tally: Tally) -> None:
+def _note(target: Session | Connection, tally: PendingChanges) -> None:
     """Publish *tally* once the transaction of *target* has committed.
 
     A ``Connection`` has no event before its commit, so its workers' wake-up is sent now, within the transaction.
@@ -273,25 +273,25 @@ T = TypeVar("T")
 
 async def aenqueue(session: AsyncSessionLike, job: Job) -> Enqueued:
     """`enqueue` in the transaction of an async session."""
-    return await run("aenqueue", session, lambda inner: enqueue(inner, job))
+    return await run_sync("aenqueue", session, lambda inner: enqueue(inner, job))
 
 
 async def aenqueue_many(session: AsyncSessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     """`enqueue_many` in the transaction of an async session."""
-    return await run("aenqueue_many", session, lambda inner: enqueue_many(inner, jobs))
+    return await run_sync("aenqueue_many", session, lambda inner: enqueue_many(inner, jobs))
 
 
 async def acancel(session: AsyncSessionLike, job_id: UUID | str) -> bool:
     """`cancel` in the transaction of an async session."""
-    return await run("acancel", session, lambda inner: cancel(inner, job_id))
+    return await run_sync("acancel", session, lambda inner: cancel(inner, job_id))
 
 
 async def areplay(session: AsyncSessionLike, job_id: UUID | str) -> Enqueued:
     """`replay` in the transaction of an async session."""
-    return await run("areplay", session, lambda inner: replay(inner, job_id))
+    return await run_sync("areplay", session, lambda inner: replay(inner, job_id))
 
 
-async def run(door: str, session: AsyncSessionLike, function: Callable[[Any], T]) -> T:
+async def run_sync(door: str, session: AsyncSessionLike, function: Callable[[Any], T]) -> T:
     """Run the sync *function* with the sync session or connection of *session*.
 
     Args:

@@ -22,8 +22,8 @@ from sqlalchemy_brooq.payload import Serializer
 from sqlalchemy_brooq.producer import insert
 from sqlalchemy_brooq.producer import session as unit_of_work
 from sqlalchemy_brooq.producer.insert import Draft
-from sqlalchemy_brooq.producer.notify import Tally
-from sqlalchemy_brooq.producer.session import connection_of
+from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.session import get_connection
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import json_serializer
 
@@ -35,14 +35,14 @@ SLICE_SIZE: Final = 2**20
 """The most characters of payloads in a slice, to limit the memory: as Python objects they are many times larger."""
 
 
-def write(target: Target, jobs: Iterable[Job]) -> tuple[list[Enqueued], Tally]:
+def write(target: Target, jobs: Iterable[Job]) -> tuple[list[Enqueued], PendingChanges]:
     """Insert *jobs*; return an answer for each, and a tally for the caller to publish.
 
     If a job is not valid, or the iterable raises, the jobs that were inserted before are deleted again. A savepoint
     can't be used for this: the iterable may flush the session, which would not know that its flush was rolled back.
     """
     results: list[Enqueued] = []
-    tally = Tally()
+    tally = PendingChanges()
     theirs: set[UUID] = set()
     try:
         for part in _slices(target, jobs):
@@ -54,7 +54,7 @@ def write(target: Target, jobs: Iterable[Job]) -> tuple[list[Enqueued], Tally]:
     return results, tally
 
 
-def write_one(connection: Connection, job: Job) -> tuple[Enqueued, Tally]:
+def write_one(connection: Connection, job: Job) -> tuple[Enqueued, PendingChanges]:
     """Insert one job, faster than `write` does."""
     if instance_state(job).key is not None:
         (answer,), tally = write(connection, [job])
@@ -65,7 +65,7 @@ def write_one(connection: Connection, job: Job) -> tuple[Enqueued, Tally]:
     written = insert.write(connection, [draft])[draft.id]
     # Not by attribute access: SQLAlchemy has no changes to track in a transient object.
     job.__dict__.update(id=written.id, created=written.created)
-    return Enqueued(written.id, written.created), Tally({(draft.topic, written.created): 1})
+    return Enqueued(written.id, written.created), PendingChanges({(draft.topic, written.created): 1})
 
 
 def connect(target: Target) -> Connection:
@@ -85,7 +85,7 @@ def _take_back(target: Target, ids: Sequence[UUID]) -> None:
     """
     if ids:
         with contextlib.suppress(DBAPIError, PendingRollbackError):
-            insert.take_back(connection_of(target) if isinstance(target, Session) else target, ids)
+            insert.take_back(get_connection(target) if isinstance(target, Session) else target, ids)
 
 
 def _slices(target: Target, jobs: Iterable[Job]) -> Iterator[_Slice]:
@@ -132,7 +132,7 @@ class _Slice:
         """Return whether the slice has to be written before more jobs are read."""
         return len(self.jobs) >= SLICE or self._size >= SLICE_SIZE
 
-    def write(self, tally: Tally, theirs: set[UUID]) -> list[Enqueued]:
+    def write(self, tally: PendingChanges, theirs: set[UUID]) -> list[Enqueued]:
         """Insert the jobs, and return an answer for each.
 
         Jobs that belong to the session are counted by the session: their ids are added to *theirs*, all others are
@@ -145,7 +145,7 @@ class _Slice:
         self._write_loose(connection)
         return self._answers(pending, tally, theirs)
 
-    def _answers(self, pending: set[Job], tally: Tally, theirs: set[UUID]) -> list[Enqueued]:
+    def _answers(self, pending: set[Job], tally: PendingChanges, theirs: set[UUID]) -> list[Enqueued]:
         """Return an answer for each job, in the order in which they were read."""
         added = set(self._added)
         results: list[Enqueued] = []

@@ -27,7 +27,7 @@ BATCH: Final = 1_000
 """The most jobs in one statement."""
 BATCH_SIZE: Final = 2**20
 """The most characters of payloads in one statement, unless a single payload is longer."""
-COPY_FROM: Final = 100
+COPY_THRESHOLD: Final = 100
 """The number of jobs from which on COPY is faster than INSERT, including the savepoint that it needs."""
 _COPYING: Final = frozenset({"psycopg", "psycopg_async"})
 """The drivers whose COPY is supported."""
@@ -219,7 +219,7 @@ def _copied(connection: Connection, drafts: Sequence[Draft]) -> dict[UUID, Answe
     """
     from psycopg import Error
 
-    if len(drafts) < COPY_FROM:
+    if len(drafts) < COPY_THRESHOLD:
         return {}
     try:
         with _undone_by_errors(connection):

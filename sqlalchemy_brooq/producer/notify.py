@@ -23,7 +23,7 @@ from sqlalchemy_brooq.states import CANCEL_PREFIX
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 _logger = logging.getLogger(__name__)
-QUIET: Final = 0.020
+THROTTLE_INTERVAL: Final = 0.020
 """Seconds after a notification in which no further one is sent. A worker that was woken looks again for longer."""
 _MAX_NOTIFICATION: Final = 7_999
 """The most bytes in the payload of a notification."""
@@ -34,7 +34,7 @@ _NEVER: Final = (float("-inf"), 0.0)
 
 
 @dataclass(frozen=True, slots=True)
-class EnqueuedNote:
+class CommittedChanges:
     """What a committed transaction has enqueued and canceled."""
 
     counts: Mapping[tuple[str, bool], int]
@@ -48,17 +48,17 @@ class EnqueuedNote:
         return frozenset(topic for topic, created in self.counts if created)
 
 
-class Announcement(NamedTuple):
+class SentNotifications(NamedTuple):
     """The topics that a transaction has notified workers of."""
 
     dialect: Dialect
     """The engine's. Each engine has its own, so it identifies the database."""
     topics: frozenset[str]
-    decided: float
+    sent_at: float
     """When the notification was sent or left out, by the monotonic clock."""
 
 
-class Tally:
+class PendingChanges:
     """Collects what a transaction or a savepoint has enqueued and canceled."""
 
     __slots__ = ("announced", "counts", "holders")
@@ -66,12 +66,12 @@ class Tally:
     def __init__(self, counts: Mapping[tuple[str, bool], int] = _NOTHING, holders: Iterable[str] = ()) -> None:
         self.counts = defaultdict(int, counts)
         self.holders = set(holders)
-        self.announced: list[Announcement] = []
+        self.announced: list[SentNotifications] = []
 
     def __bool__(self) -> bool:
         return bool(self.counts or self.holders)
 
-    def merge(self, other: Tally) -> None:
+    def merge(self, other: PendingChanges) -> None:
         """Add what *other* counted."""
         for told, count in other.counts.items():
             self.counts[told] += count
@@ -91,9 +91,9 @@ class _Subscribers:
 
     def __init__(self) -> None:
         self._lock = fork_safe_lock()
-        self._callbacks: tuple[Callable[[EnqueuedNote], object], ...] = ()
+        self._callbacks: tuple[Callable[[CommittedChanges], object], ...] = ()
 
-    def subscribe(self, callback: Callable[[EnqueuedNote], object]) -> Callable[[], None]:
+    def subscribe(self, callback: Callable[[CommittedChanges], object]) -> Callable[[], None]:
         """Call *callback* after each commit in this process that has enqueued or canceled jobs.
 
         It runs in the thread that commits, so it must be fast. Exceptions are logged. For a ``Connection`` without a
@@ -111,13 +111,13 @@ class _Subscribers:
 
         return unsubscribe
 
-    def publish(self, tally: Tally) -> None:
+    def publish(self, tally: PendingChanges) -> None:
         """Call the callbacks with what a committed transaction did."""
         if not tally:
             return
         for announcement in tally.announced:
-            _recent.note(announcement)
-        note = EnqueuedNote(dict(tally.counts), frozenset(tally.holders))
+            _recent.record(announcement)
+        note = CommittedChanges(dict(tally.counts), frozenset(tally.holders))
         for callback in self._callbacks:
             try:
                 callback(note)
@@ -125,7 +125,7 @@ class _Subscribers:
                 _logger.exception("a subscriber failed on %r; the commit stands", note)
 
 
-class _Recent:
+class _Throttle:
     """The notifications that this process has sent recently, in transactions that have committed.
 
     It needs no lock, which could stay locked in a forked process: each step is a single operation of a dictionary.
@@ -146,20 +146,20 @@ class _Recent:
         due = set()
         for wakeup in wakeups:
             moment, took = sent.get(wakeup, _NEVER)
-            if now + took >= moment + QUIET:
+            if now + took >= moment + THROTTLE_INTERVAL:
                 due.add(wakeup)
         return due
 
-    def note(self, announcement: Announcement) -> None:
+    def record(self, announcement: SentNotifications) -> None:
         """Remember the notifications of a transaction that has committed."""
         now = time.monotonic()
         sent = self._sent.setdefault(announcement.dialect, {})
         if len(sent) > _MANY:
             sent = self._sent[announcement.dialect] = {
-                topic: told for topic, told in list(sent.items()) if now < told[0] + QUIET
+                topic: told for topic, told in list(sent.items()) if now < told[0] + THROTTLE_INTERVAL
             }
         for topic in announcement.topics:
-            sent[topic] = now, now - announcement.decided
+            sent[topic] = now, now - announcement.sent_at
 
     def forget(self, context: ExceptionContext) -> None:
         """Forget all notifications after an error that belongs to no statement: it may be the commit that has
@@ -172,7 +172,7 @@ class _Recent:
 _subscribers: Final = _Subscribers()
 subscribe: Final = _subscribers.subscribe
 publish: Final = _subscribers.publish
-_recent: Final = _Recent()
+_recent: Final = _Throttle()
 
 
 def is_quiet(connection: Connection, topic: str) -> bool:
@@ -180,10 +180,10 @@ def is_quiet(connection: Connection, topic: str) -> bool:
     return not _recent.due(connection.dialect, (topic,), time.monotonic())
 
 
-def wake(connection: Connection, wakeups: set[str]) -> Announcement:
+def wake(connection: Connection, wakeups: set[str]) -> SentNotifications:
     """Notify the workers of other processes. PostgreSQL delivers the notifications when the transaction commits.
 
-    Those that are not needed are left out: see `_Recent.due`. In a two-phase transaction nothing is sent, since
+    Those that are not needed are left out: see `_Throttle.due`. In a two-phase transaction nothing is sent, since
     PostgreSQL can't prepare a transaction that has notified.
     """
     now = time.monotonic()
@@ -193,10 +193,10 @@ def wake(connection: Connection, wakeups: set[str]) -> Announcement:
     if due:
         connection.execute(notify(), {"wakeups": sorted(due)})
     topics = frozenset(wakeup for wakeup in due if not wakeup.startswith(CANCEL_PREFIX))
-    return Announcement(connection.dialect, topics, now)
+    return SentNotifications(connection.dialect, topics, now)
 
 
-def keep(connection: Connection, tally: Tally) -> None:
+def keep(connection: Connection, tally: PendingChanges) -> None:
     """Publish *tally* when the transaction of *connection* commits, unless it or its savepoint is rolled back."""
     ledger = _ledgers.get(connection)
     if ledger is None:
@@ -211,7 +211,7 @@ class _Ledger:
     __slots__ = ("_older", "_savepoints", "_watched", "tallies")
 
     def __init__(self) -> None:
-        self.tallies: list[Tally] = []
+        self.tallies: list[PendingChanges] = []
         self._watched: set[str] = set()
         self._savepoints: list[int] = []
         """The length of `tallies` when each of the open savepoints began."""
@@ -260,7 +260,7 @@ class _Ledger:
         self._savepoints.clear()
 
     def _on_commit(self, *_: Any) -> None:
-        told = Tally()
+        told = PendingChanges()
         for tally in self.tallies:
             told.merge(tally)
         self._on_rollback()
@@ -268,3 +268,8 @@ class _Ledger:
 
 
 _ledgers: Final[WeakKeyDictionary[Connection, _Ledger]] = WeakKeyDictionary()
+
+
+def send(connection: Connection, changes: PendingChanges) -> None:
+    """Notify the workers of other processes about *changes*."""
+    changes.announced.append(wake(connection, changes.wakeups()))

@@ -28,7 +28,7 @@ from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, WRITING, Job
 from sqlalchemy_brooq.payload import Serializer
 from sqlalchemy_brooq.producer import insert, instances, notify
 from sqlalchemy_brooq.producer.insert import Answer, Draft
-from sqlalchemy_brooq.producer.notify import Tally
+from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
 
@@ -78,7 +78,7 @@ class SessionState:
         self.returned: list[object] = []
         """Objects of any class that were inserted, and that a rollback has made transient again."""
         self._announced: set[str] = set()
-        self._tallies: dict[SessionTransaction, Tally] = {}
+        self._tallies: dict[SessionTransaction, PendingChanges] = {}
         self._saved: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
         self._shown: WeakKeyDictionary[Job, SessionTransaction] = WeakKeyDictionary()
 
@@ -94,7 +94,7 @@ class SessionState:
         """Remember that *job* has values that this transaction has written, to expire them if it is rolled back."""
         self._shown.setdefault(job, _innermost(session))
 
-    def note(self, session: Session, tally: Tally) -> None:
+    def note(self, session: Session, tally: PendingChanges) -> None:
         """Add *tally* to that of the session's transaction, and notify workers if the commit has begun."""
         transaction = _innermost(session)
         if (known := self._tallies.get(transaction)) is None:
@@ -113,7 +113,7 @@ class SessionState:
             # session.connection() raises in a session that is committed within `with session.begin_nested()`.
             transaction = _innermost(session)
             announcement = notify.wake(transaction.connection(MAPPER, clause=WRITING), wakeups)
-            self._tallies.setdefault(transaction, Tally()).announced.append(announcement)
+            self._tallies.setdefault(transaction, PendingChanges()).announced.append(announcement)
 
     def take_back(self, ended: SessionTransaction) -> None:
         """Restore the jobs that were written in *ended*, which was rolled back, or in savepoints within it.
@@ -145,9 +145,9 @@ class SessionState:
         """Return whether there is anything for `take_back` or `close` to do. What was done to jobs has a tally."""
         return bool(self.announcing or self.added or self._tallies)
 
-    def close(self) -> Tally:
+    def close(self) -> PendingChanges:
         """Reset the book for the next transaction, and return what the last one did."""
-        done = Tally()
+        done = PendingChanges()
         for tally in self._tallies.values():
             done.merge(tally)
         for kept in (
@@ -175,7 +175,7 @@ def book_of(session: Session) -> SessionState:
     return book
 
 
-def connection_of(session: Session) -> Connection:
+def get_connection(session: Session) -> Connection:
     """Return the session's connection to the database that has the table ``job``.
 
     Our statements use it instead of ``session.execute()``, so that the session's events, autoflush and loader criteria
@@ -232,7 +232,7 @@ def connect(session: Session) -> Connection:
     book = existing_book(session)
     if book is not None and session.autoflush and not is_flushing(session):
         _write(session, book.waiting(session))
-    return connection_of(session)
+    return get_connection(session)
 
 
 def write_pending(session: Session, jobs: Iterable[Job]) -> None:
@@ -240,7 +240,7 @@ def write_pending(session: Session, jobs: Iterable[Job]) -> None:
     _write(session, [job for job in jobs if is_pending(session, job)])
 
 
-def note(session: Session, tally: Tally) -> None:
+def note(session: Session, tally: PendingChanges) -> None:
     """Publish *tally* once the session's transaction has committed, unless its savepoint is rolled back."""
     book_of(session).note(session, tally)
 
@@ -267,8 +267,8 @@ def _write(session: Session, jobs: Sequence[Job]) -> None:
     if not jobs:
         return
     drafts = _drafts(session, jobs)
-    book, tally = book_of(session), Tally()
-    connection, shown = connection_of(session), not _expires_soon(session, book)
+    book, tally = book_of(session), PendingChanges()
+    connection, shown = get_connection(session), not _expires_soon(session, book)
     whole = shown and (connection.dialect.is_async or not session.expire_on_commit)
     answers = insert.write(connection, drafts, moments=shown, whole=whole, copying=False)
     existing: list[tuple[Job, Answer]] = []
@@ -452,7 +452,7 @@ def _after_flush(session: Session, _context: object) -> None:
     if (book := existing_book(session)) is None:
         return
     book.stage = Stage.FLUSHED
-    tally = Tally()
+    tally = PendingChanges()
     for job in book.left:
         if job.created is None:
             job.created = True
@@ -508,3 +508,10 @@ def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
         book.close()
     elif ended.nested:
         book.announce(session)  # during a commit, a listener of the consumer's may have enqueued jobs in a savepoint
+
+
+def start_notifying(session: Session) -> None:
+    """Send the pending notifications of *session* now, and later ones as soon as their jobs are inserted."""
+    if (book := existing_book(session)) is not None:
+        book.announcing = True
+        book.announce(session)

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.producer.session import connection_of
+from sqlalchemy_brooq.producer.session import get_connection
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class Place:
             return
         self.target.flush()
         try:
-            yield connection_of(self.target)
+            yield get_connection(self.target)
         finally:
             self._refresh(self.target)
 
@@ -65,7 +65,7 @@ class Place:
     def stored(self, job: Job | UUID | str) -> UUID:
         """Return the ID of *job*. If it has no row yet, enqueue it."""
         if not isinstance(job, Job):
-            return api.checked_id(job)
+            return api.parse_job_id(job)
         key = inspect(job).identity
         return key[0] if key is not None else api.enqueue(self.target, job).id
 
@@ -87,9 +87,9 @@ def place_of(door: str, target: SessionLike) -> Place:
     """Return the place of a plain session or connection. *door* is the name of the called function, for error
     messages.
     """
-    return Place(api.target_of(door, target), is_async=False)
+    return Place(api.resolve_session(door, target), is_async=False)
 
 
 async def arun(door: str, target: AsyncSessionLike, work: Callable[[Place], T]) -> T:
     """Run the plain function *work* with the place of an async session, in SQLAlchemy's greenlet."""
-    return await api.run(door, target, lambda inner: work(Place(inner, is_async=True)))
+    return await api.run_sync(door, target, lambda inner: work(Place(inner, is_async=True)))

@@ -21,7 +21,7 @@ from sqlalchemy_brooq.errors import (
     PreserveAttempt,
     RetryLater,
     Shutdown,
-    find_in,
+    find_exception,
 )
 from sqlalchemy_brooq.states import Event, Outcome
 
@@ -80,12 +80,12 @@ def ended_by_interruption(error: BaseException) -> bool:
 
 def _answer_to(error: BaseException, attempts: int, requeues: int, options: ResolvedOptions) -> Outcome:
     """Return the outcome for an exception of the handler's own, which may be or contain a `Signal`."""
-    if find_in(error, CancelJob):
+    if find_exception(error, CancelJob):
         return Outcome(Event.CANCELED, error=format_error(error))
-    if find_in(error, PreserveAttempt):
+    if find_exception(error, PreserveAttempt):
         pause = backoff(attempts - requeues, options.backoff_base, options.backoff_max)
         return Outcome(Event.FAILED, delay=pause, refund=True, error=format_error(error))
-    later = find_in(error, RetryLater)
+    later = find_exception(error, RetryLater)
     if later is not None:
         return failure(attempts, requeues, options, error, min(later.delay, options.backoff_max))
     if isinstance(error, InvalidPayload) and options.on_invalid == "dead":

@@ -19,7 +19,7 @@ from typing import Any
 from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.claim import has_effects
 from sqlalchemy_brooq.db.engines import Sources
-from sqlalchemy_brooq.errors import Interruption, InvalidPayload, Signal, delay_of, find_in
+from sqlalchemy_brooq.errors import Interruption, InvalidPayload, Signal, delay_of, find_exception
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry import logs
 from sqlalchemy_brooq.telemetry.logs import format_traceback
@@ -227,7 +227,7 @@ class Runner:
         try:
             outcome = retry.decide(claim.attempt, claim.requeues, options, error, claim.cause)
             interrupted = retry.ended_by_interruption(error)
-            said_all = isinstance(error, InvalidPayload) or find_in(error, Signal)
+            said_all = isinstance(error, InvalidPayload) or find_exception(error, Signal)
             expected = said_all or (claim.cause and interrupted)
             delay = delay_of(error)
         except BaseException:  # noqa: BLE001 - they may raise anything as well

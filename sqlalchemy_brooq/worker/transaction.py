@@ -30,7 +30,7 @@ from sqlalchemy_brooq.db.sql.common import holder_waits_for_us, set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, LifecycleError, TransactionMisused
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api
-from sqlalchemy_brooq.producer.session import existing_book
+from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Event, LogEvent, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.compat import is_flushing
@@ -127,9 +127,7 @@ class GuardedSession:
         while (savepoint := self.session.get_nested_transaction()) is not None:
             savepoint.commit()  # the handler has not closed it
         self.session.flush()
-        if (book := existing_book(self.session)) is not None:
-            book.announcing = True
-            book.announce(self.session)
+        start_notifying(self.session)
 
     def commit(self) -> None:
         """Commit the transaction."""

@@ -18,7 +18,7 @@ from sqlalchemy_brooq.admin.bulk import CANCELABLE, Counts, Ids, cancel_jobs, ch
 from sqlalchemy_brooq.db.sql.jobs import Filter
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, Enqueued, JobState
 from tests.support.queues import MakeQueue, all_settled, count_by_state, transactions_on
-from tests.support.recording import listening, noted
+from tests.support.recording import capture_commits, capture_notifications
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually, job_row
 
@@ -118,7 +118,7 @@ def test_a_job_that_was_claimed_since_it_was_chosen_is_left_alone_if_only_waitin
 def test_the_holders_of_running_jobs_are_woken(engine: Engine, database_url: URL) -> None:
     ids = insert_jobs(engine, "processing", count=3)
 
-    with listening(database_url) as heard:
+    with capture_notifications(database_url) as heard:
         cancel(engine, ids)
 
         assert heard() == ["cancel:w1"]
@@ -262,7 +262,7 @@ UNLIKE = ("id", "idempotency_key", "meta", "created_at", "updated_at", "availabl
 def test_workers_are_woken_by_a_replay(engine: Engine, database_url: URL) -> None:
     ids = [*insert_jobs(engine, "dead", count=3), *insert_jobs(engine, "dead", topic="other")]
 
-    with listening(database_url) as heard:
+    with capture_notifications(database_url) as heard:
         replay(engine, ids)
 
         assert sorted(heard()) == ["other", "t"]
@@ -271,7 +271,7 @@ def test_workers_are_woken_by_a_replay(engine: Engine, database_url: URL) -> Non
 def test_queues_of_this_process_are_told_as_by_a_producer(engine: Engine) -> None:
     dead, running = insert_jobs(engine, "dead", count=3), insert_jobs(engine, "processing")
 
-    with noted() as notes:
+    with capture_commits() as notes:
         replay(engine, dead)
         cancel(engine, running)
 

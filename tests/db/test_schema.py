@@ -21,7 +21,7 @@ from sqlalchemy_brooq import SchemaMismatch, metadata
 from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus, check_schema, location, schema_state
 from sqlalchemy_brooq.migrations import migrate, migration_sql
-from sqlalchemy_brooq.migrations.operations import chain_config
+from sqlalchemy_brooq.migrations.operations import alembic_config
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.alembic_chains import CONVENTION
 from tests.support.catalogs import catalog, models_catalog
@@ -64,7 +64,7 @@ def test_the_offline_sql_builds_the_models_catalog(empty_engine: Engine) -> None
 def test_a_consumers_naming_convention_renames_nothing(empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
     options = {"target_metadata": MetaData(naming_convention=CONVENTION)}
-    newest_first = list(ScriptDirectory.from_config(chain_config()).walk_revisions())
+    newest_first = list(ScriptDirectory.from_config(alembic_config()).walk_revisions())
 
     with empty_engine.begin() as connection, Operations.context(MigrationContext.configure(connection, opts=options)):
         for script in reversed(newest_first):
@@ -96,7 +96,7 @@ def test_the_server_prints_every_default_as_the_model_writes_it(connection: Conn
 
 
 def test_the_shipped_revisions_are_those_that_the_version_check_knows() -> None:
-    shipped = [script.revision for script in ScriptDirectory.from_config(chain_config()).walk_revisions()]
+    shipped = [script.revision for script in ScriptDirectory.from_config(alembic_config()).walk_revisions()]
 
     assert tuple(reversed(shipped)) == REVISIONS
     assert REVISIONS[-1] == REVISION
@@ -108,7 +108,7 @@ def test_each_revision_lies_where_consumers_are_told_to_look_for_it() -> None:
     checkout = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["alembic"]["version_locations"]
 
     assert checkout == [location(revision) for revision in REVISIONS]
-    for script in ScriptDirectory.from_config(chain_config()).walk_revisions():
+    for script in ScriptDirectory.from_config(alembic_config()).walk_revisions():
         directory = location(script.revision).removeprefix("sqlalchemy_brooq:")
         assert Path(script.path).parent == package / directory
 

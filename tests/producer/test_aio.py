@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, JobNotFound, PayloadError
-from tests.support.recording import committed_jobs, noted
+from tests.support.recording import capture_commits, committed_jobs
 
 Work = Callable[[AsyncEngine], Awaitable[None]]
 Run = Callable[[Work], None]
@@ -49,7 +49,7 @@ def test_a_job_comes_in_by_every_async_door(run: Run, engine: Engine) -> None:
         assert answer.created
         assert [one.created for one in many] == [True, False, True]
 
-    with noted() as notes:
+    with capture_commits() as notes:
         run(work)
 
     assert [one.topic for one in committed_jobs(engine)] == ["enqueued", "many", "many", "added"]

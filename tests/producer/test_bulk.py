@@ -13,9 +13,17 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError
 from sqlalchemy_brooq.producer import bulk
-from tests.support.entry_points import by_enqueue_many, commit, ids, insert_probe, probes, spoiled, with_probe
+from tests.support.entry_points import (
+    commit,
+    committed_probes,
+    create_probe_table,
+    ids,
+    insert_probe,
+    invalid_job,
+    via_enqueue_many,
+)
 from tests.support.producer_app import Base, Order
-from tests.support.recording import committed_jobs, noted
+from tests.support.recording import capture_commits, committed_jobs
 
 # -- memory
 
@@ -41,14 +49,14 @@ def test_jobs_are_released_slice_by_slice(
 
 
 def test_one_refused_late_leaves_nothing_of_its_call(engine: Engine, place: Any, small_slices: None) -> None:
-    with_probe(engine)
+    create_probe_table(engine)
     brooq.enqueue_many(place, [Job("before")])
     insert_probe(place, 1)
 
     def late() -> Iterator[Job]:
         for n in range(950):
             yield Job("t", idempotency_key=str(n) if n % 3 else None)
-        yield spoiled()
+        yield invalid_job()
 
     with pytest.raises(PayloadError):
         brooq.enqueue_many(place, late())
@@ -56,7 +64,7 @@ def test_one_refused_late_leaves_nothing_of_its_call(engine: Engine, place: Any,
     insert_probe(place, 2)
     commit(place)
 
-    assert probes(engine) == {1, 2}
+    assert committed_probes(engine) == {1, 2}
     assert [one.topic for one in committed_jobs(engine)] == ["before"]
 
 
@@ -68,7 +76,9 @@ def test_what_was_there_before_stays_when_a_later_one_is_refused(
     session.add(added)
 
     with pytest.raises(PayloadError):
-        brooq.enqueue_many(session, [added, Job("t", idempotency_key="K"), *(Job("t") for _ in range(500)), spoiled()])
+        brooq.enqueue_many(
+            session, [added, Job("t", idempotency_key="K"), *(Job("t") for _ in range(500)), invalid_job()]
+        )
     session.commit()
 
     assert [one.id for one in committed_jobs(engine)] == [there.id, added.id]
@@ -83,7 +93,7 @@ def test_an_input_that_raises_leaves_nothing_behind(
             yield Job("t")
         yield fault()
 
-    with noted() as notes, pytest.raises((InvalidJob, TypeError, ZeroDivisionError)):
+    with capture_commits() as notes, pytest.raises((InvalidJob, TypeError, ZeroDivisionError)):
         brooq.enqueue_many(session, given())
     session.commit()
 
@@ -104,7 +114,7 @@ def test_where_statements_commit_alone_a_claimed_job_stays(
         yield from (Job("t") for _ in range(250))
         with engine.begin() as worker:
             worker.execute(text(claim))
-        yield spoiled()
+        yield invalid_job()
 
     with Session(autocommit) as session, pytest.raises(PayloadError):
         brooq.enqueue_many(session, given())
@@ -116,7 +126,7 @@ def test_where_statements_commit_alone_a_claimed_job_stays(
 def test_jobs_that_were_taken_back_can_be_given_again(engine: Engine, session: Session, small_slices: None) -> None:
     given = [Job("t", n, idempotency_key=str(n) if n % 2 else None) for n in range(500)]
     with pytest.raises(PayloadError):
-        brooq.enqueue_many(session, [*given, spoiled()])
+        brooq.enqueue_many(session, [*given, invalid_job()])
 
     answers = brooq.enqueue_many(session, given)
     session.commit()
@@ -158,7 +168,7 @@ def test_what_an_input_flushed_stays_when_a_later_job_is_refused(
         yield from (Job("t") for _ in range(450))
         session.add(order)
         session.flush()
-        yield spoiled()
+        yield invalid_job()
 
     with pytest.raises(PayloadError):
         brooq.enqueue_many(session, given())
@@ -179,7 +189,7 @@ def test_what_something_points_at_already_stays_and_the_transaction_is_usable(
         yield from (Job("t") for _ in range(450))
         session.add(Order(job_id=first.id))
         session.flush()
-        yield spoiled()
+        yield invalid_job()
 
     with pytest.raises(PayloadError):
         brooq.enqueue_many(session, given())
@@ -195,7 +205,7 @@ def test_a_job_that_its_input_adds_to_the_session_is_the_sessions(engine: Engine
             yield job
             session.add(job)
 
-    with noted() as notes:
+    with capture_commits() as notes:
         answers = brooq.enqueue_many(session, given())
         session.commit()
 
@@ -221,7 +231,7 @@ def test_the_first_of_two_objects_with_one_id_is_written(engine: Engine, session
 # -- objects of sessions
 
 
-@pytest.mark.parametrize("entry_point", [brooq.enqueue, by_enqueue_many])
+@pytest.mark.parametrize("entry_point", [brooq.enqueue, via_enqueue_many])
 def test_a_job_of_a_session_can_be_enqueued_on_a_connection(engine: Engine, session: Session, entry_point: Any) -> None:
     stored, pending = Job("stored"), Job("pending")
     session.add(stored)

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, Enqueued, Job, PayloadError
-from tests.support.entry_points import commit, ids, spoiled
-from tests.support.recording import capture_statements, committed_jobs, noted
+from tests.support.entry_points import commit, ids, invalid_job
+from tests.support.recording import capture_commits, capture_statements, committed_jobs
 from tests.support.waiting import job_row
 
 TRICKY: dict[str, Any] = {
@@ -57,7 +57,7 @@ def test_an_async_session_writes_many_alike(database_url: URL, engine: Engine, d
         event.listen(own.sync_engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
         async with AsyncSession(own) as session, session.begin():
             with pytest.raises(PayloadError):
-                await brooq.aenqueue_many(session, (job for job in [*given, spoiled()]))
+                await brooq.aenqueue_many(session, (job for job in [*given, invalid_job()]))
             assert await session.scalar(text("SELECT count(*) FROM job")) == 0
             statements.clear()
             answers = await brooq.aenqueue_many(session, given)
@@ -236,7 +236,7 @@ def test_an_open_savepoint_of_the_consumers_takes_many_back(engine: Engine, sess
     with session.begin_nested():
         brooq.enqueue_many(session, [Job("kept") for _ in range(200)])
 
-    with noted() as notes:
+    with capture_commits() as notes:
         session.commit()
 
     assert {one.topic for one in committed_jobs(engine)} == {"kept"}

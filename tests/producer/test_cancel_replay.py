@@ -11,14 +11,14 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, InvalidJob, Job, JobNotFound
-from tests.support.entry_points import commit, stored
+from tests.support.entry_points import commit, create_job_in_state
 from tests.support.producer_app import LoggedJob
 from tests.support.waiting import job_row
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "processing"])
 def test_cancel_calls_off_what_is_not_over(engine: Engine, place: Any, state: str) -> None:
-    job_id = stored(engine, state)
+    job_id = create_job_in_state(engine, state)
 
     assert brooq.cancel(place, job_id) is True
     assert brooq.cancel(place, str(job_id)) is False
@@ -32,7 +32,7 @@ def test_cancel_calls_off_what_is_not_over(engine: Engine, place: Any, state: st
 
 @pytest.mark.parametrize("state", ["done", "dead", "canceled"])
 def test_cancel_never_overwrites_what_is_over(engine: Engine, session: Session, state: str) -> None:
-    job_id = stored(engine, state)
+    job_id = create_job_in_state(engine, state)
     before = job_row(engine, job_id)
 
     assert brooq.cancel(session, job_id) is False
@@ -64,7 +64,7 @@ def keep_out(engine: Engine, command: str) -> None:
 def test_a_cancel_that_a_trigger_keeps_out_is_not_taken_for_a_job_that_is_over(
     engine: Engine, session: Session
 ) -> None:
-    job_id = stored(engine, "pending")
+    job_id = create_job_in_state(engine, "pending")
     keep_out(engine, "UPDATE")
 
     with pytest.raises(BrooqError, match=f"job {job_id} is pending, and was not canceled 50 times over: a trigger"):
@@ -73,7 +73,7 @@ def test_a_cancel_that_a_trigger_keeps_out_is_not_taken_for_a_job_that_is_over(
 
 
 def test_a_replay_that_a_trigger_keeps_out_is_an_error_that_names_the_job(engine: Engine, session: Session) -> None:
-    job_id = stored(engine, "dead")
+    job_id = create_job_in_state(engine, "dead")
     keep_out(engine, "INSERT")
 
     with pytest.raises(BrooqError, match=f"a replay of job {job_id} can be neither inserted nor found, 50 times over"):
@@ -82,7 +82,7 @@ def test_a_replay_that_a_trigger_keeps_out_is_an_error_that_names_the_job(engine
 
 
 def test_cancel_shows_in_the_sessions_object(engine: Engine, session: Session) -> None:
-    job_id = stored(engine, "pending")
+    job_id = create_job_in_state(engine, "pending")
     held, another = session.get_one(Job, job_id), session.get_one(LoggedJob, job_id)
 
     for _ in range(2):
@@ -109,7 +109,7 @@ def test_cancel_finds_a_job_that_was_only_added(session: Session) -> None:
 
 @pytest.mark.parametrize("state", ["done", "dead", "canceled"])
 def test_a_replay_is_a_new_job_like_the_one_that_is_over(engine: Engine, place: Any, state: str) -> None:
-    job_id = stored(engine, state)
+    job_id = create_job_in_state(engine, state)
 
     first = brooq.replay(place, job_id)
     second = brooq.replay(place, str(job_id))
@@ -126,8 +126,8 @@ def test_a_replay_is_a_new_job_like_the_one_that_is_over(engine: Engine, place: 
 
 
 def test_of_several_jobs_the_one_that_is_meant_is_canceled_and_replayed(engine: Engine, session: Session) -> None:
-    others = [stored(engine, state) for state in ("done", "pending", "dead")]
-    waiting, over = stored(engine, "pending"), stored(engine, "done")
+    others = [create_job_in_state(engine, state) for state in ("done", "pending", "dead")]
+    waiting, over = create_job_in_state(engine, "pending"), create_job_in_state(engine, "done")
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET topic = 'meant', payload = '2' WHERE id = :id"), {"id": over})
 
@@ -143,7 +143,7 @@ def test_of_several_jobs_the_one_that_is_meant_is_canceled_and_replayed(engine: 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "processing"])
 def test_only_what_is_over_can_be_replayed(engine: Engine, session: Session, state: str) -> None:
-    job_id = stored(engine, state)
+    job_id = create_job_in_state(engine, state)
 
     with pytest.raises(InvalidJob, match=f"job {job_id} is {state}: only a job that is done, dead or canceled"):
         brooq.replay(session, job_id)

@@ -15,30 +15,36 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.models import metadata
-from sqlalchemy_brooq.producer.notify import EnqueuedNote, subscribe
-from tests.support.entry_points import stored
+from sqlalchemy_brooq.producer.notify import CommittedChanges, subscribe
+from tests.support.entry_points import create_job_in_state
 from tests.support.producer_app import Base, Order, listen
-from tests.support.recording import Heard, capture_statements, committed_jobs, listening, noted
+from tests.support.recording import (
+    Notifications,
+    capture_commits,
+    capture_notifications,
+    capture_statements,
+    committed_jobs,
+)
 
 
 @pytest.fixture
-def heard(database_url: URL) -> Iterator[Heard]:
-    with listening(database_url) as heard:
+def heard(database_url: URL) -> Iterator[Notifications]:
+    with capture_notifications(database_url) as heard:
         yield heard
 
 
 @pytest.fixture
-def notes() -> Iterator[list[EnqueuedNote]]:
-    with noted() as notes:
+def notes() -> Iterator[list[CommittedChanges]]:
+    with capture_commits() as notes:
         yield notes
 
 
-def told(notes: list[EnqueuedNote]) -> list[dict[tuple[str, bool], int]]:
+def told(notes: list[CommittedChanges]) -> list[dict[tuple[str, bool], int]]:
     return [dict(note.counts) for note in notes]
 
 
 def test_each_topic_is_announced_once_when_the_transaction_commits(
-    engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote]
+    engine: Engine, session: Session, heard: Notifications, notes: list[CommittedChanges]
 ) -> None:
     brooq.enqueue(session, Job("enqueued"))
     brooq.enqueue_many(session, [Job("enqueued"), Job("many"), Job("many", idempotency_key="K")])
@@ -56,12 +62,12 @@ def test_each_topic_is_announced_once_when_the_transaction_commits(
     assert notes[0].topics == {"enqueued", "many", "added"}
 
 
-def test_a_key_that_exists_wakes_nobody(engine: Engine, session: Session, heard: Heard) -> None:
+def test_a_key_that_exists_wakes_nobody(engine: Engine, session: Session, heard: Notifications) -> None:
     brooq.enqueue(session, Job("t", idempotency_key="K"))
     session.commit()
     heard()
 
-    with capture_statements(engine) as statements, noted() as notes:
+    with capture_statements(engine) as statements, capture_commits() as notes:
         brooq.enqueue(session, Job("t", idempotency_key="K"))
         session.commit()
 
@@ -70,7 +76,9 @@ def test_a_key_that_exists_wakes_nobody(engine: Engine, session: Session, heard:
     assert (told(notes), notes[0].topics) == ([{("t", False): 1}], frozenset())
 
 
-def test_what_was_rolled_back_is_not_told(session: Session, heard: Heard, notes: list[EnqueuedNote]) -> None:
+def test_what_was_rolled_back_is_not_told(
+    session: Session, heard: Notifications, notes: list[CommittedChanges]
+) -> None:
     brooq.enqueue(session, Job("a"))
     session.rollback()
     brooq.enqueue(session, Job("b"))
@@ -88,7 +96,7 @@ def test_what_was_rolled_back_is_not_told(session: Session, heard: Heard, notes:
 
 
 def test_a_released_savepoint_is_no_commit(
-    engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote]
+    engine: Engine, session: Session, heard: Notifications, notes: list[CommittedChanges]
 ) -> None:
     with capture_statements(engine) as statements:
         with session.begin_nested():
@@ -105,7 +113,13 @@ def test_a_released_savepoint_is_no_commit(
 @pytest.mark.parametrize("seen", [False, True])
 @pytest.mark.parametrize("key", [None, "K"])
 def test_a_job_made_by_the_commits_own_flush_is_announced(
-    engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote], name: str, seen: bool, key: str | None
+    engine: Engine,
+    session: Session,
+    heard: Notifications,
+    notes: list[CommittedChanges],
+    name: str,
+    seen: bool,
+    key: str | None,
 ) -> None:
     Base.metadata.create_all(engine)
     if seen:
@@ -121,7 +135,7 @@ def test_a_job_made_by_the_commits_own_flush_is_announced(
 
 
 def test_a_failed_commit_tells_nothing(
-    engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote]
+    engine: Engine, session: Session, heard: Notifications, notes: list[CommittedChanges]
 ) -> None:
     session.execute(text("CREATE TABLE probe (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
     session.commit()
@@ -146,7 +160,9 @@ def test_a_topic_that_was_announced_is_not_announced_again_by_the_commits_own_fl
     assert len([one for one in statements if "pg_notify" in one]) == 1
 
 
-def test_a_savepoint_that_is_rolled_back_in_the_commit_silences_no_topic(session: Session, heard: Heard) -> None:
+def test_a_savepoint_that_is_rolled_back_in_the_commit_silences_no_topic(
+    session: Session, heard: Notifications
+) -> None:
     def make() -> None:
         with session.begin_nested() as savepoint:
             brooq.enqueue(session, Job("t"))
@@ -160,7 +176,7 @@ def test_a_savepoint_that_is_rolled_back_in_the_commit_silences_no_topic(session
     assert sorted(heard()) == ["seen", "t"]
 
 
-def test_a_savepoint_that_is_released_in_the_commit_is_told(session: Session, heard: Heard) -> None:
+def test_a_savepoint_that_is_released_in_the_commit_is_told(session: Session, heard: Notifications) -> None:
     def make() -> None:
         with session.begin_nested():
             brooq.enqueue(session, Job("t"))
@@ -173,7 +189,7 @@ def test_a_savepoint_that_is_released_in_the_commit_is_told(session: Session, he
 
 
 def test_what_a_failed_flush_was_to_insert_is_not_told_by_the_next(
-    engine: Engine, session: Session, notes: list[EnqueuedNote]
+    engine: Engine, session: Session, notes: list[CommittedChanges]
 ) -> None:
     Base.metadata.create_all(engine)
     job = Job("t")
@@ -192,24 +208,26 @@ def test_what_a_failed_flush_was_to_insert_is_not_told_by_the_next(
 
 
 def test_a_replay_is_told_as_any_new_job(
-    engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote]
+    engine: Engine, session: Session, heard: Notifications, notes: list[CommittedChanges]
 ) -> None:
-    brooq.replay(session, stored(engine, "dead"))
+    brooq.replay(session, create_job_in_state(engine, "dead"))
     session.commit()
 
     assert (heard(), told(notes)) == (["t"], [{("t", True): 1}])
 
 
 def test_a_cancel_of_a_job_that_nobody_runs_wakes_nobody(
-    engine: Engine, session: Session, heard: Heard, notes: list[EnqueuedNote]
+    engine: Engine, session: Session, heard: Notifications, notes: list[CommittedChanges]
 ) -> None:
-    brooq.cancel(session, stored(engine, "pending"))
+    brooq.cancel(session, create_job_in_state(engine, "pending"))
     session.commit()
 
     assert (heard(), notes) == ([], [])
 
 
-def test_a_cancel_wakes_the_holder_once_it_commits(session: Session, heard: Heard, notes: list[EnqueuedNote]) -> None:
+def test_a_cancel_wakes_the_holder_once_it_commits(
+    session: Session, heard: Notifications, notes: list[CommittedChanges]
+) -> None:
     longest, too_long = "x" * 7_992, "x" * 7_993  # with its prefix, a notification has less than 8,000 bytes
     holders = ["host:1:ab", "host:1:ab", longest, too_long]
     jobs_held = [brooq.enqueue(session, Job("t")).id for _ in holders]
@@ -234,7 +252,7 @@ def test_a_cancel_wakes_the_holder_once_it_commits(session: Session, heard: Hear
 
 
 def test_a_bare_connection_announces_with_each_call_and_counts_at_its_commit(
-    engine: Engine, heard: Heard, notes: list[EnqueuedNote]
+    engine: Engine, heard: Notifications, notes: list[CommittedChanges]
 ) -> None:
     with engine.connect() as connection:
         brooq.enqueue(connection, Job("a"))
@@ -260,7 +278,9 @@ def test_a_bare_connection_announces_with_each_call_and_counts_at_its_commit(
     assert told(notes[1:]) == [{("c", True): 1, ("d", True): 1}]
 
 
-def test_a_savepoint_that_is_older_than_the_first_job_is_taken_back(engine: Engine, notes: list[EnqueuedNote]) -> None:
+def test_a_savepoint_that_is_older_than_the_first_job_is_taken_back(
+    engine: Engine, notes: list[CommittedChanges]
+) -> None:
     with engine.begin() as connection:
         savepoint = connection.begin_nested()
         for _ in range(2):
@@ -271,7 +291,7 @@ def test_a_savepoint_that_is_older_than_the_first_job_is_taken_back(engine: Engi
     assert told(notes) == [{("t", True): 1}]
 
 
-def test_savepoints_are_told_apart_whenever_the_first_job_came(engine: Engine, notes: list[EnqueuedNote]) -> None:
+def test_savepoints_are_told_apart_whenever_the_first_job_came(engine: Engine, notes: list[CommittedChanges]) -> None:
     with engine.begin() as connection:
         brooq.enqueue(connection, Job("root"))
         with connection.begin_nested():
@@ -296,7 +316,7 @@ def test_savepoints_are_told_apart_whenever_the_first_job_came(engine: Engine, n
     assert told(notes) == [{("root", True): 1, ("released", True): 1}, {("first", True): 1}]
 
 
-def test_a_connection_may_prepare_a_transaction_after_an_ordinary_one(notes: list[EnqueuedNote]) -> None:
+def test_a_connection_may_prepare_a_transaction_after_an_ordinary_one(notes: list[CommittedChanges]) -> None:
     with LocalPostgres(durable=False, settings={"max_prepared_transactions": "2"}) as server:
         engine = create_engine(server.url())
         metadata.create_all(engine)
@@ -320,7 +340,7 @@ def test_a_connection_may_prepare_a_transaction_after_an_ordinary_one(notes: lis
 @pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only", "conditional_savepoint"])
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_session_that_joined_a_transaction_tells_when_that_one_commits(
-    engine: Engine, heard: Heard, notes: list[EnqueuedNote], mode: Any, commits: bool
+    engine: Engine, heard: Notifications, notes: list[CommittedChanges], mode: Any, commits: bool
 ) -> None:
     with engine.connect() as connection:
         transaction = connection.begin()
@@ -335,7 +355,7 @@ def test_a_session_that_joined_a_transaction_tells_when_that_one_commits(
 
 
 def test_a_session_that_owns_its_connections_transaction_tells_at_its_commit(
-    engine: Engine, notes: list[EnqueuedNote]
+    engine: Engine, notes: list[CommittedChanges]
 ) -> None:
     with engine.connect() as connection, Session(connection) as session:
         brooq.enqueue(session, Job("t"))
@@ -344,12 +364,12 @@ def test_a_session_that_owns_its_connections_transaction_tells_at_its_commit(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_a_two_phase_transaction_never_notifies(notes: list[EnqueuedNote], driver: str) -> None:
+def test_a_two_phase_transaction_never_notifies(notes: list[CommittedChanges], driver: str) -> None:
     many = [Job("t") for _ in range(200)]
     with LocalPostgres(durable=False, settings={"max_prepared_transactions": "4"}) as server:
         engine = create_engine(server.url().set(drivername=f"postgresql+{driver}"))
         metadata.create_all(engine)
-        with listening(server.url()) as heard:
+        with capture_notifications(server.url()) as heard:
             with Session(engine, twophase=True) as session:
                 brooq.enqueue(session, Job("t", idempotency_key="K"))
                 session.add(Job("t", idempotency_key="K"))
@@ -373,13 +393,13 @@ def test_a_two_phase_transaction_never_notifies(notes: list[EnqueuedNote], drive
 
 
 def test_a_subscriber_that_fails_harms_nobody(
-    engine: Engine, session: Session, notes: list[EnqueuedNote], caplog: pytest.LogCaptureFixture
+    engine: Engine, session: Session, notes: list[CommittedChanges], caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(_note: EnqueuedNote) -> None:
+    def broken(_note: CommittedChanges) -> None:
         raise RuntimeError("broken subscriber")
 
     unsubscribe = subscribe(broken)
-    with noted() as later, caplog.at_level(logging.ERROR):
+    with capture_commits() as later, caplog.at_level(logging.ERROR):
         brooq.enqueue(session, Job("t"))
         session.commit()
     unsubscribe()
@@ -391,7 +411,7 @@ def test_a_subscriber_that_fails_harms_nobody(
     assert caplog.text.count("a subscriber failed") == 1
 
 
-def test_a_commit_without_jobs_tells_nothing(session: Session, notes: list[EnqueuedNote]) -> None:
+def test_a_commit_without_jobs_tells_nothing(session: Session, notes: list[CommittedChanges]) -> None:
     brooq.enqueue(session, Job("t"))
     session.commit()
     session.execute(text("SELECT 1"))

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from tests.support.queues import count_rows
-from tests.support.recording import listening
+from tests.support.recording import capture_notifications
 
 Door = Callable[[Session, Sequence[Job]], list[bool | None]]
 
@@ -126,7 +126,7 @@ def test_insert_checks_neither_topic_nor_key(engine: Engine) -> None:
 
 
 def test_what_goes_past_the_doors_wakes_nobody(engine: Engine) -> None:
-    with listening(engine.url) as heard:
+    with capture_notifications(engine.url) as heard:
         with Session(engine) as session, session.begin():
             session.bulk_save_objects([Job("t")])
             session.execute(insert(Job), [{"topic": "t"}])

@@ -22,8 +22,8 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, JobNotFound
 from sqlalchemy_brooq.util.uuid7 import new_id
-from tests.support.entry_points import PLACES, probes, with_probe, working_in
-from tests.support.recording import Heard, committed_jobs, listening, noted
+from tests.support.entry_points import TRANSACTION_KINDS, committed_probes, create_probe_table, open_transaction
+from tests.support.recording import Notifications, capture_commits, capture_notifications, committed_jobs
 
 AsyncPlace = Callable[[AsyncEngine], AbstractAsyncContextManager[Any]]
 
@@ -71,7 +71,7 @@ async def autocommit(engine: AsyncEngine) -> AsyncIterator[Any]:
 
 
 ASYNC_PLACES: list[AsyncPlace] = [session, savepoint, scoped_session, connection, joined, autocommit]
-WITH_A_JOIN = [*PLACES, "joined"]
+WITH_A_JOIN = [*TRANSACTION_KINDS, "joined"]
 
 
 async def said(answer: Any) -> Any:
@@ -115,12 +115,12 @@ def prepared(engine: Engine) -> Engine:
     """The test's database with the table ``probe``, and with a job whose key is taken."""
     with Session(engine) as session, session.begin():
         brooq.enqueue(session, Job("t", "theirs", idempotency_key="there"))
-    return with_probe(engine)
+    return create_probe_table(engine)
 
 
-def check(engine: Engine, heard: Heard, notes: list[Any], *, has_added: bool) -> None:
+def check(engine: Engine, heard: Notifications, notes: list[Any], *, has_added: bool) -> None:
     """Check what became of `produce`."""
-    assert probes(engine) == {1, 2}
+    assert committed_probes(engine) == {1, 2}
     found = [(one.topic, one.state, one.payload) for one in committed_jobs(engine)]
     assert found[:3] == [("t", "pending", "theirs"), ("t", "canceled", {"n": 1}), ("many", "pending", {})]
     assert [one for one in found[3:] if one[0] == "t"] == [("t", "pending", {"n": 1})]
@@ -137,8 +137,8 @@ def check(engine: Engine, heard: Heard, notes: list[Any], *, has_added: bool) ->
 def test_every_door_works_in_every_place(database_url: URL, prepared: Engine, driver: str, kind: str) -> None:
     own = create_engine(database_url.set(drivername=f"postgresql+{driver}"))
 
-    with listening(database_url) as heard, noted() as notes:
-        with working_in(kind, own) as place:
+    with capture_notifications(database_url) as heard, capture_commits() as notes:
+        with open_transaction(kind, own) as place:
             asyncio.run(produce(place, ""))
         check(prepared, heard, notes, has_added=kind != "connection")
     own.dispose()
@@ -155,6 +155,6 @@ def test_every_async_door_works_in_every_async_place(
             await produce(inner, "a")
         await own.dispose()
 
-    with listening(database_url) as heard, noted() as notes:
+    with capture_notifications(database_url) as heard, capture_commits() as notes:
         asyncio.run(main())
         check(prepared, heard, notes, has_added=place is not connection)

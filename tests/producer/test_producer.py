@@ -14,7 +14,14 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import insert
-from tests.support.entry_points import ENTRY_POINTS, SESSION_ENTRY_POINTS, EntryPoint, commit, insert_probe, probes
+from tests.support.entry_points import (
+    ENTRY_POINTS,
+    SESSION_ENTRY_POINTS,
+    EntryPoint,
+    commit,
+    committed_probes,
+    insert_probe,
+)
 from tests.support.recording import capture_statements, committed_jobs
 from tests.support.waiting import job_row
 
@@ -134,7 +141,7 @@ def test_values_of_the_producers_own_are_written_as_they_are(engine: Engine, ses
 
 
 def test_values_of_the_producers_own_are_written_of_many_too(engine: Engine, session: Session) -> None:
-    history = [Job("t") for _ in range(insert.COPY_FROM)]
+    history = [Job("t") for _ in range(insert.COPY_THRESHOLD)]
     for job in history:
         job.attempts = 3
     brooq.enqueue_many(session, history)
@@ -156,7 +163,7 @@ def test_a_key_that_exists_is_no_error_and_no_second_row(probed: Engine, place: 
     assert second == (first.id, False) == (again.id, again.created)
     commit(place)
 
-    assert probes(probed) == {1, 2}
+    assert committed_probes(probed) == {1, 2}
     assert [one.payload for one in committed_jobs(probed)] == [{"n": 1}]
 
 
@@ -288,7 +295,7 @@ def test_what_was_deleted_from_an_object_has_its_default(
 def test_a_job_without_meta_has_none_in_its_row(session: Session, entry_point: EntryPoint) -> None:
     entry_point(session, Job("t"))
     brooq.enqueue_many(session, [Job("t"), Job("t", idempotency_key="K")])
-    brooq.enqueue_many(session, [Job("t") for _ in range(insert.COPY_FROM)])
+    brooq.enqueue_many(session, [Job("t") for _ in range(insert.COPY_THRESHOLD)])
 
     assert session.scalar(text("SELECT count(*) FROM job WHERE meta IS NOT NULL")) == 0  # nor JSON's null
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, insert_probe, probes
+from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, committed_probes, insert_probe
 from tests.support.recording import capture_statements, committed_jobs
 
 REFUSED: list[Callable[[], Job]] = [
@@ -55,7 +55,7 @@ def test_what_is_refused_sends_no_sql_and_leaves_the_transaction_usable(
     insert_probe(session, 2)
     session.commit()
 
-    assert probes(probed) == {1, 2}
+    assert committed_probes(probed) == {1, 2}
     assert [(one.id, one.payload) for one in committed_jobs(probed)] == [(answer.id, {"a": "\\u0000 literal"})]
 
 

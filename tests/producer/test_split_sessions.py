@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.support.entry_points import stored
+from tests.support.entry_points import create_job_in_state
 from tests.support.queues import MakeQueue
-from tests.support.recording import committed_jobs, listening
+from tests.support.recording import capture_notifications, committed_jobs
 from tests.support.transaction_cases import Base, Note
 from tests.support.waiting import eventually, job_row
 
@@ -52,7 +52,7 @@ WAYS: dict[str, Callable[[Session], Any]] = {
 def test_a_job_is_written_where_the_note_is(
     engine: Engine, database_url: URL, split: Callable[[], Session], way: str
 ) -> None:
-    with listening(database_url) as heard, split() as session:
+    with capture_notifications(database_url) as heard, split() as session:
         session.scalars(select(Note)).all()
         session.add(Note(n=1))
         WAYS[way](session)
@@ -79,7 +79,7 @@ def test_a_session_that_chooses_a_database_for_each_class_is_told_the_class(
 
 
 def test_operators_change_the_jobs_that_are_written(engine: Engine, split: Callable[[], Session]) -> None:
-    pending, dead = stored(engine, "pending"), stored(engine, "dead")
+    pending, dead = create_job_in_state(engine, "pending"), create_job_in_state(engine, "dead")
 
     with split() as session, session.begin():
         assert brooq.cancel(session, pending)

@@ -100,7 +100,7 @@ def test_enqueue_is_read_committed_and_one_statement_where_that_is_enough(
     driver: str,
     default: str,
 ) -> None:
-    monkeypatch.setattr(notify, "QUIET", 600.0)  # only the first one is announced
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)  # only the first one is announced
     with engine.begin() as connection:
         connection.execute(text(WATCH_LEVELS))
         connection.execute(
@@ -139,7 +139,7 @@ def test_enqueue_is_read_committed_and_one_statement_where_that_is_enough(
 def test_a_quiet_enqueue_opens_no_transaction(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notify, "QUIET", 600.0)
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)
     queue = make_queue(engine)
     open_ones: list[bool] = []
 

@@ -19,24 +19,24 @@ from tests.support.rows import insert_jobs
 EntryPoint = Callable[[Any, Job], Enqueued]
 
 
-def by_add(session: Session, job: Job) -> Enqueued:
+def via_add(session: Session, job: Job) -> Enqueued:
     session.add(job)
     session.flush()
     return Enqueued(job.id, bool(job.created))
 
 
-def by_enqueue_many(session: Any, job: Job) -> Enqueued:
+def via_enqueue_many(session: Any, job: Job) -> Enqueued:
     return brooq.enqueue_many(session, [job])[0]
 
 
-ENTRY_POINTS = [brooq.enqueue, by_enqueue_many]
+ENTRY_POINTS = [brooq.enqueue, via_enqueue_many]
 """Those that also take a bare connection."""
-SESSION_ENTRY_POINTS = [by_add, *ENTRY_POINTS]
-PLACES = ["session", "savepoint", "scoped_session", "connection", "autocommit"]
+SESSION_ENTRY_POINTS = [via_add, *ENTRY_POINTS]
+TRANSACTION_KINDS = ["session", "savepoint", "scoped_session", "connection", "autocommit"]
 
 
 @contextmanager
-def working_in(kind: str, engine: Engine) -> Iterator[Any]:
+def open_transaction(kind: str, engine: Engine) -> Iterator[Any]:
     """Everything that a producer may work in; what was done there is committed at the end."""
     if kind == "connection":
         with engine.begin() as connection:
@@ -67,7 +67,7 @@ def commit(place: Any) -> None:
         place.commit()
 
 
-def with_probe(engine: Engine) -> Engine:
+def create_probe_table(engine: Engine) -> Engine:
     """Give the database the consumer's own table ``probe``."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE probe (n int PRIMARY KEY)"))
@@ -78,21 +78,21 @@ def insert_probe(place: Any, n: int) -> None:
     place.execute(text("INSERT INTO probe VALUES (:n)"), {"n": n})
 
 
-def probes(engine: Engine) -> set[int]:
+def committed_probes(engine: Engine) -> set[int]:
     with engine.connect() as connection:
         return set(connection.scalars(text("SELECT n FROM probe")))
 
 
-def stored(engine: Engine, state: str) -> UUID:
+def create_job_in_state(engine: Engine, state: str) -> UUID:
     """Store a job in *state* whose payload has a number that Python can't hold."""
     (job_id,) = insert_jobs(engine, state, payload="'{\"n\": 1.00000000000000000001}'", priority="1")
     return job_id
 
 
-@pytest.fixture(params=PLACES)
+@pytest.fixture(params=TRANSACTION_KINDS)
 def place(request: pytest.FixtureRequest, engine: Engine) -> Iterator[Any]:
     """Lets a test run once in each place that a producer may work in."""
-    with working_in(request.param, engine) as place:
+    with open_transaction(request.param, engine) as place:
         yield place
 
 
@@ -102,7 +102,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "SLICE", 200)
 
 
-def spoiled() -> Job:
+def invalid_job() -> Job:
     """Return a job that is refused only when it is written."""
     job = Job("t")
     job.payload["late"] = "\x00"
@@ -116,4 +116,4 @@ def ids(answers: list[Enqueued]) -> list[Any]:
 @pytest.fixture
 def probed(engine: Engine) -> Engine:
     """The test's engine, with the consumer's table ``probe``."""
-    return with_probe(engine)
+    return create_probe_table(engine)

@@ -9,11 +9,11 @@ from typing import Any
 import psycopg
 from sqlalchemy import URL, Engine, Row, event, text
 
-from sqlalchemy_brooq.producer.notify import EnqueuedNote, subscribe
+from sqlalchemy_brooq.producer.notify import CommittedChanges, subscribe
 from sqlalchemy_brooq.states import CHANNEL
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-Heard = Callable[[], list[str]]
+Notifications = Callable[[], list[str]]
 
 
 @contextmanager
@@ -32,9 +32,9 @@ def capture_statements(engine: Engine) -> Iterator[list[str]]:
 
 
 @contextmanager
-def noted() -> Iterator[list[EnqueuedNote]]:
+def capture_commits() -> Iterator[list[CommittedChanges]]:
     """Collect what this process's commits tell."""
-    notes: list[EnqueuedNote] = []
+    notes: list[CommittedChanges] = []
     unsubscribe = subscribe(notes.append)
     try:
         yield notes
@@ -49,7 +49,7 @@ def committed_jobs(engine: Engine) -> list[Row[*tuple[Any, ...]]]:
 
 
 @contextmanager
-def listening(url: URL) -> Iterator[Heard]:
+def capture_notifications(url: URL) -> Iterator[Notifications]:
     """Listen as a worker would; the function returns what has come since it was last called."""
     conninfo = url.set(drivername="postgresql").render_as_string(hide_password=False)
     # Two connections: psycopg 3.2.1 loses what comes together with the answer to a statement.

@@ -23,19 +23,26 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import insert
-from tests.support.entry_points import ENTRY_POINTS, PLACES, SESSION_ENTRY_POINTS, EntryPoint, stored, working_in
+from tests.support.entry_points import (
+    ENTRY_POINTS,
+    SESSION_ENTRY_POINTS,
+    TRANSACTION_KINDS,
+    EntryPoint,
+    create_job_in_state,
+    open_transaction,
+)
 from tests.support.queues import MakeQueue
 from tests.support.recording import committed_jobs
 from tests.support.spans import SPAN, TRACE, Caller, meta
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", TRANSACTION_KINDS)
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 @pytest.mark.parametrize("key", [None, "k"])
 def test_a_job_notes_the_span_that_it_is_enqueued_in(
     engine: Engine, caller: Caller, entry_point: EntryPoint, place: str, key: str | None
 ) -> None:
-    with working_in(place, engine) as producer, caller:
+    with open_transaction(place, engine) as producer, caller:
         job_id = entry_point(producer, Job("t", idempotency_key=key)).id
 
     assert meta(engine, job_id) == {"traceparent": caller.traceparent}
@@ -67,7 +74,7 @@ def test_a_job_added_while_a_flush_is_running_notes_its_span(session: Session, e
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-@pytest.mark.parametrize("many", [3, insert.COPY_FROM + 1])
+@pytest.mark.parametrize("many", [3, insert.COPY_THRESHOLD + 1])
 def test_each_of_many_jobs_notes_the_span(engine: Engine, caller: Caller, many: int, key: str | None) -> None:
     with engine.begin() as connection, caller:
         brooq.enqueue_many(connection, (Job("t", idempotency_key=key and f"{key}{n}") for n in range(many)))
@@ -82,7 +89,7 @@ def test_every_async_door_notes_the_span(async_engine_url: URL, engine: Engine, 
         await queue.aenqueue(Job("alone"))
         async with AsyncSession(own) as session, session.begin():
             await brooq.aenqueue(session, Job("enqueue"))
-            await brooq.aenqueue_many(session, [Job("many") for _ in range(insert.COPY_FROM)])
+            await brooq.aenqueue_many(session, [Job("many") for _ in range(insert.COPY_THRESHOLD)])
             session.add(Job("add"))
         await own.dispose()
 
@@ -102,7 +109,7 @@ def test_the_queues_own_door_notes_the_span(engine: Engine, make_queue: MakeQueu
 
 
 def test_a_replay_notes_the_span_that_asked_for_it_beside_what_it_replays(engine: Engine, caller: Caller) -> None:
-    first = stored(engine, "dead")
+    first = create_job_in_state(engine, "dead")
     with Session(engine) as session, session.begin(), caller:
         second = brooq.replay(session, first).id
 

@@ -14,27 +14,27 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.producer.notify import Announcement
+from sqlalchemy_brooq.producer.notify import SentNotifications
 from sqlalchemy_brooq.worker.planner import LOOK_AGAIN
-from tests.support.entry_points import working_in
+from tests.support.entry_points import open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
-from tests.support.recording import Heard, listening
+from tests.support.recording import Notifications, capture_notifications
 from tests.support.waiting import eventually
 
 Enqueue = Callable[[Job], Any]
 
 
 @pytest.fixture
-def heard(database_url: URL) -> Iterator[Heard]:
-    with listening(database_url) as heard:
+def heard(database_url: URL) -> Iterator[Notifications]:
+    with capture_notifications(database_url) as heard:
         yield heard
 
 
 @pytest.fixture
 def long_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hold wake-ups back for so long that no test depends on its speed."""
-    monkeypatch.setattr(notify, "QUIET", 600.0)
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)
 
 
 @pytest.fixture(params=["add", "enqueue", "connection", "queue"])
@@ -64,7 +64,7 @@ def doors(engine: Engine, queue: brooq.Queue) -> dict[str, Enqueue]:
 
 
 def test_a_topic_that_was_announced_a_moment_ago_is_not_announced_again(
-    enqueue: Enqueue, heard: Heard, long_quiet: None
+    enqueue: Enqueue, heard: Notifications, long_quiet: None
 ) -> None:
     enqueue(Job("a"))
     assert heard() == ["a"]
@@ -76,17 +76,17 @@ def test_a_topic_that_was_announced_a_moment_ago_is_not_announced_again(
 
 
 def test_after_the_quiet_time_it_is_announced_again(
-    enqueue: Enqueue, heard: Heard, long_quiet: None, monkeypatch: pytest.MonkeyPatch
+    enqueue: Enqueue, heard: Notifications, long_quiet: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enqueue(Job("a"))
-    monkeypatch.setattr(notify, "QUIET", 0.0)
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
     enqueue(Job("a"))
 
     assert heard() == ["a", "a"]
 
 
 def test_what_was_rolled_back_holds_nothing_back(
-    engine: Engine, session: Session, heard: Heard, long_quiet: None
+    engine: Engine, session: Session, heard: Notifications, long_quiet: None
 ) -> None:
     brooq.enqueue(session, Job("a"))
     session.rollback()
@@ -106,25 +106,27 @@ def test_what_was_rolled_back_holds_nothing_back(
 
 
 @pytest.mark.parametrize("kind", ["session", "connection"])
-def test_a_commit_that_failed_holds_nothing_back(engine: Engine, heard: Heard, long_quiet: None, kind: str) -> None:
+def test_a_commit_that_failed_holds_nothing_back(
+    engine: Engine, heard: Notifications, long_quiet: None, kind: str
+) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE probe (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
 
-    with pytest.raises(IntegrityError), working_in(kind, engine) as place:
+    with pytest.raises(IntegrityError), open_transaction(kind, engine) as place:
         brooq.enqueue(place, Job("a"))
         place.execute(text("INSERT INTO probe VALUES (1), (1)"))
-    with pytest.raises(IntegrityError), working_in(kind, engine) as place:
+    with pytest.raises(IntegrityError), open_transaction(kind, engine) as place:
         place.execute(text("INSERT INTO probe VALUES (1), (1)"))
         brooq.enqueue(place, Job("a"))
     assert heard() == []
 
-    with working_in(kind, engine) as place:
+    with open_transaction(kind, engine) as place:
         brooq.enqueue(place, Job("a"))
     assert heard() == ["a"]
 
 
 def test_a_session_that_joined_a_transaction_holds_back_from_that_ones_commit(
-    engine: Engine, heard: Heard, long_quiet: None
+    engine: Engine, heard: Notifications, long_quiet: None
 ) -> None:
     for outcome in ("rollback", "commit", "commit"):
         with engine.connect() as connection:
@@ -137,7 +139,7 @@ def test_a_session_that_joined_a_transaction_holds_back_from_that_ones_commit(
     assert heard() == ["a"]
 
 
-def test_each_engine_is_one_database(engine: Engine, database_url: URL, heard: Heard, long_quiet: None) -> None:
+def test_each_engine_is_one_database(engine: Engine, database_url: URL, heard: Notifications, long_quiet: None) -> None:
     others = [create_engine(database_url) for _ in range(2)]
     for one in [engine, *others, engine.execution_options(stream_results=False), *others]:
         with Session(one) as session, session.begin():
@@ -148,7 +150,7 @@ def test_each_engine_is_one_database(engine: Engine, database_url: URL, heard: H
         one.dispose()
 
 
-def test_a_cancel_is_never_held_back(session: Session, heard: Heard, long_quiet: None) -> None:
+def test_a_cancel_is_never_held_back(session: Session, heard: Notifications, long_quiet: None) -> None:
     ids = [brooq.enqueue(session, Job("t")).id for _ in range(3)]
     session.execute(
         text("UPDATE job SET state = 'processing', locked_by = 'w', locked_until = now(), claimed_at = now()")
@@ -164,9 +166,9 @@ def test_a_cancel_is_never_held_back(session: Session, heard: Heard, long_quiet:
 
 
 def test_a_transaction_that_takes_long_to_commit_is_announced(engine: Engine) -> None:
-    recent, now = notify._Recent(), time.monotonic()
-    recent.note(Announcement(engine.dialect, frozenset({"quick"}), decided=now))
-    recent.note(Announcement(engine.dialect, frozenset({"slow"}), decided=now - 1))
+    recent, now = notify._Throttle(), time.monotonic()
+    recent.record(SentNotifications(engine.dialect, frozenset({"quick"}), sent_at=now))
+    recent.record(SentNotifications(engine.dialect, frozenset({"slow"}), sent_at=now - 1))
 
     assert recent.due(engine.dialect, {"quick", "slow", "other"}, now) == {"slow", "other"}
 
@@ -175,14 +177,14 @@ def test_a_transaction_that_takes_long_to_commit_is_announced(engine: Engine) ->
 def test_topics_are_remembered_for_a_moment_however_many_they_are(
     engine: Engine, long_quiet: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recent, now = notify._Recent(), time.monotonic()
+    recent, now = notify._Throttle(), time.monotonic()
     topics = {f"topic.{n}" for n in range(3_000)}
     for topic in topics:
-        recent.note(Announcement(engine.dialect, frozenset({topic}), decided=now))
+        recent.record(SentNotifications(engine.dialect, frozenset({topic}), sent_at=now))
     assert recent.due(engine.dialect, topics, now) == set()
 
-    monkeypatch.setattr(notify, "QUIET", 0.0)
-    recent.note(Announcement(engine.dialect, frozenset({"another"}), decided=now))
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
+    recent.record(SentNotifications(engine.dialect, frozenset({"another"}), sent_at=now))
     assert len(recent._sent[engine.dialect]) == 1
 
 
@@ -190,7 +192,9 @@ def test_topics_are_remembered_for_a_moment_however_many_they_are(
 
 
 @pytest.mark.slow
-def test_a_burst_of_single_jobs_sends_at_most_sixty_notifications_a_second(enqueue: Enqueue, heard: Heard) -> None:
+def test_a_burst_of_single_jobs_sends_at_most_sixty_notifications_a_second(
+    enqueue: Enqueue, heard: Notifications
+) -> None:
     began = time.monotonic()
     for n in range(500):
         enqueue(Job("t", n))
@@ -225,7 +229,7 @@ def test_what_is_held_back_is_found_by_a_worker_of_another_process_before_it_pol
 
 
 def test_a_woken_worker_looks_for_longer_than_a_producer_holds_back() -> None:
-    assert notify.QUIET < LOOK_AGAIN
+    assert notify.THROTTLE_INTERVAL < LOOK_AGAIN
 
 
 @pytest.mark.slow
@@ -235,6 +239,6 @@ def test_an_idle_worker_of_another_process_starts_a_job_long_before_it_polls(
     with program(WORKER, database_url, "10m", str(LOOK_AGAIN)) as worker:
         await_line(worker, "ready")
         for n in range(3):
-            time.sleep(notify.QUIET)  # so that each is announced
+            time.sleep(notify.THROTTLE_INTERVAL)  # so that each is announced
             enqueue(Job("t", n))
             eventually(all_settled(engine))
