@@ -22,8 +22,8 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import retention
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.states import TERMINAL
-from sqlalchemy_brooq.worker.store import request_columns
-from sqlalchemy_brooq.worker.turns import RoundRobin
+from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.store import request_parameters
 
 WORKER: Final = "host:1:00000000"
 LEASE: Final = timedelta(minutes=2)
@@ -109,7 +109,7 @@ def outcomes(ids: tuple[Any, ...], moments: tuple[datetime, ...]) -> dict[str, A
 
 
 def claiming(want: int) -> dict[str, Any]:
-    return {"worker": WORKER, "lease": LEASE, "want": want, **request_columns(RoundRobin(TOPICS).request(want))}
+    return {"worker": WORKER, "lease": LEASE, "want": want, **request_parameters(RoundRobin(TOPICS).request(want))}
 
 
 def levels() -> dict[str, Any]:

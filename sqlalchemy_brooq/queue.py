@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 from uuid import UUID
 
 from prometheus_client import CollectorRegistry
@@ -30,13 +30,11 @@ from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import Enqueued, JobEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
-from sqlalchemy_brooq.worker.attempt import Handler
 from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
-from sqlalchemy_brooq.worker.events import Callbacks
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.runner import Around
 from sqlalchemy_brooq.worker.signals import StopSignals, work
-from sqlalchemy_brooq.worker.worker import Health, Setup, StopReport, Worker
+from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
 # The `Queue`: registers handlers, enqueues jobs in transactions of its own, and runs the worker of this process.
 #
@@ -78,9 +76,9 @@ class Queue:
         registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
     ) -> None:
-        self._database = Database(engine, session_factory, worker_engine)
-        self._registry = Registry(has_async_engine=isinstance(engine, AsyncEngine))
-        self._around = around
+        self.database = Database(engine, session_factory, worker_engine)
+        self.handler_registry = Registry(has_async_engine=isinstance(engine, AsyncEngine))
+        self.around = around
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
         self.metrics.count_enqueued(api.subscribe)
@@ -100,7 +98,7 @@ class Queue:
     @property
     def topics(self) -> frozenset[str]:
         """The topics that have a handler in this queue."""
-        return frozenset(self._registry.handlers)
+        return frozenset(self.handler_registry.handlers)
 
     @overload
     def handler(
@@ -156,7 +154,7 @@ class Queue:
         with self._lifecycle:
             if self._was_started():
                 raise RegistrationError(f"handler for {topic!r} refused: register handlers before start()")
-            self._registry.add(topic, function, options or HandlerOptions(), self.config)
+            self.handler_registry.add(topic, function, options or HandlerOptions(), self.config)
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
         """Call *callback* with a `JobEvent` after each *event* of a job of this queue's worker.
@@ -175,7 +173,7 @@ class Queue:
         with self._lifecycle:
             if self._was_started():
                 raise RegistrationError(f"callback for {event} refused: register callbacks before start()")
-            self._registry.call_on(event, callback)
+            self.handler_registry.call_on(event, callback)
 
     def reconfigure(self, **settings: Unpack[ConfigKeywords]) -> None:
         """Change settings before the queue is started. Options that a handler has set for itself stay as they are.
@@ -193,7 +191,7 @@ class Queue:
             if self._was_started():
                 raise LifecycleError("reconfigure() came too late: change settings before start()")
             config = replace(self.config, **cast(dict[str, Any], settings))
-            self._registry.resolve_again(config)
+            self.handler_registry.resolve_again(config)
             self.config = config
 
     # -- enqueuing in transactions of their own
@@ -208,11 +206,11 @@ class Queue:
         Raises:
             LifecycleError: The queue has an ``AsyncEngine``: use `abegin`.
         """
-        return self._database.begin()
+        return self.database.begin()
 
     def abegin(self) -> AbstractAsyncContextManager[AsyncSession]:
         """`begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others."""
-        return self._database.abegin()
+        return self.database.abegin()
 
     def enqueue(self, job: Job) -> Enqueued:
         """Enqueue *job* in a transaction of its own.
@@ -223,7 +221,7 @@ class Queue:
             InvalidJob: The job is not valid; no SQL was sent.
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
-        with self._database.plain("enqueue", "aenqueue").connect() as connection:
+        with self.database.plain("enqueue", "aenqueue").connect() as connection:
             return api.enqueue_and_commit(connection, job)
 
     def cancel(self, job_id: UUID | str) -> bool:
@@ -237,18 +235,18 @@ class Queue:
             InvalidJob: *job_id* is not a UUID, nor the text of one.
             LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
         """
-        with Session(self._database.plain("cancel", "acancel")) as session, session.begin():
+        with Session(self.database.plain("cancel", "acancel")) as session, session.begin():
             at_named_level(session)
             return api.cancel(session, job_id)
 
     async def aenqueue(self, job: Job) -> Enqueued:
         """`enqueue` for a queue with an ``AsyncEngine``."""
-        async with self._database.asyncs("aenqueue", "enqueue").connect() as connection:
+        async with self.database.asyncs("aenqueue", "enqueue").connect() as connection:
             return await connection.run_sync(api.enqueue_and_commit, job)
 
     async def acancel(self, job_id: UUID | str) -> bool:
         """`cancel` for a queue with an ``AsyncEngine``."""
-        async with AsyncSession(self._database.asyncs("acancel", "cancel")) as session, session.begin():
+        async with AsyncSession(self.database.asyncs("acancel", "cancel")) as session, session.begin():
             await session.run_sync(at_named_level)
             return await api.acancel(session, job_id)
 
@@ -309,7 +307,7 @@ class Queue:
             try:
                 self._stop()
             finally:
-                self._database.close()
+                self.database.close()
 
     async def aclose(self) -> None:
         """`close`, without blocking the running loop."""
@@ -348,7 +346,7 @@ class Queue:
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
         # Before we take over the signals: while it waits for the server, they still end the process.
-        await_server(self._plain_source(), check_schema)
+        await_server(self.worker_engine(), check_schema)
         with signals or StopSignals() as heard:
             return work(self, heard, force_stop=self._hurry, ready=ready)
 
@@ -366,7 +364,7 @@ class Queue:
         worker, self._worker, self._loop = self._worker, None, None
         if worker is not None:
             worker.detach_after_fork()
-        self._database.detach_after_fork()
+        self.database.detach_after_fork()
 
     def _hurry(self) -> None:
         worker = self._worker
@@ -379,11 +377,18 @@ class Queue:
                 raise LifecycleError("this queue was closed: build another one")
             if self._worker is not None:
                 raise LifecycleError("this queue is running already")
-            self._database.refuse_one_for_all()
-            sources, registry = self._database.sources(self._plain_source()), self._registry
-            setup = Setup(sources, self.config, registry.handlers, self.metrics, loop, self._around, registry.callbacks)
-            worker = Worker(setup)
-            with self._database.connecting():
+            self.database.refuse_one_for_all()
+            registry = self.handler_registry
+            worker = Worker(
+                self.database,
+                self.config,
+                registry.handlers,
+                self.metrics,
+                loop=loop,
+                around=self.around,
+                callbacks=registry.callbacks,
+            )
+            with self.database.connecting():
                 worker.start()
             self._worker, self._loop = worker, loop
             self.metrics.workers(self.config.workers)
@@ -416,49 +421,11 @@ class Queue:
         worker = self._worker
         if worker is None:
             return
-        if not self._registry.handlers.keys().isdisjoint(note.topics):
+        if not self.handler_registry.handlers.keys().isdisjoint(note.topics):
             worker.hint()
         if worker.name in note.holders:
             worker.look_at_leases()
 
-    def _plain_source(self) -> Engine:
+    def worker_engine(self) -> Engine:
         """Return the psycopg engine that the worker connects with."""
-        return self._database.worker_engine(plain=self.config.wakeup == "poll")
-
-
-class Parts(NamedTuple):
-    """What a queue is made of."""
-
-    engine: Engine | AsyncEngine
-    """The engine that the consumer gave."""
-    handlers: Mapping[str, Handler]
-    """The handlers by topic."""
-    sessions: Callable[[], Session]
-    """Makes the sessions of plain handlers."""
-    async_sessions: Callable[[], AsyncSession] | None
-    """Makes the sessions of ``async def`` handlers; ``None`` if the engine is a plain one."""
-    around: Around | None
-    callbacks: Callbacks
-    plain_source: Callable[[], Engine]
-    """Returns the psycopg engine that a worker of the queue connects with."""
-
-
-def parts_of(queue: Queue) -> Parts:
-    """Return what *queue* is made of.
-
-    Raises:
-        TypeError: It is something else, such as an engine.
-    """
-    if not isinstance(queue, Queue):
-        raise TypeError(f"a Queue is needed here, not {type(queue).__name__}")
-    database, registry = queue._database, queue._registry  # noqa: SLF001 - see above
-    engine = database.engine
-    return Parts(
-        engine,
-        registry.handlers,
-        database.sessions(engine.sync_engine if isinstance(engine, AsyncEngine) else engine),
-        database.async_sessions(),
-        queue._around,  # noqa: SLF001
-        registry.callbacks,
-        queue._plain_source,  # noqa: SLF001
-    )
+        return self.database.worker_engine(plain=self.config.wakeup == "poll")

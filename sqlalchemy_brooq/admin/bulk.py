@@ -14,10 +14,9 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.admin.jobs import Transactions
-from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, sqlstate
+from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, isolate_rejected_rows, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.jobs import Filter
@@ -203,7 +202,7 @@ class _Work:
     judge: Judge
     counts: Counts
     progress: Callable[[], object]
-    refusals: list[DBAPIError] = field(default_factory=list)
+    refusals: list[Exception] = field(default_factory=list)
     """The errors of the jobs that the database refuses to change."""
 
     def run(self, ids: Ids) -> None:
@@ -231,32 +230,32 @@ class _Work:
         self.progress()
 
     def _slice(self, ids: list[UUID]) -> list[UUID]:
-        """Process some jobs in one transaction, and return those that are locked."""
-        try:
-            with self.transactions() as connection:
-                done, tally = self.act(connection, ids)
-                rest = [one for one in ids if one not in done]
-                found = {row.id: row for row in self._fates(connection, rest)}
-                notify.send(connection, tally)
-        except DBAPIError as error:
-            is_refused = is_row_rejected(error)
-            if not is_refused and sqlstate(error) not in LOCK_ERRORS:
-                raise
-            if is_refused and len(ids) == 1:
+        """Process a batch, skipping jobs that block or are rejected, and return the locked ones."""
+        locked: list[UUID] = []
+        for job_id, error in isolate_rejected_rows(
+            [ids],
+            lambda batch: locked.extend(self._write(batch)),
+            lambda error: is_row_rejected(error) or sqlstate(error) in LOCK_ERRORS,
+        ):
+            if is_row_rejected(error):
                 self.refusals.append(error)
-                return []
-            return self._halves(ids)
+            else:
+                locked.append(job_id)
+        return locked
+
+    def _write(self, ids: list[UUID]) -> list[UUID]:
+        """Process jobs in one transaction, and return the locked ones."""
+        with self.transactions() as connection:
+            done, tally = self.act(connection, ids)
+            rest = [one for one in ids if one not in done]
+            found = {row.id: row for row in self._fates(connection, rest)}
+            notify.send(connection, tally)
         self.counts.changed += len(done)  # first: a Ctrl-C may come any time
         notify.publish(tally)
         return [one for one in rest if not self._is_settled(one, found.get(one))]
 
     def _fates(self, connection: Connection, ids: list[UUID]) -> Sequence[Any]:
         return connection.execute(jobs_sql.fates(), {"job_id": ids}).all() if ids else ()
-
-    def _halves(self, ids: list[UUID]) -> list[UUID]:
-        """Process the two halves separately, until only the job is left that blocks or is refused."""
-        middle = len(ids) // 2
-        return self._slice(ids[:middle]) + self._slice(ids[middle:]) if middle else ids
 
     def _is_settled(self, job_id: UUID, row: Any) -> bool:
         """Count a job that was not changed, and return ``True``; return ``False`` if another transaction has it

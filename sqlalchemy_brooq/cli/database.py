@@ -26,7 +26,7 @@ from sqlalchemy_brooq.cli.options import database_engine, database_options, dura
 from sqlalchemy_brooq.cli.output import GAP, index_progress, print_json_array, room_on_stdout, safe
 from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
 
 # ``brooq-worker migrate``: creates and changes the table ``job`` for applications that don't use alembic
@@ -167,7 +167,7 @@ def _engine(queues: Sequence[Queue], url: str | None, schema: str | None) -> Ite
             yield engine
         return
     with contextlib.closing(queues[0]) as queue:
-        engine = parts_of(queue).plain_source()
+        engine = queue.worker_engine()
         yield engine.execution_options(schema_translate_map={None: schema}) if schema else engine
 
 

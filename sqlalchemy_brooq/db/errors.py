@@ -5,9 +5,12 @@ Errors are told apart by their codes, since the messages differ by language and 
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, TypeVar
 
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
+
+_T = TypeVar("_T")
 
 DATA_EXCEPTION: Final = "22"
 """The class of errors about a value that its type can't hold."""
@@ -52,6 +55,33 @@ def is_row_rejected(error: BaseException) -> bool:
     a row: a constraint or a trigger of the consumer's. Nothing of the statement is written then.
     """
     return (sqlstate(error) or "").startswith(REFUSALS) or is_from_function(error)
+
+
+def isolate_rejected_rows(
+    batches: Iterable[list[_T]],
+    write: Callable[[list[_T]], object],
+    is_rejected: Callable[[Exception], bool] = is_row_rejected,
+) -> Iterator[tuple[_T, Exception]]:
+    """Write all rows that the database accepts, and yield each of the others with its error.
+
+    One rejected row fails a whole statement, so a rejected batch is bisected until that row is alone. Rows are written
+    while the caller iterates.
+
+    Args:
+        batches: The rows to write. For a single-row statement, pass batches of one.
+        write: Writes a batch atomically, in a transaction or savepoint.
+        is_rejected: Returns whether an error was caused by a row. Other errors propagate.
+    """
+    for batch in batches:
+        try:
+            write(batch)
+        except Exception as error:
+            if not is_rejected(error):
+                raise
+            if middle := len(batch) // 2:
+                yield from isolate_rejected_rows([batch[:middle], batch[middle:]], write, is_rejected)
+            else:
+                yield batch[0], error
 
 
 def server_message(error: BaseException) -> str | None:

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.testing.faults import crash, watched
 from sqlalchemy_brooq.testing.place import Place, arun, place_of
@@ -420,7 +420,7 @@ class Trials:
         """Return the topic of the job, after checking that *handler* is the queue's handler for it."""
         found = self._tables.find(self._job_id)
         topic = found[1] if found is not None else ""
-        registered = parts_of(self._queue).handlers.get(topic)
+        registered = self._queue.handler_registry.handlers.get(topic)
         if registered is None or unwrap(registered.function) != unwrap(handler):
             has = f"{registered.function!r}" if registered is not None else "no handler"
             raise RegistrationError(f"for the job's topic, {topic!r}, {self._queue!r} has {has}, not {handler!r}")

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.testing.connection import ConnectionShare, SharedConnection
 
 FAMILY: Final = frozenset({"psycopg", "psycopg_async"})
@@ -32,6 +32,13 @@ class SharedPool(NullPool):
     def recreate(self) -> SharedPool:
         """Return this pool: an engine that is disposed of during a test continues to use the test's connection."""
         return self
+
+
+def engine_of(queue: Queue) -> Engine | AsyncEngine:
+    """Return the application's engine, or raise `TypeError` if *queue* is not a `Queue`."""
+    if not isinstance(queue, Queue):
+        raise TypeError(f"a Queue is needed here, not {type(queue).__name__}")
+    return queue.database.engine
 
 
 def sync_engine(engine: AnyEngine) -> Engine:
@@ -171,15 +178,15 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
             `arolled_back`.
         engines: Other engines that the application uses for the same database.
     """
-    parts = parts_of(queue)
-    source = parts.engine if isinstance(parts.engine, Engine) else parts.plain_source()
+    engine = engine_of(queue)
+    source = engine if isinstance(engine, Engine) else queue.worker_engine()
     with source.connect() as connection:
         connection.execution_options(isolation_level=READ_COMMITTED)
-        if isinstance(parts.engine, AsyncEngine):
+        if isinstance(engine, AsyncEngine):
             connection.detach()  # made for this test alone: nobody would close it in the pool that it came from
-        shared, routes = route([parts.engine, *engines], connection)
+        shared, routes = route([engine, *engines], connection)
         # All is taken back ahead of the session's own end, which then has nothing left to undo.
-        with routes, Session(sync_engine(parts.engine)) as session, taken_back(shared):
+        with routes, Session(sync_engine(engine)) as session, taken_back(shared):
             yield session
 
 
@@ -196,7 +203,7 @@ def taken_back(shared: SharedConnection) -> Iterator[None]:
 @contextlib.asynccontextmanager
 async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[AsyncSession]:
     """Like `rolled_back`, for ``async def`` tests and a queue with an ``AsyncEngine`` of any driver."""
-    engine = parts_of(queue).engine
+    engine = engine_of(queue)
     if not isinstance(engine, AsyncEngine):
         raise TypeError("arolled_back() is for a queue with an AsyncEngine; this one has an Engine: use rolled_back()")
     async with engine.connect() as connection:

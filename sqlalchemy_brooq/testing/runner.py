@@ -20,12 +20,12 @@ from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import CLAIMABLE
 from sqlalchemy_brooq.testing import faults
 from sqlalchemy_brooq.testing.place import Place, arun, place_of
 from sqlalchemy_brooq.testing.records import AttemptRecord
-from sqlalchemy_brooq.testing.routing import AnyEngine, route
+from sqlalchemy_brooq.testing.routing import AnyEngine, engine_of, route
 from sqlalchemy_brooq.testing.worker import RunTask, StandIn, Surroundings
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration, pluralize
 from sqlalchemy_brooq.worker.executor import StartTask
@@ -151,7 +151,7 @@ async def arun_job(
 @contextmanager
 def plain_tasks(queue: Queue) -> Iterator[RunTask]:
     """Yield a function that runs a task to its end, in an event loop that is created with the first task."""
-    if _is_in_loop() and any(handler.is_async for handler in parts_of(queue).handlers.values()):
+    if _is_in_loop() and any(handler.is_async for handler in queue.handler_registry.handlers.values()):
         raise LifecycleError(
             "async handlers can't be run by a plain call inside of a running loop: await the async one"
         )
@@ -195,13 +195,13 @@ def routed(
     """Route the engines to the connection of *place*, and yield a function that creates stand-ins for the queue's
     worker.
     """
-    parts = parts_of(queue)
+    engine = engine_of(queue)
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running, and would run its handlers too: stop it first")
     with place.settled() as connection:
-        shared, routes = route([connection.engine, parts.engine, *engines], connection)
+        shared, routes = route([connection.engine, engine, *engines], connection)
         with routes:
-            yield partial(StandIn, queue, parts, shared, run_task)
+            yield partial(StandIn, queue, shared, run_task)
 
 
 def _drain(

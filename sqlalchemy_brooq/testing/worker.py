@@ -24,22 +24,21 @@ from sqlalchemy_brooq.db.connection import Rows, Transactions, short_transaction
 from sqlalchemy_brooq.db.engines import Sources
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
-from sqlalchemy_brooq.queue import Parts, Queue
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import JobEvent, JobState
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed
 from sqlalchemy_brooq.testing.records import CRASHED, AttemptRecord, End, Notebook
 from sqlalchemy_brooq.testing.routing import sync_engine, unjoined
+from sqlalchemy_brooq.util.compat import json_deserializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
-from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Hooks
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
-from sqlalchemy_brooq.worker.leases import Reaper, guards_of
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.port import Exchanged, Settlement
+from sqlalchemy_brooq.worker.leases import Reaper
+from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.store import DispatcherStore, ReaperStore
-from sqlalchemy_brooq.worker.turns import Request, RoundRobin
+from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 
 CLAIM_ONE: Final = claim_sql.claim_one(ready=False)
 EXPIRE: Final = statements.expire()
@@ -66,18 +65,18 @@ class SharedLine:
             return connection.execute(statement, parameters).all()
 
 
-class StandInStore(DispatcherStore):
+class StandInStore(JobStore):
     """The pump's statements. Claims can be limited to one job."""
 
     only: UUID | None = None
     """The ID of the only job to claim, whether it is ready or not."""
 
-    def _exchange(self, settlements: Sequence[Settlement], request: Request | None) -> Exchanged:
+    def _exchange(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.only is None or request is None:
             return super()._exchange(settlements, request)
         parameters = {"worker": self._worker, "lease": self._lease, "job_id": self.only}
         answer = self._connection.rows(CLAIM_ONE, parameters, limit=self._limit)
-        return Exchanged((), *self._claimed(answer))
+        return DispatchResult((), *self._claimed(answer))
 
 
 class OneByOne(ClaimPlanner):
@@ -88,15 +87,15 @@ class OneByOne(ClaimPlanner):
         super().__init__(self._whose, 1, lambda: 1, poll_interval=0.0)
         self.is_asking = False
 
-    def take(self, _now: float) -> Request | None:
+    def take(self, _now: float) -> ClaimRequest | None:
         """Return the request for a job, once for each time that `is_asking` was set."""
         is_asking, self.is_asking = self.is_asking, False
         return self._whose.request(1) if is_asking and self._whose is not None else None
 
-    def done(self, request: Request, claims: Sequence[Claim] | None, _began: float, _ended: float) -> None:
+    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _began: float, _ended: float) -> None:
         """Note which topic was served, for the order of the next claims."""
         if self._whose is not None:
-            self._whose.learn(request, claims or ())
+            self._whose.record(request, claims or ())
 
 
 class HooksHere(Hooks):
@@ -126,7 +125,6 @@ class StandIn:
 
     Args:
         queue: The queue whose worker it replaces.
-        parts: The parts of that queue.
         shared: The test's connection, which the queue's engine uses.
         run_task: Runs the task of an ``async def`` handler to its end.
         surroundings: Returns the context manager to enter around each attempt.
@@ -135,52 +133,49 @@ class StandIn:
     def __init__(
         self,
         queue: Queue,
-        parts: Parts,
         shared: SharedConnection,
         run_task: RunTask,
         surroundings: Surroundings,
     ) -> None:
         self.name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
-        self.engine = sync_engine(parts.engine)
+        self.engine = sync_engine(queue.database.engine)
         self.shared = shared
-        self.notebook = Notebook(queue.metrics, HooksHere(parts.callbacks), lambda: shared.is_cut)
+        self.notebook = Notebook(queue.metrics, HooksHere(queue.handler_registry.callbacks), lambda: shared.is_cut)
         self.tracker = AttemptTracker(self.name, self.notebook)
         self.records: list[AttemptRecord] = []
         self.has_crashed = False
-        self._parts = parts
-        self._sources = Sources(
-            self.engine,
-            lambda: unjoined(parts.sessions()),
-            _unjoined(parts.async_sessions) if parts.async_sessions is not None else None,
-        )
+        self._queue = queue
+        self._handlers = queue.handler_registry.handlers
         self._run_task = run_task
         self._surroundings = surroundings
         self._claimed: deque[Attempt] = deque()
-        self._demand = OneByOne(parts.handlers)
+        self._demand = OneByOne(self._handlers)
         self.transactions: Transactions = partial(short_transaction, self.engine)
-        self._reaper = Reaper(
-            ReaperStore(self.transactions), self.notebook, guards_of(parts.handlers), period=float("inf")
-        )
         self._executor = self._make_executor()
         self._pump = self._make_pump(queue)
+        self._reaper = Reaper(self._store, self.notebook, self._handlers, period=float("inf"))
 
     def _make_executor(self) -> Executor:
-        parts = self._parts
+        database = self._queue.database
+        sessions, async_sessions = database.sessions(self.engine), database.async_sessions()
+        sources = Sources(
+            self.engine, lambda: unjoined(sessions()), _unjoined(async_sessions) if async_sessions else None
+        )
         return Executor(
-            self.tracker, Runner(self.tracker, self._sources, parts.around, run_blocking=_here), HandlerLoop(), slots=1
+            self.tracker, Runner(self.tracker, sources, self._queue.around, run_blocking=_here), HandlerLoop(), slots=1
         )
 
     def _make_pump(self, queue: Queue) -> Dispatcher:
         lease, line = queue.config.lease, SharedLine(self.transactions)
-        self._store = StandInStore(line, self.name, lease, float("inf"), self._sources.deserializer)
-        crew = Crew(self._parts.handlers, self._demand, self.tracker, self._claimed.extend, lease.total_seconds())
+        self._store = StandInStore(line, self.name, lease, float("inf"), json_deserializer(self.engine.dialect))
+        crew = DispatcherGroup(self._handlers, self._demand, self.tracker, self._claimed.extend, lease.total_seconds())
         return Dispatcher(0, self._store, crew)
 
     # -- what it does
 
     def reap(self) -> None:
         """Make jobs available again whose lease has expired, as every worker does."""
-        while self._reaper.round() == 0.0:
+        while self._reaper.run_once() == 0.0:
             pass
 
     def run(self, limit: int) -> None:
@@ -216,7 +211,7 @@ class StandIn:
     def unserved(self) -> dict[str, int]:
         """Return the number of ready jobs for each topic without a handler."""
         with self.transactions() as connection:
-            rows = connection.execute(UNSERVED, {"served": list(self._parts.handlers)})
+            rows = connection.execute(UNSERVED, {"served": list(self._handlers)})
             return {topic: number for topic, number in rows}  # noqa: C416 - dict() of rows isn't typed
 
     # -- one after the other
@@ -224,7 +219,7 @@ class StandIn:
     def _run_next(self) -> bool:
         """Claim a job and make an attempt at it. Return whether there was one."""
         self._demand.is_asking = True
-        self._pump.round()
+        self._pump.run_once()
         if self._claimed:
             self._attempt(self._claimed.popleft())
         elif len(self.tracker.outcomes):
@@ -256,7 +251,7 @@ class StandIn:
     def _settle(self) -> None:
         while (pause := self.tracker.outcomes.next_delay(time.monotonic())) is not None:
             time.sleep(pause)
-            self._pump.round()
+            self._pump.run_once()
         self.records += [self._record(end) for end in self.notebook.ends]
         self.notebook.ends.clear()
 

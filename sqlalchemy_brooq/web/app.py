@@ -13,7 +13,7 @@ from werkzeug.exceptions import HTTPException
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.engines import derived_engine, needs_derived
-from sqlalchemy_brooq.queue import Queue, parts_of
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.web import admission, current, errors
 from sqlalchemy_brooq.web.api import api
@@ -84,7 +84,7 @@ def ttls(config: Config) -> dict[JobState, timedelta]:
 def _engine(source: Source) -> Engine:
     """Return a plain psycopg engine for *source*. If it isn't one itself, an engine is created from its URL."""
     if isinstance(source, Queue):
-        return parts_of(source).plain_source()
+        return source.worker_engine()
     if isinstance(source, AsyncEngine) or needs_derived(source):
         return derived_engine(source)
     return source

@@ -22,7 +22,7 @@ from sqlalchemy_brooq.states import Event, JobState, Outcome
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.port import BATCH
+from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE
 
 # The state of an attempt in this process, from its claim until its outcome is written, and the list of all
 # attempts.
@@ -279,7 +279,7 @@ class OutcomeBuffer:
                 self._attempts.extendleft(reversed(due))
             batch: list[Attempt] = []
             size = 0
-            while self._attempts and len(batch) < BATCH and size < BATCH_SIZE:
+            while self._attempts and len(batch) < MAX_BATCH_SIZE and size < BATCH_SIZE:
                 attempt = self._attempts.popleft()
                 batch.append(attempt)
                 size += len(outcome_of(attempt).result or "")

@@ -16,11 +16,17 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import SUCCESS, LogEvent, Outcome
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import retry
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, OutcomeBuffer, lock_order, outcome_of
+from sqlalchemy_brooq.worker.attempt import (
+    Attempt,
+    AttemptTracker,
+    Handler,
+    OutcomeBuffer,
+    lock_order,
+    outcome_of,
+)
 from sqlalchemy_brooq.worker.events import claim_fields
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.port import RETRY_HELD, BatchRejected, Exchanged, PumpPort, Settlement
-from sqlalchemy_brooq.worker.turns import Request
+from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest
+from sqlalchemy_brooq.worker.store import LOCKED_RETRY_DELAY, BatchRejected, DispatchResult, JobStore, Settlement
 
 # Coordinates the two pumps of a worker: which one is woken, and whether both may run at the same time.
 #
@@ -113,7 +119,7 @@ class OrphanRecovery:
         self._next = 0.0
 
 
-class Crew:
+class DispatcherGroup:
     """The state that the pumps of a worker share.
 
     Args:
@@ -166,7 +172,7 @@ class Dispatcher:
         crew: The state that the pumps share.
     """
 
-    def __init__(self, number: int, port: PumpPort, crew: Crew) -> None:
+    def __init__(self, number: int, port: JobStore, crew: DispatcherGroup) -> None:
         self._number = number
         self._port = port
         self._handlers = crew.handlers
@@ -179,7 +185,7 @@ class Dispatcher:
         self._traffic = crew.traffic
         self._doubts = crew.doubts
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Write the outcomes that have collected, claim jobs, and return the seconds until the next round."""
         now = time.monotonic()
         if self._doubts.are_due(now):
@@ -202,7 +208,7 @@ class Dispatcher:
         pause = SOON if self._doubts.are_due(now) else self._demand.pause(now)
         return pause if outcomes is None else min(pause, outcomes)
 
-    def _exchange(self, batch: list[Attempt], request: Request | None, now: float) -> None:
+    def _exchange(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
         claims: Sequence[Claim] | None = None
         try:
             claims = self._exchanged(batch, request, now)
@@ -210,12 +216,12 @@ class Dispatcher:
             if request is not None:
                 self._demand.done(request, claims, now, time.monotonic())
 
-    def _exchanged(self, batch: list[Attempt], request: Request | None, now: float) -> Sequence[Claim] | None:
+    def _exchanged(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> Sequence[Claim] | None:
         """Run the exchange and process its answer. Returns the claims, or ``None`` if there was no answer."""
         batch.sort(key=lock_order)
         batch.sort(key=_has_little_to_say)
         try:
-            answer = self._port.exchange([settlement(attempt) for attempt in batch], request)
+            answer = self._port.settle_and_claim([settlement(attempt) for attempt in batch], request)
         except BatchRejected as spoiled:
             self._in_doubt(batch, request)  # maybe it has committed, and the driver can't read its answer
             self._spoiled(batch, spoiled, alone=request is None)
@@ -234,7 +240,7 @@ class Dispatcher:
                 self._look_after(list(unwritten))
         return answer.claims
 
-    def _in_doubt(self, batch: Iterable[Attempt], request: Request | None) -> None:
+    def _in_doubt(self, batch: Iterable[Attempt], request: ClaimRequest | None) -> None:
         """Remember that a statement may have committed although its answer was lost."""
         for attempt in batch:
             attempt.mark_unconfirmed(outcome_of(attempt))
@@ -263,15 +269,15 @@ class Dispatcher:
         self._tracker.remove(attempts)
         self._reporter.settled_all([(attempt.claim, outcome_of(attempt)) for attempt in attempts])
 
-    def _hand_over(self, answer: Exchanged, lease_end: float) -> None:
+    def _hand_over(self, answer: DispatchResult, lease_end: float) -> None:
         """Pass newly claimed jobs to the executor, but for those whose payload can't be decoded: these have failed."""
         if not answer.claims:
             return
         attempts = [Attempt(claim, self._handlers[claim.topic], lease_end) for claim in answer.claims]
         self._tracker.add(attempts)
         self._reporter.claimed(answer.claims)
-        if answer.broken:
-            attempts = [attempt for attempt in attempts if not self._is_broken(attempt, answer.broken)]
+        if answer.decode_errors:
+            attempts = [attempt for attempt in attempts if not self._is_broken(attempt, answer.decode_errors)]
         self._submit(attempts)
 
     def _is_broken(self, attempt: Attempt, broken: Mapping[Claim, Exception]) -> bool:
@@ -287,7 +293,7 @@ class Dispatcher:
     def _look_after(self, attempts: list[Attempt]) -> None:
         """Find out why outcomes were not written: the row is locked, it was written before, or the lease is lost."""
         try:
-            fates = self._port.fates([attempt.claim for attempt in attempts])
+            fates = self._port.claim_statuses([attempt.claim for attempt in attempts])
         except Exception:
             self._outbox.put_back(attempts)
             raise
@@ -301,7 +307,7 @@ class Dispatcher:
                 self._tracker.mark_written(attempt, written)
             else:
                 self._tracker.mark_lost(attempt)
-        self._outbox.put_back(held, delay=RETRY_HELD)
+        self._outbox.put_back(held, delay=LOCKED_RETRY_DELAY)
 
     def _spoiled(self, batch: list[Attempt], spoiled: BatchRejected, *, alone: bool) -> None:
         """Write each outcome of a batch by itself, since the database refuses one of them."""
@@ -325,7 +331,7 @@ class Dispatcher:
             text = "the outcome of %s %s is refused again and again (%s): it is given up, and its lease runs out"
         else:
             attempt.outcome = plainer(attempt)
-            self._outbox.put_back([attempt], delay=RETRY_HELD * 2**attempt.rejections)
+            self._outbox.put_back([attempt], delay=LOCKED_RETRY_DELAY * 2**attempt.rejections)
             text = "the outcome of %s %s can't be written as it is (%s): what can't be stored is left out"
         log.error(text, claim.topic, claim.id, spoiled, extra=extra)
 

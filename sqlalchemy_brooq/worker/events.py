@@ -22,7 +22,7 @@ from sqlalchemy_brooq.telemetry.logs import fields, format_traceback
 from sqlalchemy_brooq.telemetry.logs import fields as job_fields
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.port import Reaped
+from sqlalchemy_brooq.worker.store import ReapedJob
 
 # Calls the callbacks that were registered with `Queue.on`, on a separate thread.
 #
@@ -236,7 +236,7 @@ class EventReporter:
             extra = {"event": LogEvent.DELAY_CUT.value, **claim_fields(claim)}
             log.warning(text, claim.topic, *durations, extra=extra)
 
-    def reaped(self, jobs: Sequence[Reaped]) -> None:
+    def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report that the reaper found jobs whose lease had expired."""
         counts: Counter[str] = Counter()
         for job in jobs:
@@ -255,7 +255,7 @@ class EventReporter:
             text = "reaper: requeued %d with an expired lease: %s; held by %s"
             log.info(text, counts.total(), by_topic, ", ".join(workers), extra=extra)
 
-    def released(self, jobs: Sequence[Reaped]) -> None:
+    def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report that jobs were requeued because the answer of their claim was lost."""
         for job in jobs:
             self._tell([JobEvent(Event.REQUEUED, job.id, job.topic, job.attempts)])

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.port import HeartbeatPort, ReaperPort
+from sqlalchemy_brooq.worker.store import JobStore
 
 # The heartbeat: renews the leases of all attempts of this process, and interrupts handlers whose lease is lost.
 
@@ -34,13 +34,13 @@ class Heartbeat:
     If a round begins earlier, because a job was canceled, it only checks which leases are lost.
     """
 
-    def __init__(self, port: HeartbeatPort, tracker: AttemptTracker, lease: timedelta) -> None:
+    def __init__(self, port: JobStore, tracker: AttemptTracker, lease: timedelta) -> None:
         self._port = port
         self._tracker = tracker
         self._lease = lease.total_seconds()
         self._due = 0.0
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Renew, and return the seconds until the next round."""
         attempts = sorted(self._tracker.all(), key=lock_order)
         left = self._due - time.monotonic()
@@ -70,7 +70,7 @@ class Heartbeat:
 
     def _look_at(self, attempts: list[Attempt]) -> bool:
         """Interrupt the handlers of those of *attempts* whose lease is lost; return whether we still hold others."""
-        answer = self._port.held([attempt.claim for attempt in attempts])
+        answer = self._port.still_held([attempt.claim for attempt in attempts])
         for attempt, is_held in zip(attempts, answer, strict=True):
             # While an attempt is being settled, its outcome may just have been written. The pump takes care of it.
             if not is_held and attempt.stage in (Stage.WAITING, Stage.RUNNING):
@@ -95,13 +95,13 @@ class Reaper:
         period: Seconds between two rounds.
     """
 
-    def __init__(self, port: ReaperPort, reporter: EventReporter, guards: Mapping[str, int], period: float) -> None:
+    def __init__(self, port: JobStore, reporter: EventReporter, handlers: Mapping[str, Handler], period: float) -> None:
         self._port = port
         self._reporter = reporter
-        self._guards = dict(guards)
+        self._guards = guards_of(handlers)
         self._period = period
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Requeue one batch, and return the seconds until the next round: 0 if the batch was full."""
         jobs = self._port.reap(self._guards, BATCH)
         if jobs:
@@ -146,7 +146,7 @@ class Watchdog:
         self._grace = grace.total_seconds()
         self._lease = lease.total_seconds()
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Check all time limits, and return the seconds until the next round."""
         now = time.monotonic()
         for connection in self._connections:

@@ -56,7 +56,7 @@ class Listener:
         self._deaf = False
         self._heard_from = 0.0
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Wait for notifications, and return 0. If they don't arrive here, return the pause until the next round."""
         if self._deaf:
             return WAIT

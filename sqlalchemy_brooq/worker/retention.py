@@ -152,7 +152,7 @@ class Retention:
         self._said_at = 0.0
         self._told: set[str] = set()
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Delete old jobs, and return the seconds until the next round."""
         counts: Counter[str] = Counter()
         self._said_at = self._clock()

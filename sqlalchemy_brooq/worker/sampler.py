@@ -87,7 +87,7 @@ class Sampler:
         self._scraped_at = self._clock()
         self.wake()
 
-    def round(self) -> float:
+    def run_once(self) -> float:
         """Take the samples that are due, and return the seconds until the next round."""
         now = self._clock()
         if now - self._scraped_at >= INTEREST:

@@ -11,22 +11,73 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
 from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from sqlalchemy_brooq.claim import Claim, set_meta
-from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
+from sqlalchemy_brooq.db.connection import PrivateConnection, Rows
 from sqlalchemy_brooq.db.errors import format_error, is_from_function, is_row_rejected
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql.enqueue import notify
-from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, JobState, LogEvent
+from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, JobState, LogEvent, Outcome
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.port import BATCH, BatchRejected, ClaimStatus, Exchanged, Reaped, Settlement
-from sqlalchemy_brooq.worker.turns import Request
+from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE, ClaimRequest
+
+# The database operations that the engine's loops need, as protocols: tests of timing replace them, and need no
+# database.
+
+
+LOCKED_RETRY_DELAY: Final = 0.05
+"""Seconds before an outcome is written again whose row another transaction had locked."""
+
+
+class Settlement(NamedTuple):
+    """An outcome to write, and its claim."""
+
+    claim: Claim
+    outcome: Outcome
+
+
+class DispatchResult(NamedTuple):
+    """The result of `JobStore.exchange`."""
+
+    unwritten: Sequence[int]
+    """The indexes of the outcomes that were not written: their rows are locked, or the leases are lost."""
+    claims: Sequence[Claim]
+    """The newly claimed jobs, in the order in which they are to run."""
+    decode_errors: Mapping[Claim, Exception]
+    """The claims whose payload can't be decoded, each with the error."""
+    sent_at: float | None = None
+    """When the statement was sent, by the monotonic clock. ``None`` if it isn't known."""
+
+
+class ClaimStatus(NamedTuple):
+    """The state of a claim whose outcome was not written."""
+
+    held: bool
+    """Whether the claim still holds the job. Then another transaction has locked the row."""
+    state: JobState | None
+    """The job's state; ``None`` if the job was claimed again, or its row was deleted."""
+
+
+class BatchRejected(Exception):  # noqa: N818 - names what was found
+    """The database refuses one of the outcomes, so none of the batch was written."""
+
+
+class ReapedJob(NamedTuple):
+    """A job that was requeued, or declared dead, and its new state."""
+
+    id: UUID
+    topic: str
+    attempts: int
+    state: JobState
+    worker: str | None = None
+    """The worker whose lease has expired."""
+
 
 # Changes jobs one by one if the database refuses to change one of them, so that this one doesn't stop all others.
 #
@@ -96,17 +147,17 @@ class WorkerConnections:
 
     def __init__(self, engine: Engine, *, pumps: int, lease: float, plain: bool) -> None:
         self.pumps = [PrivateConnection(engine, plain=plain) for _ in range(pumps)]
-        self.heartbeat, self._reaper, self._upkeep, self.listener = (
+        self.heartbeat, self.reaper, self._upkeep, self.listener = (
             PrivateConnection(engine, plain=plain) for _ in range(4)
         )
-        self.all = (*self.pumps, self.heartbeat, self._reaper, self._upkeep, self.listener)
+        self.all = (*self.pumps, self.heartbeat, self.reaper, self._upkeep, self.listener)
         self.limit = min(max(lease / 3, STATEMENT[0]), STATEMENT[1])
         """Seconds after which a statement of a pump or the reaper is broken off, because the server doesn't answer."""
 
     @contextmanager
     def reaping(self) -> Iterator[Connection]:
         """Yield the reaper's connection in a transaction."""
-        with self._reaper.transaction(limit=self.limit) as connection:
+        with self.reaper.transaction(limit=self.limit) as connection:
             yield connection
 
     @contextmanager
@@ -151,7 +202,7 @@ CLAIM: Final = claim_sql.claim()
 CLAIM_ONE: Final = claim_sql.claim_one(ready=True)
 CANDIDATES: Final = claim_sql.picking()
 EXCHANGE: Final = claim_sql.exchange()
-FATES: Final = claim_sql.fates()
+CLAIM_STATUSES: Final = claim_sql.fates()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 REAP: Final = leases_sql.reap()
@@ -172,7 +223,7 @@ Parameters = dict[str, Any]
 
 
 class Line(Protocol):
-    """The part of `PrivateConnection` that `DispatcherStore` needs. The testing kit has another implementation."""
+    """The part of `PrivateConnection` that `JobStore` needs. The testing kit has another implementation."""
 
     sent_at: float | None
 
@@ -180,7 +231,7 @@ class Line(Protocol):
         """Run one statement in a transaction of its own."""
 
 
-class DispatcherStore:
+class JobStore:
     """The database operations of a pump.
 
     Args:
@@ -206,7 +257,7 @@ class DispatcherStore:
         self._decode = deserializer or json.JSONDecoder().decode
         self._refusals = Refusals("claimed")
 
-    def exchange(self, settlements: Sequence[Settlement], request: Request | None) -> Exchanged:
+    def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         """Write outcomes and claim jobs in one statement. There may be no *settlements*, or no *request*.
 
         Raises:
@@ -220,60 +271,62 @@ class DispatcherStore:
                     raise BatchRejected(format_error(error)) from error
                 raise
         # An outcome or a claim was refused. If the outcomes can be written, it was a claim.
-        unwritten = self.exchange(settlements, None).unwritten if settlements else ()
+        unwritten = self.settle_and_claim(settlements, None).unwritten if settlements else ()
         return self._claim_one_by_one(request)._replace(unwritten=unwritten)
 
-    def fates(self, claims: Sequence[Claim]) -> Sequence[ClaimStatus]:
+    def claim_statuses(self, claims: Sequence[Claim]) -> Sequence[ClaimStatus]:
         """Return the fates of *claims*, whose outcomes were not written."""
-        answer = self._connection.rows(FATES, claim_columns(self._worker, claims), limit=self._limit)
+        answer = self._connection.rows(CLAIM_STATUSES, claim_parameters(self._worker, claims), limit=self._limit)
         found = {n - 1: ClaimStatus(is_held, JobState(state)) for n, is_held, state in answer}
         return [found.get(place, GONE) for place in range(len(claims))]
 
-    def release(self, known: Sequence[Claim]) -> Sequence[Reaped]:
+    def release(self, known: Sequence[Claim]) -> Sequence[ReapedJob]:
         """Requeue the jobs that this worker has claimed, but for those of *known* claims.
 
         If the database refuses that for one of them, all wait for the end of their leases.
         """
         try:
-            answer = self._connection.rows(RELEASE, claim_columns(self._worker, known), limit=self._limit)
+            answer = self._connection.rows(RELEASE, claim_parameters(self._worker, known), limit=self._limit)
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise
             log.error("a lost claim can't be given back, and its leases run out: %s", format_error(error))
             return ()
-        return [Reaped(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in answer]
+        return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in answer]
 
-    def _exchange(self, settlements: Sequence[Settlement], request: Request | None) -> Exchanged:
+    def _exchange(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         parameters: Parameters = {"worker": self._worker}
         if settlements:
-            parameters |= settlement_columns(settlements)
+            parameters |= settlement_parameters(settlements)
         if request is None:
             answer = self._connection.rows(SETTLE, parameters, limit=self._limit)
-            return Exchanged([n - 1 for n in answer[0].missing], (), {})
+            return DispatchResult([n - 1 for n in answer[0].missing], (), {})
         parameters |= self._claiming(request)
         if not settlements:
             answer = self._connection.rows(CLAIM, parameters, limit=self._limit)
-            return Exchanged((), *self._claimed(answer))
+            return DispatchResult((), *self._claimed(answer))
         answer = self._connection.rows(EXCHANGE, parameters, limit=self._limit)
         # If nothing was claimed there is one row, with NULL in all columns but the last.
         claimed = answer if answer[0][0] is not None else ()
-        return Exchanged([n - 1 for n in answer[0].missing], *self._claimed(claimed))
+        return DispatchResult([n - 1 for n in answer[0].missing], *self._claimed(claimed))
 
-    def _claim_one_by_one(self, request: Request) -> Exchanged:
+    def _claim_one_by_one(self, request: ClaimRequest) -> DispatchResult:
         sent_at = time.monotonic()
-        most = BATCH + len(self._refusals)
+        most = MAX_BATCH_SIZE + len(self._refusals)
         everywhere = [branch._replace(limit=most) for branch in request.branches]
-        wanted = {"want": most, **request_columns(replace(request, branches=everywhere))}
+        wanted = {"want": most, **request_parameters(replace(request, branches=everywhere))}
         found = self._connection.rows(CANDIDATES, wanted, limit=self._limit)
         ids = dict.fromkeys(row.id for row in found)  # two branches may have found the same
-        return Exchanged((), *self._claimed(self._refusals.one_by_one(ids, self._claim_one, request.want)), sent_at)
+        return DispatchResult(
+            (), *self._claimed(self._refusals.one_by_one(ids, self._claim_one, request.want)), sent_at
+        )
 
     def _claim_one(self, job_id: UUID) -> Rows:
         parameters = {"worker": self._worker, "lease": self._lease, "job_id": job_id}
         return self._connection.rows(CLAIM_ONE, parameters, limit=self._limit)
 
-    def _claiming(self, request: Request) -> Parameters:
-        return {"lease": self._lease, "want": request.want, **request_columns(request)}
+    def _claiming(self, request: ClaimRequest) -> Parameters:
+        return {"lease": self._lease, "want": request.want, **request_parameters(request)}
 
     def _claimed(self, rows: Rows) -> tuple[list[Claim], dict[Claim, Exception]]:
         """Return the claims of *rows*, and the errors of those whose payload can't be decoded."""
@@ -296,17 +349,6 @@ class DispatcherStore:
                 broken[claim] = error
         return claims, broken
 
-
-class HeartbeatStore:
-    """The database operations of the heartbeat."""
-
-    def __init__(self, connection: PrivateConnection, worker: str, lease: timedelta, limit: float) -> None:
-        self._connection = connection
-        self._worker = worker
-        self._lease = lease
-        self._limit = limit
-        self._refusals = Refusals("held any longer")
-
     def renew(self, claims: Sequence[Claim]) -> Sequence[datetime | None]:
         """Renew the leases of *claims*, which must be sorted by id, and return their new ends; ``None`` if not
         renewed.
@@ -321,26 +363,19 @@ class HeartbeatStore:
         ends = dict(renewed)
         return [ends.get(claim) for claim in claims]
 
-    def held(self, claims: Sequence[Claim]) -> Sequence[bool]:
+    def still_held(self, claims: Sequence[Claim]) -> Sequence[bool]:
         """Return for each of *claims* whether it still holds its job, as far as other transactions have committed."""
         held = {
-            n - 1 for (n,) in self._connection.rows(STILL_HELD, claim_columns(self._worker, claims), limit=self._limit)
+            n - 1
+            for (n,) in self._connection.rows(STILL_HELD, claim_parameters(self._worker, claims), limit=self._limit)
         }
         return [place in held for place in range(len(claims))]
 
     def _renewed(self, claims: Sequence[Claim]) -> list[tuple[Claim, datetime]]:
-        parameters = {"lease": self._lease, **claim_columns(self._worker, claims)}
+        parameters = {"lease": self._lease, **claim_parameters(self._worker, claims)}
         return [(claims[n - 1], until) for n, until in self._connection.rows(RENEW, parameters, limit=self._limit)]
 
-
-class ReaperStore:
-    """The database operation of the reaper."""
-
-    def __init__(self, transactions: Transactions) -> None:
-        self._transactions = transactions
-        self._refusals = Refusals("requeued")
-
-    def reap(self, guards: dict[str, int], batch: int) -> Sequence[Reaped]:
+    def reap(self, guards: dict[str, int], batch: int) -> Sequence[ReapedJob]:
         """Requeue up to *batch* jobs whose lease has expired."""
         parameters = {"batch": batch, "guard_topic": list(guards), "guard_limit": list(guards.values())}
         try:
@@ -353,15 +388,14 @@ class ReaperStore:
                 ids, lambda job_id: self._rows(REAP_ONE, {"job_id": job_id, **parameters}), batch
             )
         return [
-            Reaped(id_, topic, attempts, JobState(state), held_by) for id_, topic, attempts, state, held_by in answer
+            ReapedJob(id_, topic, attempts, JobState(state), held_by) for id_, topic, attempts, state, held_by in answer
         ]
 
     def _rows(self, statement: Executable, parameters: Parameters) -> Rows:
-        with self._transactions() as connection:
-            return connection.execute(statement, parameters).all()
+        return self._connection.rows(statement, parameters, limit=self._limit)
 
 
-def settlement_columns(settlements: Sequence[Settlement]) -> Parameters:
+def settlement_parameters(settlements: Sequence[Settlement]) -> Parameters:
     """Return *settlements* as the parameters of `exchange.settle`.
 
     Plain successes at the end are left out of most arrays, so they should come last.
@@ -381,7 +415,7 @@ def settlement_columns(settlements: Sequence[Settlement]) -> Parameters:
     }
 
 
-def request_columns(request: Request) -> Parameters:
+def request_parameters(request: ClaimRequest) -> Parameters:
     """Return *request* as the parameters of `exchange.claim`."""
     priorities, topics, limits, skips, afters = zip(*request.branches, strict=True)
     marked = any(afters)
@@ -397,7 +431,7 @@ def request_columns(request: Request) -> Parameters:
     }
 
 
-def claim_columns(worker: str, claims: Sequence[Claim]) -> Parameters:
+def claim_parameters(worker: str, claims: Sequence[Claim]) -> Parameters:
     """Return *claims* as the parameters that identify them in statements."""
     return {
         "worker": worker,

@@ -39,9 +39,15 @@ from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
 from sqlalchemy_brooq.worker.events import claim_fields
-from sqlalchemy_brooq.worker.port import RETRY_HELD, Settlement
 from sqlalchemy_brooq.worker.results import Results
-from sqlalchemy_brooq.worker.store import FATES, SETTLE, claim_columns, settlement_columns
+from sqlalchemy_brooq.worker.store import (
+    CLAIM_STATUSES,
+    LOCKED_RETRY_DELAY,
+    SETTLE,
+    Settlement,
+    claim_parameters,
+    settlement_parameters,
+)
 
 # Passes a session to transactional handlers and callbacks, and prevents that they end its transaction.
 #
@@ -306,7 +312,7 @@ class TransactionRunner:
                 return  # the watchdog was faster: closing the session rolls it back
             sealing.outcome = Outcome(Event.DONE, result=text)
             while (written := self._fence(attempt, loan, sealing.outcome)) is None:
-                time.sleep(RETRY_HELD)
+                time.sleep(LOCKED_RETRY_DELAY)
             if written:
                 sealing.commit(loan)
 
@@ -355,7 +361,7 @@ class TransactionRunner:
                     return
                 outcome = sealing.outcome = Outcome(Event.DONE, result=text)
                 while (written := await _spawn(session, self._fence, attempt, loan, outcome)) is None:  # noqa: ASYNC110 - a row's lock has no event
-                    await asyncio.sleep(RETRY_HELD)
+                    await asyncio.sleep(LOCKED_RETRY_DELAY)
                 if written:
                     await _spawn(session, sealing.commit, loan)
 
@@ -429,7 +435,7 @@ class TransactionRunner:
         if self._write(claim, connection, outcome):
             attempt.mark_unconfirmed(outcome)
             return True
-        fate = connection.execute(FATES, claim_columns(self._tracker.worker, [claim])).first()
+        fate = connection.execute(CLAIM_STATUSES, claim_parameters(self._tracker.worker, [claim])).first()
         if fate is None or not fate.held:
             return False
         if time.monotonic() >= attempt.lease_end:
@@ -441,7 +447,7 @@ class TransactionRunner:
 
     def _write(self, claim: Claim, connection: Connection, outcome: Outcome) -> bool:
         """Write *outcome*, and without its result if the database refuses that. Returns whether the row was updated."""
-        parameters = {"worker": self._tracker.worker, **settlement_columns([Settlement(claim, outcome)])}
+        parameters = {"worker": self._tracker.worker, **settlement_parameters([Settlement(claim, outcome)])}
         if outcome.result is None:
             return not connection.execute(SETTLE, parameters).scalar_one()
         try:

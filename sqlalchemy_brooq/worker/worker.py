@@ -14,30 +14,36 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from sqlalchemy import Engine
+
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.db.connection import short_transaction
-from sqlalchemy_brooq.db.engines import Sources
+from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks
+from sqlalchemy_brooq.util.compat import json_deserializer
 from sqlalchemy_brooq.util.durations import pluralize
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
-from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.leases import IDLE, ROUNDS, Heartbeat, Reaper, Watchdog, guards_of
+from sqlalchemy_brooq.worker.leases import IDLE, ROUNDS, Heartbeat, Reaper, Watchdog
 from sqlalchemy_brooq.worker.listener import WAIT, Listener
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
 from sqlalchemy_brooq.worker.retention import Retention, RetentionStore, lifetimes
 from sqlalchemy_brooq.worker.runner import Around, Runner
 from sqlalchemy_brooq.worker.sampler import Sampler, SamplerStore
 from sqlalchemy_brooq.worker.service import Loop, LoopHealth
-from sqlalchemy_brooq.worker.store import STATEMENT, DispatcherStore, HeartbeatStore, ReaperStore, WorkerConnections
-from sqlalchemy_brooq.worker.turns import RoundRobin
+from sqlalchemy_brooq.worker.store import (
+    STATEMENT,
+    JobStore,
+    WorkerConnections,
+)
 
 # What a worker needs to know: its connections and sessions, the settings, and the handlers.
 
@@ -46,7 +52,8 @@ from sqlalchemy_brooq.worker.turns import RoundRobin
 class Setup:
     """The arguments of a worker."""
 
-    sources: Sources
+    database: Database
+    engine: Engine
     config: Config
     """The queue's settings."""
     handlers: Mapping[str, Handler]
@@ -70,7 +77,7 @@ class Setup:
 # It starts no thread, and connects to no database.
 
 
-PUMP: Final = "pump"
+PUMP: Final = "dispatcher"
 OVERLAP: Final = 100
 """The capacity from which on a worker has two pumps. With fewer jobs, two pumps would only make smaller batches."""
 SAMPLING: Final = 60.0
@@ -86,7 +93,7 @@ class Assembly:
         config = setup.config
         self._lease = config.lease.total_seconds()
         self.lines = WorkerConnections(
-            setup.sources.engine,
+            setup.engine,
             pumps=2 if setup.capacity >= OVERLAP else 1,
             lease=self._lease,
             plain=config.wakeup == "poll",
@@ -102,15 +109,15 @@ class Assembly:
 
     def _executor(self) -> Executor:
         setup, config = self._setup, self._setup.config
-        runner = Runner(self._tracker, setup.sources, setup.around)
+        runner = Runner(self._tracker, setup.database.sources(setup.engine), setup.around)
         return Executor(self._tracker, runner, HandlerLoop(setup.loop), config.workers, config.prefetch)
 
-    def _crew(self) -> Crew:
+    def _crew(self) -> DispatcherGroup:
         handlers = self._setup.handlers
         turns = RoundRobin(handlers) if handlers else None
         poll_interval = self._setup.config.poll_interval.total_seconds()
         demand = ClaimPlanner(turns, self._setup.capacity, self.executor.free, poll_interval)
-        return Crew(handlers, demand, self._tracker, self.executor.submit, self._lease)
+        return DispatcherGroup(handlers, demand, self._tracker, self.executor.submit, self._lease)
 
     # -- what wakes the loops
 
@@ -130,35 +137,35 @@ class Assembly:
         yield self._heartbeat()
         yield self._reaper()
         yield from self._retention()
-        yield Loop("sampler", self.sampler.round, period=SAMPLING)
+        yield Loop("sampler", self.sampler.run_once, period=SAMPLING)
         yield from self._listener()
         yield from self._pumps()  # the last ones: if another loop can't start, no job was claimed
 
     def _watchdog(self) -> Loop:
         config = self._setup.config
         watchdog = Watchdog(self._tracker, self.executor.running, self.lines.all, config.watchdog_grace, config.lease)
-        return Loop("watchdog", watchdog.round, period=IDLE)
+        return Loop("watchdog", watchdog.run_once, period=IDLE)
 
     def _heartbeat(self) -> Loop:
         lease, limit = self._setup.config.lease, max(self._lease / ROUNDS, STATEMENT[0])
-        store = HeartbeatStore(self.lines.heartbeat, self._tracker.worker, lease, limit)
+        store = JobStore(self.lines.heartbeat, self._tracker.worker, lease, limit)
         heartbeat = Heartbeat(store, self._tracker, lease)
-        return Loop("heartbeat", heartbeat.round, period=self._lease / ROUNDS)
+        return Loop("heartbeat", heartbeat.run_once, period=self._lease / ROUNDS)
 
     def _reaper(self) -> Loop:
         period = self._setup.config.reaper_period.total_seconds()
-        store = ReaperStore(self.lines.reaping)
-        reaper = Reaper(store, self._tracker.reporter, guards_of(self._setup.handlers), period)
-        return Loop("reaper", reaper.round, period=period)
+        store = JobStore(self.lines.reaper, self._tracker.worker, self._setup.config.lease, self.lines.limit)
+        reaper = Reaper(store, self._tracker.reporter, self._setup.handlers, period)
+        return Loop("reaper", reaper.run_once, period=period)
 
     def _pumps(self) -> Iterator[Loop]:
-        config, deserializer = self._setup.config, self._setup.sources.deserializer
+        config, deserializer = self._setup.config, json_deserializer(self._setup.engine.dialect)
         period = config.poll_interval.total_seconds() * 1.5
         for number, connection in enumerate(self.lines.pumps):
-            store = DispatcherStore(connection, self._tracker.worker, config.lease, self.lines.limit, deserializer)
+            store = JobStore(connection, self._tracker.worker, config.lease, self.lines.limit, deserializer)
             pump = Dispatcher(number, store, self.crew)
             name = f"{PUMP}-{number + 1}" if number else PUMP
-            yield Loop(name, pump.round, period=period)
+            yield Loop(name, pump.run_once, period=period)
 
     def _retention(self) -> Iterator[Loop]:
         """Yield the loop that deletes old rows; nothing if all jobs are kept forever."""
@@ -170,13 +177,13 @@ class Assembly:
         if ports:
             period = config.retention_period.total_seconds()
             retention = Retention(ports, metrics.deleted, period)
-            yield Loop("retention", retention.round, period=period + SAMPLING)
+            yield Loop("retention", retention.run_once, period=period + SAMPLING)
 
     def _listener(self) -> Iterator[Loop]:
         """Yield the loop that listens for notifications; nothing if the worker only polls, or has no handlers."""
         if self._setup.config.wakeup == "listen" and self._setup.handlers:
             listener = Listener(self.lines, self._setup.handlers, self._tracker.worker, self.hint, self.look_at_leases)
-            yield Loop("listener", listener.round, period=WAIT, recover=listener.recover)
+            yield Loop("listener", listener.run_once, period=WAIT, recover=listener.recover)
 
 
 OBEY: Final = 2.0
@@ -237,7 +244,19 @@ class Worker:
         setup: The settings, handlers and connections.
     """
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(
+        self,
+        database: Database,
+        config: Config,
+        handlers: Mapping[str, Handler],
+        metrics: Metrics,
+        *,
+        loop: asyncio.AbstractEventLoop | None = None,
+        around: Around | None = None,
+        callbacks: Callbacks | None = None,
+    ) -> None:
+        engine = database.worker_engine(plain=config.wakeup == "poll")
+        setup = Setup(database, engine, config, handlers, metrics, loop, around, callbacks or {})
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._setup = setup
         self._hooks = Hooks(setup.callbacks, setup.metrics.event_dropped)
@@ -259,7 +278,7 @@ class Worker:
             sqlalchemy.exc.DBAPIError: The database can't be reached.
         """
         try:
-            with short_transaction(self._setup.sources.engine) as connection:
+            with short_transaction(self._setup.engine) as connection:
                 schema.check_schema(connection)
             self._hooks.start()
             self._executor.start()
@@ -347,7 +366,7 @@ class Worker:
         If the answer of the last claim was lost, its jobs are requeued here.
         """
         until = time.monotonic() + FLUSH
-        self._loops["pump"].wake()
+        self._loops["dispatcher"].wake()
         while not self._crew.is_finished() and time.monotonic() < until:
             self._requeue_waiting()  # the answer to the last claim may have come late
             time.sleep(LOOK)

@@ -10,8 +10,8 @@ from sqlalchemy import Connection, Engine, text
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.sql import claim as claim_sql
-from sqlalchemy_brooq.worker.store import request_columns
-from sqlalchemy_brooq.worker.turns import RoundRobin
+from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.store import request_parameters
 from tests.support.plans import PLANS, Plan, explained
 
 FIFTY: Final = [f"served-{n}" for n in range(50)]
@@ -34,7 +34,7 @@ def add(
 
 
 def picked(connection: Connection, topics: list[str], want: int, mode: str) -> Plan:
-    parameters: dict[str, Any] = {"want": want, **request_columns(RoundRobin(topics).request(want))}
+    parameters: dict[str, Any] = {"want": want, **request_parameters(RoundRobin(topics).request(want))}
     return explained(connection, claim_sql.picking(), parameters, mode)
 
 
@@ -105,8 +105,8 @@ def test_a_claim_goes_on_behind_a_mark(history: Connection) -> None:
     ids = history.scalars(text("SELECT id FROM job WHERE topic = 'served-0' ORDER BY id")).all()
     turns = RoundRobin(["served-0"])
     request = turns.request(1)
-    turns.learn(request, [Claim(ids[90_000], "served-0", None, 1, 0, 0, moment, moment, moment, "w", moment)])
-    parameters: dict[str, Any] = {"want": 1, **request_columns(turns.request(1, from_left=False))}
+    turns.record(request, [Claim(ids[90_000], "served-0", None, 1, 0, 0, moment, moment, moment, "w", moment)])
+    parameters: dict[str, Any] = {"want": 1, **request_parameters(turns.request(1, from_start=False))}
     history.execute(text("UPDATE job SET state = 'done' WHERE topic = 'served-0' AND id < :id"), {"id": ids[90_000]})
     for mode in PLANS:
         plan = explained(history, claim_sql.picking(), parameters, mode)

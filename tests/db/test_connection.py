@@ -125,7 +125,7 @@ def test_a_server_that_refuses_for_good_is_not_waited_for(database_url: URL) -> 
 def test_a_lease_is_not_lost_to_the_time_that_connecting_took(engine: Engine, make_queue: MakeQueue) -> None:
     @event.listens_for(engine, "do_connect")
     def dawdle(*_: object) -> None:
-        if threading.current_thread().name in {"brooq-pump", "brooq-heartbeat"}:
+        if threading.current_thread().name in {"brooq-dispatcher", "brooq-heartbeat"}:
             time.sleep(2.2)
 
     (job_id,) = add_jobs(engine, brooq.Job("t"))

@@ -11,8 +11,7 @@ from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import TERMINAL, JobState, Outcome
-from sqlalchemy_brooq.worker.port import ClaimStatus, Settlement
-from sqlalchemy_brooq.worker.store import ReaperStore
+from sqlalchemy_brooq.worker.store import ClaimStatus, Settlement
 from tests.protocol.choices import (
     CHOICES,
     LEASES,
@@ -36,7 +35,6 @@ from tests.protocol.workers import (
     Bare,
     Pilot,
 )
-from tests.support.queues import transactions_on
 
 
 class Statements(Surroundings):
@@ -64,20 +62,22 @@ class Statements(Surroundings):
         request = bare.turns.request(want) if want else None
         with bare.wire.losing(fault):
             try:
-                answer = bare.store.exchange(settlements, request)
+                answer = bare.store.settle_and_claim(settlements, request)
             except AnswerLost:
                 self.answer_lost(bare.wire, fault, ends, bare.name)
                 return
         claims = list(answer.claims)
         if request is not None:
-            bare.turns.learn(request, claims)
+            bare.turns.record(request, claims)
         moves = self.expect(ends=ends, claimer=bare.name)
         check_choice([move.old for move in moves[Kind.CLAIM]], ready, want)
         check_answer(claims, moves[Kind.CLAIM], bare.name)
         self.claims += claims
         unwritten = [settlements[place].claim for place in answer.unwritten]
         assert {claim.id for claim, _ in settlements if claim not in unwritten} == ends.keys()
-        assert bare.store.fates(unwritten) == [fate(claim, scene, self.scene, bare.name) for claim in unwritten]
+        assert bare.store.claim_statuses(unwritten) == [
+            fate(claim, scene, self.scene, bare.name) for claim in unwritten
+        ]
 
     def chosen(self, bare: Bare, choices: Iterable[tuple[Which, int, Any]]) -> list[tuple[Claim, Any]]:
         """Return different claims, each with what was chosen for it, in the order in which rows are locked."""
@@ -115,7 +115,7 @@ class Statements(Surroundings):
 
         answer = bare.beat.renew(claims)
 
-        assert bare.beat.held(claims) == held
+        assert bare.beat.still_held(claims) == held
         moves = self.expect(renewal={claim.id for claim, is_due in zip(claims, due, strict=True) if is_due})
         until = {move.id: move.new.locked_until for move in moves[Kind.RENEWAL]}
         assert answer == [until[claim.id] if is_due else None for claim, is_due in zip(claims, due, strict=True)]
@@ -146,7 +146,7 @@ class Statements(Surroundings):
             self.check_reaped(None, expired, pilot.guards)
             return
         expired, guards = self.expired()[:batch], GUARD if guarded else {}
-        jobs = ReaperStore(transactions_on(self.stage.engine)).reap(guards, batch)
+        jobs = self.bares[0].store.reap(guards, batch)
         self.check_reaped({job.id: job.state for job in jobs}, expired, guards)
 
     def expired(self) -> list[Row]:

@@ -14,15 +14,14 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.engines import Sources
+from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.states import Event, JobState, Outcome
 from sqlalchemy_brooq.worker import worker as engines
 from sqlalchemy_brooq.worker.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.store import DispatcherStore, HeartbeatStore
-from sqlalchemy_brooq.worker.turns import RoundRobin
-from sqlalchemy_brooq.worker.worker import Setup
+from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.store import JobStore
 from tests.protocol.moves import Key, Move, key_of
 from tests.protocol.wires import AnswerLost, Fault, Wire
 
@@ -144,9 +143,9 @@ class Pilot:
         self.chained_key: str | None = None
         """The key of the second job that a handler chains."""
         self._stage = stage
-        sources = Sources(stage.engine, stage.session, None)
+        database = Database(stage.engine, stage.session)
         handlers = {topic: self._handler(topic) for topic in topics}
-        self.worker = engines.Worker(Setup(sources, CONFIG, handlers, stage.metrics))
+        self.worker = engines.Worker(database, CONFIG, handlers, stage.metrics)
 
     @property
     def name(self) -> str:
@@ -196,7 +195,7 @@ class Pilot:
             for key, outcome in outcomes.items():
                 self.doubted[key].add(outcome.state)
         with wire.losing(fault, after):
-            answered = self.round("pump")
+            answered = self.round("dispatcher")
         for key in zip(wire.lost.get("outcome_id", ()), wire.lost.get("outcome_claimed_at", ()), strict=True):
             self.tried[key].add(outcomes[key].state)
         if "want" in wire.lost:
@@ -275,6 +274,6 @@ class Bare:
     def __init__(self, stage: Stage, name: str) -> None:
         self.name = name
         self.wire = stage.wire(stage.engine)
-        self.store = DispatcherStore(self.wire, name, LEASE, 10.0)
-        self.beat = HeartbeatStore(self.wire, name, LEASE, 10.0)
+        self.store = JobStore(self.wire, name, LEASE, 10.0)
+        self.beat = JobStore(self.wire, name, LEASE, 10.0)
         self.turns = RoundRobin(TOPICS)

@@ -16,7 +16,7 @@ from sqlalchemy_brooq.telemetry.server import HealthServer
 from sqlalchemy_brooq.worker.service import LoopHealth
 from sqlalchemy_brooq.worker.worker import Health
 
-WELL = LoopHealth("pump", alive=True, failures=0, age=0.25, healthy=True)
+WELL = LoopHealth("dispatcher", alive=True, failures=0, age=0.25, healthy=True)
 HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, loops=(WELL,), busy=2)
 
 

@@ -11,8 +11,8 @@ from sqlalchemy import Engine
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
-from sqlalchemy_brooq.worker.store import DispatcherStore, HeartbeatStore
-from sqlalchemy_brooq.worker.turns import RoundRobin
+from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.store import JobStore
 
 LEASE: Final = timedelta(seconds=30)
 
@@ -26,16 +26,10 @@ def private(engine: Engine) -> Iterator[PrivateConnection]:
 
 
 @pytest.fixture
-def store(private: PrivateConnection) -> DispatcherStore:
+def store(private: PrivateConnection) -> JobStore:
     """The pump's statements, as the worker ``w1``."""
-    return DispatcherStore(private, "w1", LEASE, 10.0)
+    return JobStore(private, "w1", LEASE, 10.0)
 
 
-@pytest.fixture
-def heart(private: PrivateConnection) -> HeartbeatStore:
-    """The heartbeat's statements, of the same worker."""
-    return HeartbeatStore(private, "w1", LEASE, 10.0)
-
-
-def claim(store: DispatcherStore, want: int = 10, topics: str = "t") -> list[Claim]:
-    return list(store.exchange((), RoundRobin(topics.split()).request(want)).claims)
+def claim(store: JobStore, want: int = 10, topics: str = "t") -> list[Claim]:
+    return list(store.settle_and_claim((), RoundRobin(topics.split()).request(want)).claims)

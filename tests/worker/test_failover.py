@@ -207,7 +207,7 @@ class Working(QueueHarness):
         """In how many rounds in a row the pump has failed."""
         health = self.queue.health()
         assert health is not None
-        return next(loop.failures for loop in health.loops if loop.name == "pump")
+        return next(loop.failures for loop in health.loops if loop.name == "dispatcher")
 
 
 def count(engine: Engine, query: str) -> int:

@@ -120,7 +120,7 @@ def test_an_async_engine_with_pooled_connections_is_not_shared_either(
 ) -> None:
     asyncs = create_async_engine(async_engine_url)
     queue = make_queue(asyncs)
-    inherited = queue._plain_source()
+    inherited = queue.worker_engine()
     with inherited.connect() as connection:
         pooled = connection.scalar(text("SELECT pg_backend_pid()"))
 

@@ -71,7 +71,7 @@ def test_a_healthy_worker_answers_200_with_its_loops_and_leases(served: StandIn)
         "slots": 4,
         "busy": 2,
         "hung": 0,
-        "loops": {"pump": {"healthy": True, "alive": True, "failures": 0, "age_seconds": 0.25}},
+        "loops": {"dispatcher": {"healthy": True, "alive": True, "failures": 0, "age_seconds": 0.25}},
     }
 
 

@@ -163,7 +163,7 @@ def test_an_outcome_whose_row_is_held_is_written_once_the_holder_lets_go(engine:
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": job_id})
         recorder.leave.set()
         assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
-        await_statements(queue._plain_source(), "outcome_id")  # the pump's tries
+        await_statements(queue.worker_engine(), "outcome_id")  # the pump's tries
         assert job_row(engine, job_id)["state"] == "processing"
 
     eventually(all_settled(engine))

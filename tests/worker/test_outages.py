@@ -257,7 +257,7 @@ def test_an_outcome_whose_answer_was_lost_is_counted_as_written(engine: Engine, 
 
 def lose_next_answer(queue: brooq.Queue, meanwhile: Callable[[], None] = lambda: None) -> None:
     """Let the next statement of the pump's that changes a row commit, and its answer be lost on the way."""
-    source = queue._plain_source()
+    source = queue.worker_engine()
 
     def lose(connection: object, cursor: object, statement: str, *_: object) -> None:
         if "claimed AS" in statement or "settled AS" in statement:

@@ -22,11 +22,10 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import planner as demands
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
-from sqlalchemy_brooq.worker.dispatcher import Crew, Dispatcher
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.planner import FROM_LEFT, ClaimPlanner
-from sqlalchemy_brooq.worker.port import ClaimStatus, Exchanged, Reaped
-from sqlalchemy_brooq.worker.turns import Request, RoundRobin
+from sqlalchemy_brooq.worker.planner import FROM_LEFT, ClaimPlanner, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.store import ClaimStatus, DispatchResult, ReapedJob
 from tests.support.queues import MakeQueue, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -62,7 +61,7 @@ def test_two_pumps_run_each_job_once_and_never_more_at_a_time_than_there_are_slo
     queue.start()
     health = queue.health()
     assert health is not None
-    assert {"pump", "pump-2"} <= {loop.name for loop in health.loops}
+    assert {"dispatcher", "dispatcher-2"} <= {loop.name for loop in health.loops}
 
     eventually(all_settled(engine))
     assert count_by_state(engine) == {"done": 6000}
@@ -78,7 +77,7 @@ def test_few_slots_have_one_pump(engine: Engine, make_queue: MakeQueue) -> None:
 
     health = queue.health()
     assert health is not None
-    assert [loop.name for loop in health.loops if loop.name.startswith("pump")] == ["pump"]
+    assert [loop.name for loop in health.loops if loop.name.startswith("dispatcher")] == ["dispatcher"]
 
 
 def test_a_plain_handler_s_thread_runs_on_with_the_next_job(engine: Engine, make_queue: MakeQueue) -> None:
@@ -111,23 +110,23 @@ class Wire:
         self.asked = 0
         self.searched = 0
 
-    def exchange(self, _: object, request: Request | None) -> Exchanged:
+    def settle_and_claim(self, _: object, request: ClaimRequest | None) -> DispatchResult:
         self.asked += request is not None
-        return Exchanged((), [], {})
+        return DispatchResult((), [], {})
 
-    def fates(self, _: object) -> list[ClaimStatus]:
+    def claim_statuses(self, _: object) -> list[ClaimStatus]:
         return []
 
-    def release(self, _: object) -> list[Reaped]:
+    def release(self, _: object) -> list[ReapedJob]:
         self.searched += 1
         return []
 
 
-def in_doubt() -> tuple[Crew, Wire, Dispatcher, Request]:
+def in_doubt() -> tuple[DispatcherGroup, Wire, Dispatcher, ClaimRequest]:
     """Return a pump that has a claim to search for, and what the other pump has asked for and has no answer to."""
     demand = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
-    crew = Crew({}, demand, tracker, lambda _: None, 30.0)
+    crew = DispatcherGroup({}, demand, tracker, lambda _: None, 30.0)
     wire = Wire()
     pump = Dispatcher(0, wire, crew)
     of_the_other = take(demand, time.monotonic())
@@ -140,24 +139,24 @@ def test_no_claim_begins_while_a_search_waits_for_the_other_pump_s_and_afterward
     demand = crew.demand
 
     demand.hint()
-    assert pump.round() > 0  # it does not spin
+    assert pump.run_once() > 0  # it does not spin
     assert (wire.asked, wire.searched) == (0, 0)
 
     demand.done(of_the_other, [], time.monotonic(), time.monotonic())
     demand.look_now()
-    pump.round()
+    pump.run_once()
     assert (wire.asked, wire.searched) == (1, 1)
 
 
 def test_a_search_that_is_given_up_before_its_turn_comes_stops_no_claim() -> None:
     crew, wire, pump, of_the_other = in_doubt()
     demand = crew.demand
-    pump.round()
+    pump.run_once()
     crew.doubts.raise_at(time.monotonic() - crew.lease)  # as after a while
 
     demand.done(of_the_other, [], time.monotonic(), time.monotonic())
     demand.look_now()
-    pump.round()
+    pump.run_once()
     assert (wire.asked, wire.searched) == (1, 0)
 
 
@@ -165,13 +164,13 @@ def test_a_worker_that_stops_searches_once_more_before_it_ends() -> None:
     """The server may have committed the claim since the last search, and the next one is due in seconds."""
     crew, wire, pump, of_the_other = in_doubt()
     crew.demand.done(of_the_other, [], time.monotonic(), time.monotonic())
-    pump.round()
+    pump.run_once()
     assert wire.searched == 1
 
     crew.stop_claiming()
 
     assert not crew.is_finished()
-    pump.round()
+    pump.run_once()
     assert wire.searched == 2
     assert crew.is_finished()
 
@@ -258,11 +257,11 @@ def test_a_wake_up_lets_the_next_claim_begin_at_the_left() -> None:
     began = time.monotonic()
     answer_in_full(demand, began)
     later = take(demand, began + 0.1)
-    assert not later.from_left
+    assert not later.from_start
     demand.done(later, [claim(n) for n in range(later.want)], began + 0.1, began + 0.1)
 
     demand.hint()
-    assert take(demand, began + 0.3).from_left
+    assert take(demand, began + 0.3).from_start
 
 
 def test_a_short_answer_lets_the_next_claim_begin_at_the_left() -> None:
@@ -270,10 +269,10 @@ def test_a_short_answer_lets_the_next_claim_begin_at_the_left() -> None:
     began = time.monotonic()
     answer_in_full(demand, began)
     request = take(demand, began + 0.1)
-    assert not request.from_left
+    assert not request.from_start
     demand.done(request, [claim(0)], began + 0.1, began + 0.1)
 
-    assert take(demand, began + 2).from_left
+    assert take(demand, began + 2).from_start
 
 
 def test_a_claim_begins_at_the_left_once_a_second() -> None:
@@ -284,7 +283,7 @@ def test_a_claim_begins_at_the_left_once_a_second() -> None:
     for tenth in range(1, 31):
         request = take(demand, began + tenth / 10)
         demand.done(request, [claim(n) for n in range(request.want)], began + tenth / 10, began + tenth / 10 + 0.01)
-        lefts.append(request.from_left)
+        lefts.append(request.from_start)
 
     assert lefts.count(True) == 3
 
@@ -299,7 +298,7 @@ def test_slots_that_are_spoken_for_are_not_asked_for_again() -> None:
     assert take(demand, 3.0).want == 8
 
 
-def take(demand: ClaimPlanner, now: float) -> Request:
+def take(demand: ClaimPlanner, now: float) -> ClaimRequest:
     request = demand.take(now)
     assert request is not None
     return request
@@ -315,7 +314,7 @@ def test_where_the_left_is_quick_each_claim_begins_there() -> None:
     began = time.monotonic()
     answer_in_full(demand, began, took=0.001)
 
-    assert take(demand, began + 0.1).from_left
+    assert take(demand, began + 0.1).from_start
 
 
 def claim(number: int) -> Claim:

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.port import BATCH
+from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE
 from tests.support.handlers import outlive_lease
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -43,7 +43,7 @@ def test_a_job_that_can_not_be_claimed_stops_no_other(
 
 @pytest.mark.slow
 def test_many_that_can_not_be_claimed_stop_no_other_either(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(BATCH + 1)), brooq.Job("t"))
+    add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(MAX_BATCH_SIZE + 1)), brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text(CONSTRAINT))
     queue = make_queue(engine)
@@ -51,7 +51,7 @@ def test_many_that_can_not_be_claimed_stop_no_other_either(engine: Engine, make_
 
     queue.start()
 
-    eventually(lambda: count_by_state(engine) == {"done": 1, "pending": BATCH + 1})
+    eventually(lambda: count_by_state(engine) == {"done": 1, "pending": MAX_BATCH_SIZE + 1})
 
 
 def test_an_expired_lease_that_can_not_be_taken_back_stops_no_other(engine: Engine, make_queue: MakeQueue) -> None:

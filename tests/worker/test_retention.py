@@ -53,7 +53,7 @@ def test_old_terminal_rows_go_and_active_ones_stay_however_old(engine: Engine) -
         old_jobs(engine, state, 25, days=700)
     deleted: Counter[str] = Counter()
 
-    retention(engine, deleted=deleted).round()
+    retention(engine, deleted=deleted).run_once()
 
     assert count_by_state(engine) == {"pending": 25, "processing": 25, "failed": 25}
     assert deleted == {"t": 75}
@@ -62,7 +62,7 @@ def test_old_terminal_rows_go_and_active_ones_stay_however_old(engine: Engine) -
 def test_young_rows_stay(engine: Engine) -> None:
     old_jobs(engine, "done", 5, days=29)
 
-    retention(engine).round()
+    retention(engine).run_once()
 
     assert count_by_state(engine) == {"done": 5}
 
@@ -79,12 +79,12 @@ def test_a_replay_stays_as_long_as_its_original_so_that_it_is_replayed_only_once
         [RetentionStore(transactions_on(engine), {JobState.DONE}, TTL, 10)], lambda topic, number: None, 60.0
     )
 
-    done_ones.round()
+    done_ones.run_once()
 
     with engine.begin() as connection:
         assert api.replay(connection, original) == (replay.id, False)
-    retention(engine).round()
-    retention(engine).round()
+    retention(engine).run_once()
+    retention(engine).run_once()
     assert count_by_state(engine) == {}
 
 
@@ -97,7 +97,7 @@ def test_a_meta_that_plain_sql_has_written_stops_nothing(engine: Engine) -> None
                 text("UPDATE job SET meta = CAST(:meta AS jsonb) WHERE id = :id"), {"meta": meta, "id": job_id}
             )
 
-    retention(engine).round()
+    retention(engine).run_once()
 
     assert count_by_state(engine) == {}
 
@@ -111,7 +111,7 @@ def test_a_moment_that_python_does_not_have_stops_nothing(database_url: URL, eng
         connection.execute(text("INSERT INTO ref SELECT :id WHERE :held"), {"id": first, "held": held})
     american = create_engine(database_url, connect_args={"options": "-c timezone=America/New_York"})
 
-    retention(american).round()
+    retention(american).run_once()
 
     american.dispose()
     assert count_by_state(engine) == ({"done": 1} if held else {})
@@ -125,7 +125,7 @@ def test_one_row_that_a_foreign_key_holds_stops_nothing_else(engine: Engine, cap
     deleted: Counter[str] = Counter()
     sweeper = retention(engine, deleted=deleted)
 
-    sweeper.round()
+    sweeper.run_once()
 
     with engine.connect() as connection:
         assert connection.execute(text("SELECT id FROM job")).scalars().all() == [ids[0]]
@@ -135,7 +135,7 @@ def test_one_row_that_a_foreign_key_holds_stops_nothing_else(engine: Engine, cap
     assert "ref_to_job" in warnings[0]
     assert str(ids[0]) in warnings[0]
     caplog.clear()
-    sweeper.round()
+    sweeper.run_once()
     assert not caplog.records  # said once
 
 
@@ -152,8 +152,8 @@ def test_more_held_rows_than_any_batch_end_the_round_all_the_same(
     sweeper = Retention(
         [RetentionStore(partial(own.transaction, limit=10.0), TERMINAL, TTL, 20)], lambda topic, count: None, 60.0
     )
-    sweeper.round()
-    sweeper.round()
+    sweeper.run_once()
+    sweeper.run_once()
 
     assert count_by_state(engine) == {"done": 250}
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
@@ -173,7 +173,7 @@ def test_rows_that_a_trigger_keeps_stop_nothing_else(engine: Engine, caplog: pyt
             )
         )
 
-    retention(engine, batch=8).round()
+    retention(engine, batch=8).run_once()
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[:20])
@@ -190,7 +190,7 @@ def test_a_row_whose_reference_somebody_holds_is_left_soon(engine: Engine) -> No
     with engine.begin() as consumer:
         consumer.execute(text("UPDATE ref SET job_id = job_id WHERE job_id = :id"), {"id": ids[2]})
         consumer.execute(text("SELECT 1 FROM ref WHERE job_id = :id FOR UPDATE"), {"id": ids[2]})
-        retention(engine).round()
+        retention(engine).run_once()
         with engine.connect() as connection:
             assert connection.execute(text("SELECT id FROM job")).scalars().all() == [ids[2]]
 
@@ -201,7 +201,7 @@ def test_a_whole_batch_of_held_rows_does_not_hide_the_others(engine: Engine) -> 
         connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
         connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:25]})
 
-    retention(engine, batch=10).round()
+    retention(engine, batch=10).run_once()
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[:25])
@@ -213,9 +213,9 @@ def test_a_row_that_somebody_holds_is_left_for_the_next_round(engine: Engine) ->
 
     with engine.begin() as connection:
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": ids[2]})
-        sweeper.round()
+        sweeper.run_once()
     assert count_by_state(engine) == {"dead": 1}
-    sweeper.round()
+    sweeper.run_once()
 
     assert count_by_state(engine) == {}
 
@@ -266,7 +266,7 @@ def test_no_batch_reads_again_what_the_one_before_has_read(engine: Engine) -> No
             begins.append(parameters["after_id"])
 
     event.listen(engine, "before_cursor_execute", note)
-    retention(engine, batch=5).round()
+    retention(engine, batch=5).run_once()
 
     assert begins == [FIRST["after_id"], ids[4], ids[9]]
 
@@ -311,7 +311,7 @@ def test_a_long_round_says_how_far_it_has_come_and_what_is_left(caplog: pytest.L
         def purge(self, _: object) -> Batch:
             return Batch(["t"] * 10, FIRST)
 
-    Retention([Endless()], lambda topic, count: None, 60.0, lambda: float(next(seconds))).round()  # type: ignore[list-item]
+    Retention([Endless()], lambda topic, count: None, 60.0, lambda: float(next(seconds))).run_once()  # type: ignore[list-item]
 
     said = [record.getMessage() for record in caplog.records]
     assert said[0] == "retention: deleted 60 so far, and goes on"
@@ -329,7 +329,7 @@ def test_a_reference_may_let_its_job_go(engine: Engine, rule: str) -> None:
         connection.execute(text(f"CREATE TABLE ref (job_id uuid REFERENCES job (id) ON DELETE {rule})"))
         connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids})
 
-    retention(engine).round()
+    retention(engine).run_once()
 
     with engine.connect() as connection:
         assert connection.execute(text("SELECT job_id FROM ref")).scalars().all() == (

@@ -60,7 +60,7 @@ def sampler(port: ScriptedPort, watch: SampleCache, clock: Clock) -> Sampler:
 
 
 def test_the_first_round_asks_for_everything(sampler: Sampler, port: ScriptedPort) -> None:
-    assert sampler.round() == 15.0
+    assert sampler.run_once() == 15.0
     assert port.taken() == [AGES, ACTIVE, TERMINAL]
 
 
@@ -70,7 +70,7 @@ def test_active_jobs_are_sampled_every_15_s_and_terminal_ones_every_60(
     began, moments = clock.now, []
     while clock.now - began <= 120:
         watch.on_scrape()
-        pause = sampler.round()
+        pause = sampler.run_once()
         moments += [(clock.now - began, kind) for kind in port.taken()]
         clock.now += pause
 
@@ -80,18 +80,18 @@ def test_active_jobs_are_sampled_every_15_s_and_terminal_ones_every_60(
 
 
 def test_a_round_that_begins_early_asks_for_nothing(sampler: Sampler, port: ScriptedPort, clock: Clock) -> None:
-    sampler.round()
+    sampler.run_once()
     port.taken()
     clock.now += 5
 
-    assert sampler.round() == 10.0
+    assert sampler.run_once() == 10.0
     assert port.taken() == []
 
 
 def test_the_time_that_a_sample_takes_is_part_of_the_period(sampler: Sampler, port: ScriptedPort) -> None:
     port.takes = 0.5
 
-    assert sampler.round() == 15.0 - 3 * 0.5
+    assert sampler.run_once() == 15.0 - 3 * 0.5
 
 
 def test_it_stops_asking_2_minutes_after_the_last_scrape(
@@ -99,21 +99,21 @@ def test_it_stops_asking_2_minutes_after_the_last_scrape(
 ) -> None:
     watch.on_scrape()
     clock.now += INTEREST - 0.1
-    sampler.round()
+    sampler.run_once()
     assert port.taken() != []
     clock.now += 15
 
-    assert sampler.round() == NAP
+    assert sampler.run_once() == NAP
     assert port.taken() == []
 
 
 def test_the_start_counts_as_a_scrape(sampler: Sampler, port: ScriptedPort, clock: Clock) -> None:
     clock.now += INTEREST - 0.1
-    sampler.round()
+    sampler.run_once()
     assert port.taken() != []
     clock.now += 0.1
 
-    sampler.round()
+    sampler.run_once()
 
     assert port.taken() == []
 
@@ -123,14 +123,14 @@ def test_a_scrape_wakes_it_and_everything_that_is_due_is_asked_for(
 ) -> None:
     woken: list[float] = []
     sampler.wake = lambda: woken.append(clock.now)
-    sampler.round()
+    sampler.run_once()
     port.taken()
     clock.now += 3_600
-    sampler.round()
+    sampler.run_once()
     assert port.taken() == []
 
     watch.on_scrape()
-    sampler.round()
+    sampler.run_once()
 
     assert woken == [clock.now]
     assert port.taken() == [AGES, ACTIVE, TERMINAL]
@@ -141,7 +141,7 @@ def test_frequent_scrapes_cost_no_more_samples(
 ) -> None:
     for _ in range(60):
         watch.on_scrape()
-        sampler.round()
+        sampler.run_once()
         clock.now += 0.5
 
     assert port.taken() == [AGES, ACTIVE, TERMINAL, AGES, ACTIVE]
@@ -155,7 +155,7 @@ def test_a_count_over_its_budget_is_asked_for_less_and_less_often_and_said_once(
     with caplog.at_level(logging.INFO, "sqlalchemy_brooq.worker"):
         while clock.now - began < 6_000:
             watch.on_scrape()
-            pause = sampler.round()
+            pause = sampler.run_once()
             moments += [clock.now - began for kind in port.taken() if kind is TERMINAL]
             clock.now += pause
 
@@ -169,14 +169,14 @@ def test_a_count_that_fits_its_budget_again_is_asked_for_as_often_as_before(
     sampler: Sampler, port: ScriptedPort, clock: Clock
 ) -> None:
     port.too_slow = {ACTIVE}
-    sampler.round()
+    sampler.run_once()
     port.too_slow = set()
     clock.now += 2 * PERIODS[ACTIVE]
-    sampler.round()
+    sampler.run_once()
     port.taken()
 
     clock.now += PERIODS[ACTIVE]
-    sampler.round()
+    sampler.run_once()
 
     assert port.taken() == [AGES, ACTIVE]
 
@@ -184,19 +184,19 @@ def test_a_count_that_fits_its_budget_again_is_asked_for_as_often_as_before(
 def test_a_failed_round_asks_again_for_what_it_missed_only(sampler: Sampler, port: ScriptedPort, clock: Clock) -> None:
     port.error = RuntimeError("the database is down")
     with pytest.raises(RuntimeError, match="down"):
-        sampler.round()
+        sampler.run_once()
     assert port.taken() == [AGES]
     port.error = None
     clock.now += 0.1
 
-    sampler.round()
+    sampler.run_once()
 
     assert port.taken() == [AGES, ACTIVE, TERMINAL]
 
 
 def test_a_closed_sampler_shows_nothing_and_hears_of_no_scrape(sampler: Sampler, watch: SampleCache) -> None:
     sampler.wake = lambda: pytest.fail("a closed sampler was woken")
-    sampler.round()
+    sampler.run_once()
 
     sampler.close()
     watch.on_scrape()
@@ -211,7 +211,7 @@ def test_a_scrape_ends_the_sleep_of_its_loop(port: ScriptedPort, clock: Clock) -
     pauses: list[float] = []
 
     def body() -> float:
-        pauses.append(sampler.round())
+        pauses.append(sampler.run_once())
         return pauses[-1]
 
     loop = Loop("sampler", body, period=NAP)
@@ -231,4 +231,4 @@ def test_a_scrape_ends_the_sleep_of_its_loop(port: ScriptedPort, clock: Clock) -
 def test_a_sleeping_sampler_is_healthy(sampler: Sampler, clock: Clock) -> None:
     clock.now += 100 * INTEREST
 
-    assert sampler.round() <= NAP
+    assert sampler.run_once() <= NAP

@@ -201,7 +201,7 @@ def test_no_gauge_keeps_its_last_value(engine: Engine, store: SamplerStore, cloc
 
     def scraped() -> dict[str, float]:
         clock.now += PERIODS[TERMINAL]
-        sampler.round()
+        sampler.run_once()
         names = ("brooq_jobs", "brooq_ready_oldest_age_seconds")
         families = [family for family in registry.collect() if family.name in names]
         return {sample.labels.get("state", "age"): sample.value for family in families for sample in family.samples}

@@ -96,7 +96,7 @@ def test_handlers_are_told_of_the_shutdown_in_time_although_the_server_is_silent
         recorder.run(engine, queue)
         silent.set()
         eventually(
-            lambda: (found := queue.health()) and max(one.age for one in found.loops if one.name == "pump") > 0.5
+            lambda: (found := queue.health()) and max(one.age for one in found.loops if one.name == "dispatcher") > 0.5
         )
 
         stopping = threading.Thread(target=queue.stop)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.worker.turns import Request, RoundRobin
+from sqlalchemy_brooq.worker.planner import ClaimRequest, RoundRobin
 
 Ready = Counter[tuple[int, str]]
 
@@ -23,7 +23,7 @@ def claim_of(priority: int, topic: str, number: int = 0) -> Claim:
     return Claim(UUID(int=number), topic, None, 1, 0, priority, START, moment, START, "w", START)
 
 
-def served(request: Request, ready: Ready) -> list[Claim]:
+def served(request: ClaimRequest, ready: Ready) -> list[Claim]:
     """Answer a request as the claim does: branch by branch, without the rows that were taken already."""
     taken: list[tuple[int, str]] = []
     for priority, topic, limit, skip, _ in request.branches:
@@ -42,7 +42,7 @@ def test_every_topic_with_work_is_served_within_its_bound(
     names = [f"t{n}" for n in range(topics)]
     busy = names if overlapping else data.draw(st.lists(st.sampled_from(names), min_size=1, unique=True))
     turns = RoundRobin(names)
-    turns.learn(turns.request(slots), [claim_of(0, data.draw(st.sampled_from(names)))])
+    turns.record(turns.request(slots), [claim_of(0, data.draw(st.sampled_from(names)))])
     ready = Counter({(0, name): 10_000 for name in busy})
     unserved = set(busy)
 
@@ -53,7 +53,7 @@ def test_every_topic_with_work_is_served_within_its_bound(
         # Of two pumps one asks before the other has its answer.
         later = turns.request(slots) if overlapping else None
         claims = served(request, ready)
-        turns.learn(request, claims)
+        turns.record(request, claims)
         unserved -= {claim.topic for claim in claims}
         request = later or turns.request(slots)
 
@@ -79,7 +79,7 @@ def test_topics_of_one_priority_take_turns_though_a_higher_one_interleaves() -> 
             ready[1, "a"] += 1
         request = turns.request(1)
         answer = served(request, ready)
-        turns.learn(request, answer)
+        turns.record(request, answer)
         taken += [claim.topic for claim in answer]
 
     assert taken == ["a", "b", "a", "c", "a", "b"]
@@ -95,37 +95,37 @@ def test_one_free_slot_asks_each_branch_once() -> None:
     assert len(RoundRobin([f"t{n}" for n in range(50)]).request(1).branches) == 5 * 50
 
 
-def marks(request: Request) -> set[tuple[int, str, int]]:
+def marks(request: ClaimRequest) -> set[tuple[int, str, int]]:
     return {(one.priority, one.topic, one.after[1].int) for one in request.branches if one.after is not None}
 
 
 def test_a_claim_goes_on_where_the_last_one_of_its_branch_ended() -> None:
     turns = RoundRobin(["a", "b"])
-    turns.learn(turns.request(3), [claim_of(0, "a", 1), claim_of(0, "a", 4), claim_of(-1, "b", 2)])
+    turns.record(turns.request(3), [claim_of(0, "a", 1), claim_of(0, "a", 4), claim_of(-1, "b", 2)])
 
-    assert marks(turns.request(3, from_left=False)) == {(0, "a", 4), (-1, "b", 2)}
+    assert marks(turns.request(3, from_start=False)) == {(0, "a", 4), (-1, "b", 2)}
     assert marks(turns.request(3)) == set()
 
 
 def test_an_answer_that_comes_late_moves_no_mark_back_unless_it_looked_from_the_left() -> None:
     turns = RoundRobin(["a"])
-    turns.learn(turns.request(1), [claim_of(0, "a", 1)])
-    early, late = turns.request(1, from_left=False), turns.request(1, from_left=False)
-    turns.learn(late, [claim_of(0, "a", 8)])
-    turns.learn(early, [claim_of(0, "a", 5)])
-    assert marks(turns.request(1, from_left=False)) == {(0, "a", 8)}
+    turns.record(turns.request(1), [claim_of(0, "a", 1)])
+    early, late = turns.request(1, from_start=False), turns.request(1, from_start=False)
+    turns.record(late, [claim_of(0, "a", 8)])
+    turns.record(early, [claim_of(0, "a", 5)])
+    assert marks(turns.request(1, from_start=False)) == {(0, "a", 8)}
 
     # What a look from the left finds may have more like it behind the mark.
-    turns.learn(turns.request(1), [claim_of(0, "a", 3)])
-    assert marks(turns.request(1, from_left=False)) == {(0, "a", 3)}
+    turns.record(turns.request(1), [claim_of(0, "a", 3)])
+    assert marks(turns.request(1, from_start=False)) == {(0, "a", 3)}
 
 
 def test_what_was_forgotten_is_looked_for_from_the_left() -> None:
     turns = RoundRobin(["a"])
-    turns.learn(turns.request(1), [claim_of(0, "a", 1)])
+    turns.record(turns.request(1), [claim_of(0, "a", 1)])
     turns.forget()
 
-    assert marks(turns.request(1, from_left=False)) == set()
+    assert marks(turns.request(1, from_start=False)) == set()
 
 
 def test_with_many_topics_a_level_is_asked_only_where_something_is_ready() -> None:
@@ -133,5 +133,5 @@ def test_with_many_topics_a_level_is_asked_only_where_something_is_ready() -> No
     assert all(few.request(1).sure)
     assert not any(many.request(1).sure)
 
-    many.learn(many.request(1), [claim_of(1, "a", 1)])
-    assert many.request(1, from_left=False).sure == [False, True, False, False, False]
+    many.record(many.request(1), [claim_of(1, "a", 1)])
+    assert many.request(1, from_start=False).sure == [False, True, False, False, False]
