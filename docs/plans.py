@@ -80,7 +80,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
     for index, purpose, statement, parameters in (
         ("job_pkey", "settle a batch of outcomes", claim_sql.settle(), outcomes(ids, moments)),
         ("job_ready_topic", "claim", claim_sql.claim(), claiming(8)),
-        ("job_ready", "find priorities with ready jobs", claim_sql.live_levels(), levels()),
+        ("job_ready", "find priorities with ready jobs", claim_sql.ready_priorities(), levels()),
         ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), taken(keys)),
         (
             "job_leased",
@@ -92,7 +92,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
             "job_terminal",
             "delete old jobs",
             retention.purge(TERMINAL),
-            {"ttl": timedelta(days=1), "batch": 1000, **retention.FIRST},
+            {"ttl": timedelta(days=1), "batch": 1000, **retention.START_CURSOR},
         ),
     ):
         yield Plan(index, purpose, explained(connection, statement, parameters))

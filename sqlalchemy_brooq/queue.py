@@ -20,8 +20,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.config import CallKeywords, Config, ConfigKeywords, HandlerKeywords, HandlerOptions
-from sqlalchemy_brooq.db.connection import await_server
-from sqlalchemy_brooq.db.engines import Database, at_named_level
+from sqlalchemy_brooq.db.connection import wait_for_database
+from sqlalchemy_brooq.db.engines import Database, begin_read_committed
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import Handlers, Registry, TransactionalHandlers
@@ -236,18 +236,18 @@ class Queue:
             LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
         """
         with Session(self.database.plain("cancel", "acancel")) as session, session.begin():
-            at_named_level(session)
+            begin_read_committed(session)
             return api.cancel(session, job_id)
 
     async def aenqueue(self, job: Job) -> Enqueued:
         """`enqueue` for a queue with an ``AsyncEngine``."""
-        async with self.database.asyncs("aenqueue", "enqueue").connect() as connection:
+        async with self.database.require_async("aenqueue", "enqueue").connect() as connection:
             return await connection.run_sync(api.enqueue_and_commit, job)
 
     async def acancel(self, job_id: UUID | str) -> bool:
         """`cancel` for a queue with an ``AsyncEngine``."""
-        async with AsyncSession(self.database.asyncs("acancel", "cancel")) as session, session.begin():
-            await session.run_sync(at_named_level)
+        async with AsyncSession(self.database.require_async("acancel", "cancel")) as session, session.begin():
+            await session.run_sync(begin_read_committed)
             return await api.acancel(session, job_id)
 
     # -- the worker of this process
@@ -346,7 +346,7 @@ class Queue:
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
         # Before we take over the signals: while it waits for the server, they still end the process.
-        await_server(self.worker_engine(), check_schema)
+        wait_for_database(self.worker_engine(), check_schema)
         with signals or StopSignals() as heard:
             return work(self, heard, force_stop=self._hurry, ready=ready)
 
@@ -377,7 +377,7 @@ class Queue:
                 raise LifecycleError("this queue was closed: build another one")
             if self._worker is not None:
                 raise LifecycleError("this queue is running already")
-            self.database.refuse_one_for_all()
+            self.database.check_pool()
             registry = self.handler_registry
             worker = Worker(
                 self.database,

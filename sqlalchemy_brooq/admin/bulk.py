@@ -1,4 +1,4 @@
-"""Cancels and replays many jobs, in short transactions of `SLICE` jobs each, while workers go on working.
+"""Cancels and replays many jobs, in short transactions of `BATCH_SIZE` jobs each, while workers go on working.
 
 A transaction never waits for a row that another one has locked. Such jobs are tried again later, a few times. If a
 constraint or a trigger of the consumer's refuses a job, the error is raised after all others are done. Workers are
@@ -26,17 +26,17 @@ from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Enqueued, Event, JobS
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 CANCELABLE: Final = TRANSITIONS[Event.CANCELED][0]
-SLICE: Final = 500
+BATCH_SIZE: Final = 500
 """The number of jobs in one transaction."""
 READ: Final = 10_000
 """The number of rows fetched from the server at a time."""
-PAUSES: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
+RETRY_DELAYS: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
 """Seconds to wait before each new try of the jobs that others had locked."""
 LOCK_LIMIT: Final = "200ms"
 """How long a replay waits for another transaction that replays the same job."""
 
 
-class Ids:
+class IdList:
     """A list of job IDs that needs only 16 bytes for each."""
 
     def __init__(self, ids: Iterable[UUID] = ()) -> None:
@@ -52,17 +52,17 @@ class Ids:
         self._bytes += job_id.bytes
 
     def slices(self) -> Iterator[list[UUID]]:
-        """Yield the IDs in their order, in lists of at most `SLICE`."""
-        for begin in range(0, len(self._bytes), SLICE * 16):
-            part = self._bytes[begin : begin + SLICE * 16]
+        """Yield the IDs in their order, in lists of at most `BATCH_SIZE`."""
+        for begin in range(0, len(self._bytes), BATCH_SIZE * 16):
+            part = self._bytes[begin : begin + BATCH_SIZE * 16]
             yield [UUID(bytes=bytes(part[at : at + 16])) for at in range(0, len(part), 16)]
 
 
 @dataclass(slots=True)
-class Chosen:
+class Selection:
     """The jobs that matched a filter at one moment."""
 
-    ids: Ids = field(default_factory=Ids)
+    ids: IdList = field(default_factory=IdList)
     counts: dict[str, int] = field(default_factory=dict)
     """state -> number of jobs."""
     replayed: int = 0
@@ -70,7 +70,7 @@ class Chosen:
 
 
 @dataclass(slots=True)
-class Counts:
+class BulkResult:
     """What happened to the jobs so far. The numbers are also right after an interruption."""
 
     changed: int = 0
@@ -90,7 +90,7 @@ class Counts:
         return self.changed + self.already + self.unfit + self.held + len(self.missing)
 
 
-def choose(transactions: Transactions, wanted: Filter, *, for_replay: bool = False) -> Chosen:
+def select_jobs(transactions: Transactions, wanted: Filter, *, for_replay: bool = False) -> Selection:
     """Return the IDs of the jobs that match *wanted* now.
 
     Jobs that match only later are not included, so a user who confirms the number confirms exactly these jobs.
@@ -100,7 +100,7 @@ def choose(transactions: Transactions, wanted: Filter, *, for_replay: bool = Fal
         wanted: Which jobs.
         for_replay: Leave out the jobs that were replayed before, and only count them.
     """
-    found = Chosen()
+    found = Selection()
     statement = jobs_sql.chosen_for_replay(wanted) if for_replay else jobs_sql.chosen(wanted)
     with transactions() as connection:
         rows = connection.execution_options(yield_per=READ).execute(statement)
@@ -115,9 +115,9 @@ def choose(transactions: Transactions, wanted: Filter, *, for_replay: bool = Fal
 
 def cancel_jobs(
     transactions: Transactions,
-    ids: Ids,
+    ids: IdList,
     *,
-    counts: Counts,
+    counts: BulkResult,
     states: Collection[JobState] = CANCELABLE,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
@@ -147,9 +147,9 @@ def cancel_jobs(
 
 def replay_jobs(
     transactions: Transactions,
-    ids: Ids,
+    ids: IdList,
     *,
-    counts: Counts,
+    counts: BulkResult,
     replays: dict[UUID, Enqueued] | None = None,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
@@ -190,7 +190,7 @@ def replay_jobs(
 Act: TypeAlias = Callable[[Connection, list[UUID]], tuple[set[UUID], PendingChanges]]
 """Changes as many of the given jobs as it can without waiting. Returns their IDs, and what to notify of."""
 Judge: TypeAlias = Callable[[Any], str | None]
-"""Returns the field of `Counts` for a job that was not changed; ``None`` if another transaction has it locked."""
+"""Returns the field of `BulkResult` for a job that was not changed; ``None`` if another transaction has it locked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,12 +200,12 @@ class _Work:
     transactions: Transactions
     act: Act
     judge: Judge
-    counts: Counts
+    counts: BulkResult
     progress: Callable[[], object]
     refusals: list[Exception] = field(default_factory=list)
     """The errors of the jobs that the database refuses to change."""
 
-    def run(self, ids: Ids) -> None:
+    def run(self, ids: IdList) -> None:
         """Process all jobs in slices. Those that are locked come last, and are tried several times.
 
         Raises:
@@ -215,10 +215,10 @@ class _Work:
         if self.refusals:
             raise self.refusals[0]
 
-    def _all(self, ids: Ids) -> None:
-        for pause in (0.0, *PAUSES):
+    def _all(self, ids: IdList) -> None:
+        for pause in (0.0, *RETRY_DELAYS):
             time.sleep(pause)
-            held = Ids()
+            held = IdList()
             for part in ids.slices():
                 for job_id in self._slice(part):
                     held.append(job_id)

@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.schema import Difference, schema_state, table_differenc
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
-from sqlalchemy_brooq.db.sql.stats import time_limit
+from sqlalchemy_brooq.db.sql.stats import set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.util.durations import format_duration, pluralize, short_repr
@@ -49,7 +49,7 @@ class Level(StrEnum):
     """The check couldn't find out; somebody should examine it."""
 
     @property
-    def needs_a_person(self) -> bool:
+    def needs_attention(self) -> bool:
         """Whether somebody has to act."""
         return self in (Level.PROBLEM, Level.UNKNOWN)
 
@@ -291,7 +291,7 @@ def has_its_indexes(context: Context) -> Iterator[Finding]:
     """Check that all indexes exist and are valid."""
     found = [_index(difference, context) for difference in _differences(context) if difference.kind == "index"]
     yield from found
-    if not any(finding.level.needs_a_person for finding in found):
+    if not any(finding.level.needs_attention for finding in found):
         yield _INDEXES.ok("all are there, and valid")
 
 
@@ -638,7 +638,7 @@ def _looked(name: str, check: Check, context: Context) -> Iterator[Finding]:
     """Run one check in a transaction of its own. If it fails, that is a finding too."""
     try:
         with short_transaction(context.engine) as connection:
-            connection.execute(time_limit(), {"milliseconds": server_timeout(BUDGET)})
+            connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(BUDGET)})
             yield from list(check(replace(context, connection=connection)))
     except SQLAlchemyError as error:
         if sqlstate(error) == QUERY_CANCELED:

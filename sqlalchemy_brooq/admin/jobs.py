@@ -24,8 +24,8 @@ from sqlalchemy_brooq.admin.redact import RawJson
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.db.sql.jobs import DOCUMENTS, EVERY, PRIVATE, Filter, Since, page_by_id
-from sqlalchemy_brooq.db.sql.stats import ENDS, ready_ages, time_limit
+from sqlalchemy_brooq.db.sql.jobs import DOCUMENTS, EVERY, PRIVATE_FIELDS, Filter, TimeBound, page_by_id
+from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES, ready_ages, set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util.durations import format_duration, short_repr
@@ -39,23 +39,23 @@ from sqlalchemy_brooq.util.durations import format_duration, short_repr
 Transactions: TypeAlias = Callable[[], AbstractContextManager[Connection]]
 """Returns a context manager that lends a connection in a new transaction."""
 
-PAGE: Final = 1_000
-"""Jobs that `jobs` reads in one transaction."""
+PAGE_SIZE: Final = 1_000
+"""Jobs that `iter_jobs` reads in one transaction."""
 HOUR: Final = timedelta(hours=1)
 LATEST: Final = 100_000
-"""The most recently ended jobs, among which `stats` counts the dead if counting all takes too long."""
+"""The most recently ended jobs, among which `topic_stats` counts the dead if counting all takes too long."""
 EVER: Final = timedelta(days=3_650_000).total_seconds()
 """The age in seconds that is reported for a job whose ``available_at`` is ``-infinity``."""
-_TIME_LIMIT: Final = time_limit()
+_TIME_LIMIT: Final = set_statement_timeout()
 _PLAIN: Final = (
     *("id", "topic", "priority", "attempts", "requeues"),
     *("available_at", "claimed_at", "created_at", "updated_at", "asked_at"),
 )
-IN_JSON: Final = {"key": "idempotency_key", "error": "last_error", "payload": "payload", "result": "result"}
-"""The names of `PRIVATE` in JSON, which are those of the columns."""
+PRIVATE_JSON_KEYS: Final = {"key": "idempotency_key", "error": "last_error", "payload": "payload", "result": "result"}
+"""The names of `PRIVATE_FIELDS` in JSON, which are those of the columns."""
 
 
-class TooSlow(BrooqError, TimeoutError):  # noqa: N818 - names the caller's situation
+class QueryTimeout(BrooqError, TimeoutError):  # noqa: N818 - names the caller's situation
     """The database did not answer a question within its time limit."""
 
 
@@ -131,7 +131,7 @@ class JobView:
         is_known &= self.updated_at >= self.claimed_at  # plain SQL may have ended the job without a new updated_at
         return self.updated_at - self.claimed_at if is_known else None
 
-    def facts(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the job as a dictionary for `documents.to_json`."""
         lease = self.lease
         return {
@@ -142,19 +142,22 @@ class JobView:
             "attempts": self.attempts,
             "requeues": self.requeues,
             "is_ready": self.is_ready,
-            **{name: iso(getattr(self, name)) for name in ("created_at", "available_at", "claimed_at", "updated_at")},
+            **{
+                name: format_iso(getattr(self, name))
+                for name in ("created_at", "available_at", "claimed_at", "updated_at")
+            },
             "waited_seconds": _seconds(self.waited),
             "ran_seconds": _seconds(self.ran),
             "locked_by": lease and lease.worker,
-            "locked_until": lease and iso(lease.until),
-            **{IN_JSON[name]: value for name, value in self.private.items()},
+            "locked_until": lease and format_iso(lease.until),
+            **{PRIVATE_JSON_KEYS[name]: value for name, value in self.private.items()},
         }
 
-    def all_facts(self) -> dict[str, Any]:
+    def to_detailed_dict(self) -> dict[str, Any]:
         """Return `facts`, and the job's relations to other jobs."""
         replay = self.replayed_by
         return {
-            **self.facts(),
+            **self.to_dict(),
             "chained_by": self.chained_by,
             "replays": self.replays,
             "replayed_by": replay and {"id": str(replay.id), "state": replay.state},
@@ -173,13 +176,13 @@ class TopicCounts:
     """The ready and scheduled jobs whose last attempt failed."""
     oldest_ready_seconds: float | None = None
     """The age of the job that has been ready for longest; ``None`` also if no job is ready."""
-    last_hour: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, ENDS), 0))
+    last_hour: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
     """How many jobs ended within the last hour, by their terminal state."""
 
 
 @dataclass(slots=True)
 class TopicStats(TopicCounts):
-    """The counts of `stats`."""
+    """The counts of `topic_stats`."""
 
     dead: int | None = 0
     dead_at_least: int | None = None
@@ -191,7 +194,7 @@ Question: TypeAlias = tuple[tuple[str, ...], Executable, Mapping[str, Any]]
 """The fields of a `TopicCounts` that a statement fills, the statement, and its parameters."""
 
 
-def jobs(
+def iter_jobs(
     transactions: Transactions,
     wanted: Filter,
     *,
@@ -217,11 +220,11 @@ def jobs(
         TooSlow: A page took longer than *budget*.
     """
     while limit > 0:
-        size = min(limit, PAGE)
+        size = min(limit, PAGE_SIZE)
         statement = page_by_id(wanted, private, goes_on=after is not None)
         rows = ask(transactions, statement, {"limit": size, **({} if after is None else {"after_id": after})}, budget)
         if rows is None:
-            raise TooSlow(
+            raise QueryTimeout(
                 f"finding these jobs took longer than {format_duration(budget)}, and was given up: ask for a state or"
                 " a topic, for what ended lately, or give it more time"
             )
@@ -231,7 +234,7 @@ def jobs(
         limit, after = limit - size, rows[-1].id
 
 
-def job(
+def get_job(
     transactions: Transactions, job_id: UUID, *, payload: bool = True, pretty: bool = False, budget: timedelta
 ) -> JobView:
     """Return all details of a job.
@@ -254,7 +257,7 @@ def job(
     return view(rows[0])
 
 
-def stats(transactions: Transactions, topics: Collection[str] = (), *, budget: timedelta) -> list[TopicStats]:
+def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, budget: timedelta) -> list[TopicStats]:
     """Count the jobs of each topic.
 
     Args:
@@ -308,7 +311,7 @@ def count_topics(
 
 def _count(name: str, row: Any) -> Any:
     if name.startswith("last_"):
-        return {state.value: getattr(row, state) for state in ENDS}
+        return {state.value: getattr(row, state) for state in FINISHED_STATES}
     if name == "oldest_ready_seconds":
         return None if row.seconds is None else min(row.seconds, EVER)
     return getattr(row, name)
@@ -342,9 +345,9 @@ def ask_or_raise(
     return rows
 
 
-def too_slow(doing: str, budget: timedelta) -> TooSlow:
+def too_slow(doing: str, budget: timedelta) -> QueryTimeout:
     """Return the error for something that took longer than *budget*."""
-    return TooSlow(f"{doing} took longer than {format_duration(budget)}, and was given up")
+    return QueryTimeout(f"{doing} took longer than {format_duration(budget)}, and was given up")
 
 
 def view(row: Any) -> JobView:
@@ -355,7 +358,7 @@ def view(row: Any) -> JobView:
         **{name: found[name] for name in _PLAIN},
         state=JobState(row.state),
         lease=None if row.locked_by is None or row.locked_until is None else Lease(row.locked_by, row.locked_until),
-        private={name: _private(name, found[name]) for name in PRIVATE if name in found},
+        private={name: _private(name, found[name]) for name in PRIVATE_FIELDS if name in found},
         chained_by=found.get("chained_by"),
         replays=found.get("replays"),
         replayed_by=None if replay is None else Replay(replay, found["replay_state"]),
@@ -366,7 +369,7 @@ def _private(name: str, text: str | None) -> str | RawJson | None:
     return RawJson(text) if name in DOCUMENTS and text is not None else text
 
 
-def iso(moment: datetime | None) -> str | None:
+def format_iso(moment: datetime | None) -> str | None:
     """Return *moment* in UTC as ISO 8601 text, such as ``2026-12-01T08:30:00Z``."""
     return None if moment is None else moment.astimezone(UTC).isoformat().replace("+00:00", "Z")
 
@@ -402,11 +405,11 @@ class JobQuery:
     states: frozenset[JobState] = frozenset()
     key: str | None = None
     """The exact idempotency key."""
-    created_since: Since | None = None
-    created_until: Since | None = None
-    ended_since: Since | None = None
+    created_since: TimeBound | None = None
+    created_until: TimeBound | None = None
+    ended_since: TimeBound | None = None
     """Only terminal jobs that ended then or later."""
-    ended_until: Since | None = None
+    ended_until: TimeBound | None = None
     """Only terminal jobs that ended before."""
     payload: tuple[tuple[str, str], ...] = ()
     """Dotted paths into the payload, each with the value that must be there, as text: ``"42"`` matches 42 and "42"."""
@@ -415,23 +418,23 @@ class JobQuery:
         for text in (*self.topics, self.key or ""):
             _check_text(text)
         payload_conditions(self.payload)
-        if self.asks_for_ends and self.states and not self.states & TERMINAL:
+        if self.has_end_range and self.states and not self.states & TERMINAL:
             raise InvalidQuery(
                 f"ended_since and ended_until are about jobs that are over: {_named(self.states)} is not"
             )
 
     @property
-    def asks_for_ends(self) -> bool:
+    def has_end_range(self) -> bool:
         """Whether only terminal jobs can match."""
         return self.ended_since is not None or self.ended_until is not None
 
     @property
     def by_end(self) -> bool:
         """Whether pages are sorted by the time at which jobs ended, instead of by id."""
-        return (bool(self.states) and self.states <= TERMINAL) or self.asks_for_ends
+        return (bool(self.states) and self.states <= TERMINAL) or self.has_end_range
 
     @property
-    def period(self) -> Since | None:
+    def period(self) -> TimeBound | None:
         """How far back terminal jobs are searched; ``None`` means without a limit.
 
         If no other condition lets an index do most of the work, it is one day: the last one, or that before
@@ -447,7 +450,7 @@ class JobQuery:
         """Return the filter for the statements. Durations count back from *asked_at*, or from now."""
         return Filter(
             topics=self.topics,
-            states=(self.states or TERMINAL) & TERMINAL if self.asks_for_ends else self.states,
+            states=(self.states or TERMINAL) & TERMINAL if self.has_end_range else self.states,
             key=self.key,
             created_since=self.created_since,
             created_until=self.created_until,
@@ -481,7 +484,7 @@ class JobPage:
     jobs: Sequence[JobView]
     next: str | None
     """The cursor of the next page; ``None`` if this is the last one."""
-    period: Since | None
+    period: TimeBound | None
     """How far back terminal jobs were searched; ``None`` means without a limit."""
 
 
@@ -495,7 +498,7 @@ class _Cursor(NamedTuple):
     """When the last job of the page ended, if pages are sorted by that."""
 
 
-def page(
+def get_page(
     transactions: Transactions,
     query: JobQuery,
     *,
@@ -539,7 +542,7 @@ def page(
 
 
 @dataclass(frozen=True, slots=True)
-class Matches:
+class MatchCounts:
     """How many jobs match a query."""
 
     states: Mapping[JobState, int]
@@ -554,7 +557,7 @@ class Matches:
         return sum(self.states.values())
 
 
-def count(transactions: Transactions, query: JobQuery, *, limit: int, budget: timedelta) -> Matches:
+def count_jobs(transactions: Transactions, query: JobQuery, *, limit: int, budget: timedelta) -> MatchCounts:
     """Count the jobs that match *query*. Counting stops after *limit* + 1 jobs.
 
     Raises:
@@ -565,10 +568,10 @@ def count(transactions: Transactions, query: JobQuery, *, limit: int, budget: ti
     rows = ask_or_raise(transactions, statement, {"limit": limit + 1}, budget, "counting these jobs")
     found = {row.state: row.jobs for row in rows}
     states = {state: found[state] for state in JobState if state in found}
-    return Matches(states, sum(row.replayed for row in rows))
+    return MatchCounts(states, sum(row.replayed for row in rows))
 
 
-def ids(transactions: Transactions, query: JobQuery, *, limit: int, budget: timedelta) -> list[UUID]:
+def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, budget: timedelta) -> list[UUID]:
     """Return the sorted ids of the jobs that match *query*, at most *limit* + 1 of them.
 
     Raises:
@@ -579,7 +582,7 @@ def ids(transactions: Transactions, query: JobQuery, *, limit: int, budget: time
     return sorted(row.id for row in rows)
 
 
-def in_flight(
+def list_running(
     transactions: Transactions, *, limit: int, private: Collection[str] = (), budget: timedelta
 ) -> list[JobView]:
     """Return up to *limit* running jobs, those that have run for longest first.
@@ -591,7 +594,9 @@ def in_flight(
     return [*map(view, ask_or_raise(transactions, statement, {"limit": limit}, budget, "finding what is in flight"))]
 
 
-def died(transactions: Transactions, *, limit: int, private: Collection[str] = (), budget: timedelta) -> list[JobView]:
+def list_dead(
+    transactions: Transactions, *, limit: int, private: Collection[str] = (), budget: timedelta
+) -> list[JobView]:
     """Return up to *limit* jobs that died within the last day, the latest first.
 
     Raises:
@@ -628,7 +633,7 @@ def _digest(query: JobQuery) -> int:
     return zlib.crc32(facts.encode())
 
 
-def _a_day_before(when: Since | None) -> Since:
+def _a_day_before(when: TimeBound | None) -> TimeBound:
     if isinstance(when, timedelta):
         return when + DAY
     if when is None or when > datetime.now(UTC):

@@ -39,7 +39,7 @@ def to_json(value: Any, *, indent: int | None = None) -> str:
         if not isinstance(raw, RawJson):
             raise TypeError(f"{type(raw).__name__} has no JSON")
         token = token_hex(16)
-        held[token] = _NOT_ASCII.sub(lambda found: ascii_of(found[0]), raw.text)
+        held[token] = _NOT_ASCII.sub(lambda found: escape_character(found[0]), raw.text)
         return token
 
     text = json.dumps(value, default=hold, indent=indent)
@@ -48,12 +48,12 @@ def to_json(value: Any, *, indent: int | None = None) -> str:
     return re.sub(f'"({"|".join(held)})"', lambda found: held[found[1]], text)
 
 
-def ascii_of(character: str) -> str:
+def escape_character(character: str) -> str:
     """Return *character* as a JSON escape sequence in ASCII."""
     return json.dumps(character)[1:-1]
 
 
-class Masks:
+class Redactor:
     """The names of fields whose values are hidden.
 
     Args:
@@ -70,7 +70,7 @@ class Masks:
     def __bool__(self) -> bool:
         return bool(self._paths)
 
-    def cover(self, path: Sequence[str]) -> bool:
+    def covers(self, path: Sequence[str]) -> bool:
         """Return whether the value at *path* may be hidden, or be part of a hidden value.
 
         A number in the path may be the name of a field or an index into an array. Both are considered.
@@ -83,7 +83,7 @@ class Masks:
         names = tuple(name.casefold() for name in path[-self._lengths[-1] :]) if self._lengths else ()
         return any(names[-length:] in self._paths for length in self._lengths)
 
-    def applied(self, document: RawJson) -> RawJson:
+    def redact(self, document: RawJson) -> RawJson:
         """Return *document* with the hidden values replaced. The rest of the text is not changed."""
         if not self._paths:
             return document

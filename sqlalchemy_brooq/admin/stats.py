@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
-from sqlalchemy_brooq.db.sql.stats import ENDS
+from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
 from sqlalchemy_brooq.states import JobState
 
 DAY: Final = timedelta(days=1)
@@ -33,9 +33,9 @@ MOST: Final = 10_000
 
 @dataclass(slots=True)
 class TopicOverview(TopicCounts):
-    """The counts of `topics`."""
+    """The counts of `topic_overview`."""
 
-    last_day: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, ENDS), 0))
+    last_day: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
     """As `last_hour`, for the last 24 hours."""
 
     @property
@@ -73,7 +73,7 @@ class Throughput:
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class LeaseHolder:
     """A worker that holds leases."""
 
     worker: str
@@ -114,7 +114,7 @@ class Retention:
     """The foreign keys that reference jobs."""
 
 
-def topics(transactions: Transactions, *, budget: timedelta) -> list[TopicOverview]:
+def topic_overview(transactions: Transactions, *, budget: timedelta) -> list[TopicOverview]:
     """Count the jobs of each topic that has active jobs, or jobs that ended within the last day; sorted by topic.
 
     Args:
@@ -147,20 +147,20 @@ def throughput(
     parameters = {"width": width, "begin": moments[0]}
     found: dict[str, Series] = {}
     for row in ask_or_raise(transactions, stats_sql.throughput(topic), parameters, budget, doing):
-        series = found.setdefault(row.topic, Series(*([0] * buckets for _ in ENDS)))
+        series = found.setdefault(row.topic, Series(*([0] * buckets for _ in FINISHED_STATES)))
         place = min(round((row.bucket - moments[0].timestamp()) / width.total_seconds()), buckets - 1)
         getattr(series, row.state)[place] += row.jobs
     return Throughput(moments, width, {name: found[name] for name in sorted(found)})
 
 
-def holders(transactions: Transactions, *, budget: timedelta) -> list[Holder]:
+def lease_holders(transactions: Transactions, *, budget: timedelta) -> list[LeaseHolder]:
     """Return the workers that hold leases, sorted by name.
 
     Raises:
         TooSlow: It took longer than *budget*.
     """
     rows = ask_or_raise(transactions, stats_sql.holders(), {}, budget, "counting leases")
-    return [Holder(**row._mapping) for row in rows]  # noqa: SLF001 - SQLAlchemy's public name for it
+    return [LeaseHolder(**row._mapping) for row in rows]  # noqa: SLF001 - SQLAlchemy's public name for it
 
 
 def retention(transactions: Transactions, ttls: Mapping[JobState, timedelta] | None, *, budget: timedelta) -> Retention:
@@ -183,7 +183,7 @@ def retention(transactions: Transactions, ttls: Mapping[JobState, timedelta] | N
     references = ask_or_raise(transactions, stats_sql.references(), known, budget, doing)
     return Retention(
         ttls=ttls,
-        rows={state: rows.get(state, 0) for state in ENDS} if rows else None,
+        rows={state: rows.get(state, 0) for state in FINISHED_STATES} if rows else None,
         oldest_end=ends.end,
         asked_at=ends.asked_at,
         due=None if ttls is None else {state: _due(transactions, state, ttl, budget) for state, ttl in ttls.items()},

@@ -155,7 +155,7 @@ def check_command(
             print_json_array(map(_facts, findings))
         else:
             _print(findings)
-    if any(level.needs_a_person for level in levels):
+    if any(level.needs_attention for level in levels):
         context.exit(EXIT_FAILURE)
 
 

@@ -16,7 +16,7 @@ from uuid import UUID
 import click
 
 from sqlalchemy_brooq.admin import jobs as browse
-from sqlalchemy_brooq.admin.bulk import CANCELABLE, Chosen, Counts, Ids, cancel_jobs, choose, replay_jobs
+from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection, cancel_jobs, replay_jobs, select_jobs
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobView, TopicStats, Transactions, payload_conditions
 from sqlalchemy_brooq.admin.redact import RawJson, to_json
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
@@ -35,7 +35,7 @@ from sqlalchemy_brooq.cli.output import (
     room_on_stdout,
     safe,
 )
-from sqlalchemy_brooq.db.sql.jobs import PRIVATE, Filter
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Filter
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util.durations import pluralize, short_repr
@@ -162,7 +162,7 @@ _FIRST: Final = 200
 @click.option(
     "--with",
     "private",
-    type=click.Choice(tuple(PRIVATE)),
+    type=click.Choice(tuple(PRIVATE_FIELDS)),
     multiple=True,
     help="Also show this field of each job. Can be repeated.",
 )
@@ -197,9 +197,9 @@ def jobs_command(
     wanted = made_filter(**options)
     with jobs_database(database_url, schema) as transactions:
         # One job more than is printed, to find out whether there are more.
-        found = browse.jobs(transactions, wanted, limit=limit + 1, after=after, private=private, budget=timeout)
+        found = browse.iter_jobs(transactions, wanted, limit=limit + 1, after=after, private=private, budget=timeout)
         if as_json:
-            print_json_array(job.facts() for job in islice(found, limit))
+            print_json_array(job.to_dict() for job in islice(found, limit))
         else:
             _print_table(found, limit)
 
@@ -252,9 +252,9 @@ def show_command(job_id: UUID, no_payload: bool, as_json: bool, database_url: st
     The exit code is 1 if there is no job with this ID.
     """
     with jobs_database(database_url, schema) as transactions:
-        job = browse.job(transactions, job_id, payload=not no_payload, pretty=not as_json, budget=UNLIMITED)
+        job = browse.get_job(transactions, job_id, payload=not no_payload, pretty=not as_json, budget=UNLIMITED)
     if as_json:
-        click.echo(to_json(job.all_facts(), indent=2))
+        click.echo(to_json(job.to_detailed_dict(), indent=2))
     else:
         print_facts(_facts(job))
 
@@ -330,7 +330,7 @@ def stats_command(
     means that counting took too long, and "7+" that at least 7 were found; use a longer --timeout.
     """
     with jobs_database(database_url, schema) as transactions:
-        found = browse.stats(transactions, topics, budget=timeout)
+        found = browse.topic_stats(transactions, topics, budget=timeout)
     if as_json:
         print_json_array(map(asdict, found))
     elif found:
@@ -454,19 +454,19 @@ def _wanted(words: Wording, ids: Collection[UUID], wanted: Filter) -> Filter:
     return wanted
 
 
-def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wanted: Filter, yes: bool) -> Chosen:
+def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wanted: Filter, yes: bool) -> Selection:
     """Return the jobs, in ascending order of their IDs. If a filter selected them, the user has to confirm their
     number.
     """
     if ids:
-        return Chosen(Ids(sorted(set(ids))))
-    chosen = choose(transactions, wanted, for_replay=words is REPLAY)
+        return Selection(IdList(sorted(set(ids))))
+    chosen = select_jobs(transactions, wanted, for_replay=words is REPLAY)
     if not yes and len(chosen.ids):
         _ask(words, chosen)
     return chosen
 
 
-def _ask(words: Wording, chosen: Chosen) -> None:
+def _ask(words: Wording, chosen: Selection) -> None:
     number = pluralize(len(chosen.ids), "job")
     by_state = ", ".join(f"{chosen.counts[state]:,} {state}" for state in JobState if state in chosen.counts)
     if chosen.replayed:
@@ -497,12 +497,14 @@ def _piped_answer() -> str:
 
 
 @contextlib.contextmanager
-def _reporting(words: Wording, ids: Collection[UUID], chosen: Chosen) -> Iterator[tuple[Counts, Callable[[], object]]]:
+def _reporting(
+    words: Wording, ids: Collection[UUID], chosen: Selection
+) -> Iterator[tuple[BulkResult, Callable[[], object]]]:
     """Yield the counts to update and a function to call after each transaction; print a summary at the end.
 
     The summary is printed after an interruption as well. If anything failed, `CommandError` is raised.
     """
-    counts = Counts(already=chosen.replayed)
+    counts = BulkResult(already=chosen.replayed)
     try:
         with progress(words.doing, len(chosen.ids) + counts.total) as move:
             yield counts, lambda: move(counts.total)
@@ -522,7 +524,7 @@ def _reporting(words: Wording, ids: Collection[UUID], chosen: Chosen) -> Iterato
         raise CommandError(*problems)
 
 
-def _summary(words: Wording, counts: Counts) -> str:
+def _summary(words: Wording, counts: BulkResult) -> str:
     rest = {
         words.already: counts.already,
         words.unfit: counts.unfit,

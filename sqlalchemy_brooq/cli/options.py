@@ -19,7 +19,7 @@ from sqlalchemy_brooq import config as environment
 from sqlalchemy_brooq.admin.jobs import Transactions
 from sqlalchemy_brooq.cli.errors import UsageError, translate_errors
 from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, make_readable, short_transaction
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util.durations import parse_duration, short_repr
@@ -267,7 +267,7 @@ def database_engine(url: str | None, schema: str | None, *, connections: int = 2
     # Nothing of the session's state is used, so that a pooler in transaction mode may stand in between.
     arguments = {**given, "prepare_threshold": None}
     engine = create_engine(address, connect_args=arguments, pool_size=connections, max_overflow=0)
-    event.listen(engine, "connect", make_readable, insert=True)  # before SQLAlchemy reads the version
+    event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the version
     try:
         yield engine.execution_options(schema_translate_map={None: schema}) if schema else engine
     finally:

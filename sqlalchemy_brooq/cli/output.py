@@ -16,9 +16,9 @@ import click
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 
-from sqlalchemy_brooq.admin.redact import ascii_of, to_json
+from sqlalchemy_brooq.admin.redact import escape_character, to_json
 from sqlalchemy_brooq.db.schema import translated_schema
-from sqlalchemy_brooq.db.sql.catalog import index_build
+from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.util.durations import largest_units
 
 # Formats the output of the commands: tables and facts for people, JSON for programs.
@@ -170,7 +170,7 @@ def _visible(character: str) -> str:
     """Return *character*, or its JSON escape sequence if it can't be printed."""
     if character.isprintable():
         return character
-    return r"\u007f" if character == _DELETE else ascii_of(character)
+    return r"\u007f" if character == _DELETE else escape_character(character)
 
 
 def _columns(character: str) -> int:
@@ -224,7 +224,7 @@ def _watch(engine: Engine, ended: threading.Event) -> None:
 
 def _show_build(connection: Connection, ended: threading.Event) -> None:
     """Show the progress of the index that is being built, if any, until it is finished."""
-    statement = index_build(translated_schema(connection))
+    statement = index_build_progress(translated_schema(connection))
     row = connection.execute(statement).first()
     if row is None:
         return

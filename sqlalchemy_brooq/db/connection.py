@@ -152,11 +152,11 @@ class PrivateConnection:
             self._due = None
             return abort_connection(self._driver)
 
-    def become_plain(self) -> None:
+    def enable_pooler_mode(self) -> None:
         """Switch to the mode *plain* with the next call. May be called from any thread."""
         self._outdated, self._plain = not self._plain, True
 
-    def plan_once(self) -> None:
+    def use_generic_plans(self) -> None:
         """Let the server plan each prepared statement only once, from the next call on. May be called from any
         thread.
 
@@ -222,7 +222,7 @@ class PrivateConnection:
             self._connection, self._driver = connection, pooled.driver_connection
         if self._closed:
             raise RuntimeError("this connection was closed while it was made")
-        make_readable(self._driver)
+        configure_session(self._driver)
         if self._plain:
             # Behind a pooler in transaction mode, the next statement may run in another session.
             self._driver.prepare_threshold = None
@@ -257,7 +257,7 @@ class PrivateConnection:
         self._generic_on = self._connection
 
 
-def end_listeners_work(dbapi_connection: Any, _record: object = None) -> None:
+def commit_after_connect(dbapi_connection: Any, _record: object = None) -> None:
     """Commit what the consumer's ``connect`` listeners have done on a new connection; to be called after them.
 
     A listener that runs ``SET`` leaves a transaction open, in which no isolation level can be set.
@@ -265,7 +265,7 @@ def end_listeners_work(dbapi_connection: Any, _record: object = None) -> None:
     dbapi_connection.commit()
 
 
-def make_readable(driver_connection: Any, _record: object = None) -> None:
+def configure_session(driver_connection: Any, _record: object = None) -> None:
     """Let the server write times and texts in the form that psycopg reads, if the database has other settings.
 
     A pooler in transaction mode keeps both settings for each of its clients.
@@ -292,7 +292,7 @@ def abort_connection(driver_connection: Any) -> bool:
     return False
 
 
-def await_server(engine: Engine, check: Callable[[Connection], None]) -> None:
+def wait_for_database(engine: Engine, check: Callable[[Connection], None]) -> None:
     """Run *check* in a transaction; if the server can't be reached, log that and try again until it can.
 
     Raises:

@@ -15,7 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, end_listeners_work
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, commit_after_connect
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
@@ -30,12 +30,12 @@ CARRIED: Final = ("schema_translate_map",)
 """The execution options that the new engine gets as well."""
 
 
-def needs_derived(engine: Engine) -> bool:
+def needs_psycopg_engine(engine: Engine) -> bool:
     """Return whether *engine* has another driver than psycopg."""
     return engine.dialect.driver != DRIVER
 
 
-def derived_engine(engine: Engine | AsyncEngine, *, plain: bool = False) -> Engine:
+def create_psycopg_engine(engine: Engine | AsyncEngine, *, plain: bool = False) -> Engine:
     """Return a new psycopg engine for the database of *engine*, made from its URL.
 
     It has the same JSON functions, but not the ``connect_args``, event listeners and pool settings of *engine*.
@@ -129,7 +129,7 @@ class Database:
             raise LifecycleError(f"queue.{name}() needs an Engine; this queue has an AsyncEngine: await {other}()")
         return self.engine
 
-    def asyncs(self, name: str, other: str) -> AsyncEngine:
+    def require_async(self, name: str, other: str) -> AsyncEngine:
         """`plain` for a method that needs an ``AsyncEngine``."""
         if not isinstance(self.engine, AsyncEngine):
             raise LifecycleError(f"queue.{name}() needs an AsyncEngine; this queue has an Engine: use {other}()")
@@ -150,7 +150,7 @@ class Database:
     @contextlib.asynccontextmanager
     async def abegin(self) -> AsyncIterator[AsyncSession]:
         """`begin` for an async engine."""
-        async with self._async_sessions(self.asyncs("abegin", "begin"))() as session:
+        async with self._async_sessions(self.require_async("abegin", "begin"))() as session:
             await session.run_sync(_in_a_transaction)
             try:
                 yield session
@@ -188,17 +188,17 @@ class Database:
         """
         for given in (self.engine, self._worker_engine):
             engine = given.sync_engine if isinstance(given, AsyncEngine) else given
-            if engine is not None and not event.contains(engine, "connect", end_listeners_work):
-                event.listen(engine, "connect", end_listeners_work)
+            if engine is not None and not event.contains(engine, "connect", commit_after_connect):
+                event.listen(engine, "connect", commit_after_connect)
         if self._worker_engine is not None:
             return self._worker_engine
-        if isinstance(self.engine, Engine) and not needs_derived(self.engine):
+        if isinstance(self.engine, Engine) and not needs_psycopg_engine(self.engine):
             return self.engine
         if self._derived is None:
-            self._derived = derived_engine(self.engine, plain=plain)
+            self._derived = create_psycopg_engine(self.engine, plain=plain)
         return self._derived
 
-    def refuse_one_for_all(self) -> None:
+    def check_pool(self) -> None:
         """Raise `LifecycleError` if the engine's pool gives the same connection to all threads.
 
         One handler would then commit what another one has written.
@@ -250,7 +250,7 @@ def _check_engine(engine: object) -> None:
         raise TypeError(f"Queue needs PostgreSQL; this engine's dialect is {engine.dialect.name}")
 
 
-def at_named_level(session: Session) -> None:
+def begin_read_committed(session: Session) -> None:
     """Begin a transaction with the isolation level READ COMMITTED, whatever the engine's default is."""
     session.connection(bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED})
 
@@ -262,7 +262,7 @@ def _in_a_transaction(session: Session) -> None:
     if getattr(connection.connection.dbapi_connection, "autocommit", False):
         session.rollback()
         _begin(session)
-        at_named_level(session)
+        begin_read_committed(session)
 
 
 def _begin(session: Session) -> None:

@@ -65,7 +65,7 @@ def _printed(column: Column[Any]) -> str:
 
 
 @cache
-def expected() -> Mapping[Part, str]:
+def expected_definitions() -> Mapping[Part, str]:
     """Return all parts of this version's table as PostgreSQL prints them."""
     kinds = {
         "column": {column.name: _printed(column) for column in JOB.columns},
@@ -98,7 +98,7 @@ class Difference:
 
 def differences(found: Mapping[Part, str]) -> list[Difference]:
     """Return the differences between the parts that were *found* and this version's."""
-    ours = expected()
+    ours = expected_definitions()
     return [
         Difference(*part, ours.get(part), found.get(part))
         for part in sorted({*ours, *found})
@@ -189,12 +189,12 @@ class SchemaState:
         """How to get from an older revision to the newest."""
         newer = REVISIONS[REVISIONS.index(str(self.revision)) + 1 :]
         return (
-            f"list {' and '.join(map(location, newer))} in version_locations and run `alembic merge heads` "
+            f"list {' and '.join(map(version_location, newer))} in version_locations and run `alembic merge heads` "
             f"and `alembic upgrade head`, or run `{self._migrate}`"
         )
 
 
-def location(revision: str) -> str:
+def version_location(revision: str) -> str:
     """Return the entry of ``version_locations`` with which alembic finds *revision*.
 
     Each later revision has a folder of its own, and no entry for another revision includes it. So a new version of this
@@ -217,10 +217,10 @@ def schema_state(connection: Connection, schema: str | None = None) -> SchemaSta
     """
     schema = schema or translated_schema(connection)
     marks = connection.scalars(version_mark(schema)).all()
-    return judged(marks[0], schema) if marks else SchemaState(SchemaStatus.MISSING, schema=schema)
+    return state_from_comment(marks[0], schema) if marks else SchemaState(SchemaStatus.MISSING, schema=schema)
 
 
-def judged(comment: str | None, schema: str | None = None) -> SchemaState:
+def state_from_comment(comment: str | None, schema: str | None = None) -> SchemaState:
     """Return the state of a table ``job`` in *schema* that has this *comment*."""
     revision = _revision(comment)
     return SchemaState(_verdict(revision), revision, schema)

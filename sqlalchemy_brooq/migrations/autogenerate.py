@@ -16,10 +16,10 @@ from sqlalchemy_brooq.db.schema import (
     REVISIONS,
     SchemaState,
     SchemaStatus,
-    judged,
-    location,
     schema_state,
+    state_from_comment,
     translated_schema,
+    version_location,
 )
 from sqlalchemy_brooq.migrations.helpers import schema_option
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
@@ -90,7 +90,7 @@ def included(
 
 def is_ours(table: Table) -> bool:
     """Return whether *table* has this library's version mark."""
-    return table.name == JOB.name and judged(table.comment).verdict is not SchemaStatus.FOREIGN
+    return table.name == JOB.name and state_from_comment(table.comment).verdict is not SchemaStatus.FOREIGN
 
 
 def refuse_twins(targets: Iterable[MetaData]) -> None:
@@ -122,7 +122,7 @@ def _is_comparable(table: Table, compare_to: Table | None, migration: MigrationC
             "sqlalchemy-brooq works on postgresql alone, so leave it out"
         )
     if compare_to is not None:
-        state = judged(compare_to.comment, table.schema)
+        state = state_from_comment(compare_to.comment, table.schema)
     else:
         state = _state_elsewhere(table, migration) or SchemaState(SchemaStatus.MISSING, schema=table.schema)
     if state.verdict is SchemaStatus.MISSING:
@@ -146,7 +146,7 @@ def _state_elsewhere(table: Table, migration: MigrationContext | None) -> Schema
 def _missing(state: SchemaState) -> str:
     return (
         f"{state.found}, and autogenerate can't write all of it (storage settings are missing): list "
-        f"{' and '.join(map(location, REVISIONS))} in version_locations, then `alembic merge heads` and "
+        f"{' and '.join(map(version_location, REVISIONS))} in version_locations, then `alembic merge heads` and "
         f"`alembic upgrade head`; or call brooq.migrations.upgrade(op, to={REVISION!r}) in a revision of yours; or run "
         "`brooq-worker migrate`"
     )

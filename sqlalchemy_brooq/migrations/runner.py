@@ -33,10 +33,10 @@ from sqlalchemy import (
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import ArgumentError, DBAPIError
 
-from sqlalchemy_brooq.db.connection import make_readable
+from sqlalchemy_brooq.db.connection import configure_session
 from sqlalchemy_brooq.db.errors import LOCK_NOT_AVAILABLE, sqlstate
 from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, creation_schema, schema_state, translated_schema
-from sqlalchemy_brooq.db.sql.catalog import visible_in
+from sqlalchemy_brooq.db.sql.catalog import visible_schema
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, rank, target
 from sqlalchemy_brooq.models import REVISION
@@ -81,7 +81,7 @@ def engine_of(database: Engine | URL | str) -> Engine:
     if engine.dialect.is_async:
         raise ConfigError([f"the driver {engine.driver} is asynchronous: use postgresql+psycopg for migrations"])
     if engine.driver == "psycopg":
-        event.listen(engine, "connect", make_readable, insert=True)  # before SQLAlchemy reads the version
+        event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the version
     return engine
 
 
@@ -395,7 +395,7 @@ def _refuse_to_hide(connection: Connection, state: SchemaState) -> None:
     with connection.begin():
         if translated_schema(connection) is not None:
             return  # somebody named the schema
-        other = connection.scalar(visible_in())
+        other = connection.scalar(visible_schema())
         if other is not None and schema_state(connection, other).revision is not None:
             raise SchemaMismatch(
                 f"the search_path leads to the table job in the schema {other!r}, and a new one in {state.schema!r} "

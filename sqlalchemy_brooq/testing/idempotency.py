@@ -97,7 +97,8 @@ class Catalog:
     def read(self, names: Iterable[Name]) -> Contents:
         """Return the contents of the tables."""
         return {
-            name: [json.loads(text) for text in self.connection.scalars(statements.contents(*name))] for name in names
+            name: [json.loads(text) for text in self.connection.scalars(statements.table_contents(*name))]
+            for name in names
         }
 
     def clock(self) -> tuple[datetime, datetime]:

@@ -35,7 +35,7 @@ from sqlalchemy_brooq.worker.executor import StartTask
 # The database's ``now()`` doesn't change within a transaction. So the times in the jobs' rows are moved into the past.
 
 
-ADVANCE: Final = statements.advance()
+ADVANCE: Final = statements.advance_time()
 
 
 def advance(session: SessionLike, by: DurationLike) -> None:

@@ -41,9 +41,9 @@ from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 
 CLAIM_ONE: Final = claim_sql.claim_one(ready=False)
-EXPIRE: Final = statements.expire()
-STATE_OF: Final = statements.state_of()
-UNSERVED: Final = statements.unserved()
+EXPIRE: Final = statements.expire_lease()
+STATE_OF: Final = statements.job_state()
+UNSERVED: Final = statements.unhandled_counts()
 
 RunTask = Callable[[StartTask], None]
 """Starts a task and waits for its end."""

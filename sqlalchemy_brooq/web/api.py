@@ -12,10 +12,10 @@ from uuid import UUID
 from flask import Blueprint, Response, request
 from werkzeug.exceptions import BadRequest, Conflict, UnsupportedMediaType
 
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, TooSlow, iso
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, QueryTimeout, format_iso
 from sqlalchemy_brooq.admin.redact import to_json
 from sqlalchemy_brooq.admin.stats import TopicOverview
-from sqlalchemy_brooq.db.sql.jobs import Since
+from sqlalchemy_brooq.db.sql.jobs import TimeBound
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import current, parsing
@@ -74,7 +74,7 @@ def show_throughput() -> Response:
     return _answered(
         {
             "width_seconds": found.width.total_seconds(),
-            "moments": [iso(moment) for moment in found.moments],
+            "moments": [format_iso(moment) for moment in found.moments],
             "topics": {topic: asdict(series) for topic, series in found.topics.items()},
         }
     )
@@ -87,7 +87,7 @@ def list_holders() -> Response:
     holders = _known(current.backend().holders())
     moments = ("oldest", "until", "asked_at")
     return _answered(
-        {"holders": [asdict(one) | {name: iso(getattr(one, name)) for name in moments} for one in holders]}
+        {"holders": [asdict(one) | {name: format_iso(getattr(one, name)) for name in moments} for one in holders]}
     )
 
 
@@ -102,7 +102,7 @@ def show_retention() -> Response:
             if found.ttls is None
             else {end: ttl.total_seconds() for end, ttl in found.ttls.items()},
             "rows": found.rows,
-            "oldest_end": iso(found.oldest_end),
+            "oldest_end": format_iso(found.oldest_end),
             "due": found.due,
             "held_by": [asdict(one) for one in found.held_by],
         }
@@ -117,7 +117,7 @@ def list_jobs() -> Response:
     after = single(given, "after", str)
     page = _known(current.backend().jobs(parsing.query_of(given), after, limit, private=parsing.included(given)))
     return _answered(
-        {"jobs": [job.facts() for job in page.jobs], "next": page.next, "ended_since": _since(page.period)}
+        {"jobs": [job.to_dict() for job in page.jobs], "next": page.next, "ended_since": _since(page.period)}
     )
 
 
@@ -125,7 +125,7 @@ def list_jobs() -> Response:
 def show_job(job_id: UUID) -> Response:
     """Return everything about one job."""
     _arguments()
-    return _answered(current.backend().job(job_id, pretty=False).all_facts())
+    return _answered(current.backend().job(job_id, pretty=False).to_detailed_dict())
 
 
 @api.post("/jobs/cancel")
@@ -201,9 +201,9 @@ def _arguments(*names: str) -> dict[str, list[str]]:
 
 
 def _known(answer: Answer[T]) -> T:
-    """Return the value of *answer*. Raise `TooSlow` if there is none."""
+    """Return the value of *answer*. Raise `QueryTimeout` if there is none."""
     if answer.value is None:
-        raise TooSlow(answer.reason or "not known")
+        raise QueryTimeout(answer.reason or "not known")
     return answer.value
 
 
@@ -228,8 +228,8 @@ def _counts(changes: Changes) -> dict[str, Any]:
     }
 
 
-def _since(when: Since | None) -> str | None:
-    return format_duration(when) if isinstance(when, timedelta) else iso(when)
+def _since(when: TimeBound | None) -> str | None:
+    return format_duration(when) if isinstance(when, timedelta) else format_iso(when)
 
 
 def _answered(value: object, code: int = HTTPStatus.OK) -> Response:

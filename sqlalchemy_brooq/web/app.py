@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from werkzeug.exceptions import HTTPException
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.engines import derived_engine, needs_derived
+from sqlalchemy_brooq.db.engines import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.web import admission, current, errors
@@ -85,8 +85,8 @@ def _engine(source: Source) -> Engine:
     """Return a plain psycopg engine for *source*. If it isn't one itself, an engine is created from its URL."""
     if isinstance(source, Queue):
         return source.worker_engine()
-    if isinstance(source, AsyncEngine) or needs_derived(source):
-        return derived_engine(source)
+    if isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
+        return create_psycopg_engine(source)
     return source
 
 

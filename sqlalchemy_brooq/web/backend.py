@@ -21,10 +21,18 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin import jobs, stats
-from sqlalchemy_brooq.admin.bulk import CANCELABLE, Counts, Ids, cancel_jobs, replay_jobs
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, JobQuery, JobView, Matches, TooSlow, Transactions
-from sqlalchemy_brooq.admin.redact import Masks, RawJson
-from sqlalchemy_brooq.admin.stats import Holder, Retention, Throughput, TopicOverview
+from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, cancel_jobs, replay_jobs
+from sqlalchemy_brooq.admin.jobs import (
+    InvalidQuery,
+    JobPage,
+    JobQuery,
+    JobView,
+    MatchCounts,
+    QueryTimeout,
+    Transactions,
+)
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor
+from sqlalchemy_brooq.admin.stats import LeaseHolder, Retention, Throughput, TopicOverview
 from sqlalchemy_brooq.db.connection import ConnectLimit, abort_connection, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError
@@ -203,7 +211,7 @@ class Answer(Generic[T]):
 class Changes:
     """The result of a change."""
 
-    counts: Counts
+    counts: BulkResult
     replays: Mapping[UUID, Enqueued]
     """The ID of each replayed job -> its replay, which may be older. Empty after canceling."""
 
@@ -227,7 +235,7 @@ class Backend:
         budget: timedelta = BUDGET,
     ) -> None:
         self._transactions = transactions
-        self._masks = Masks(masks)
+        self._masks = Redactor(masks)
         self._ttls = ttls
         self._budget = budget
         self._cache = Cache()
@@ -241,7 +249,7 @@ class Backend:
         return self._cache.answer(
             "topics",
             FRESH,
-            lambda: self._answer(lambda: stats.topics(self._transactions, budget=self._budget)),
+            lambda: self._answer(lambda: stats.topic_overview(self._transactions, budget=self._budget)),
         )
 
     def throughput(self, period: timedelta, buckets: int, topic: str | None = None) -> Answer[Throughput]:
@@ -258,9 +266,9 @@ class Backend:
             ),
         )
 
-    def holders(self) -> Answer[list[Holder]]:
+    def holders(self) -> Answer[list[LeaseHolder]]:
         """Return the workers that hold leases."""
-        return self._answer(lambda: stats.holders(self._transactions, budget=self._budget))
+        return self._answer(lambda: stats.lease_holders(self._transactions, budget=self._budget))
 
     def retention(self) -> Answer[Retention]:
         """Return how long jobs are kept, and how many are due for deletion."""
@@ -271,12 +279,14 @@ class Backend:
     def in_flight(self, limit: int) -> Answer[list[JobView]]:
         """Return the running jobs, starting with the one that has run for the longest time."""
         return self._answer(
-            lambda: jobs.in_flight(self._transactions, limit=limit, private=LISTED, budget=self._budget)
+            lambda: jobs.list_running(self._transactions, limit=limit, private=LISTED, budget=self._budget)
         )
 
     def died(self, limit: int) -> Answer[list[JobView]]:
         """Return the jobs that died within the last day, the latest first."""
-        return self._answer(lambda: jobs.died(self._transactions, limit=limit, private=LISTED, budget=self._budget))
+        return self._answer(
+            lambda: jobs.list_dead(self._transactions, limit=limit, private=LISTED, budget=self._budget)
+        )
 
     def jobs(
         self, query: JobQuery, after: str | None = None, limit: int = 50, *, private: Collection[str] = LISTED
@@ -289,7 +299,9 @@ class Backend:
         self._check(query)
 
         def read() -> JobPage:
-            found = jobs.page(self._transactions, query, after=after, limit=limit, private=private, budget=self._budget)
+            found = jobs.get_page(
+                self._transactions, query, after=after, limit=limit, private=private, budget=self._budget
+            )
             return replace(found, jobs=[self._masked(job) for job in found.jobs])
 
         return self._answer(read)
@@ -302,14 +314,14 @@ class Backend:
             TooSlow: The query took too long.
         """
         with _reached():
-            return self._masked(jobs.job(self._transactions, job_id, pretty=pretty, budget=self._budget))
+            return self._masked(jobs.get_job(self._transactions, job_id, pretty=pretty, budget=self._budget))
 
     # -- changes
 
-    def count(self, query: JobQuery) -> Answer[Matches]:
+    def count(self, query: JobQuery) -> Answer[MatchCounts]:
         """Return how many jobs a change would be for. If the total is `MOST` + 1, there may be more."""
         self._check(query)
-        return self._answer(lambda: jobs.count(self._transactions, query, limit=MOST, budget=self._budget))
+        return self._answer(lambda: jobs.count_jobs(self._transactions, query, limit=MOST, budget=self._budget))
 
     def cancel(self, which: JobQuery | Sequence[UUID], *, who: str, expected: int | None = None) -> Changes:
         """Cancel the jobs with the given IDs or those that match a query.
@@ -328,7 +340,7 @@ class Backend:
         if isinstance(which, JobQuery):
             which = self.cancelable(which)
             states = which.states
-        counts = Counts()
+        counts = BulkResult()
         with _reached(), self._audited("canceled", which, who, counts) as note:
             ids = self._ids(which, expected)
             cancel_jobs(self._transactions, ids, counts=counts, states=states, progress=note)
@@ -342,7 +354,7 @@ class Backend:
         """
         if isinstance(which, JobQuery):
             which = self.replayable(which)
-        counts, replays = Counts(), dict[UUID, Enqueued]()
+        counts, replays = BulkResult(), dict[UUID, Enqueued]()
         with _reached(), self._audited("replayed", which, who, counts) as note:
             replay_jobs(self._transactions, self._ids(which, expected), counts=counts, replays=replays, progress=note)
         return Changes(counts, replays)
@@ -350,7 +362,7 @@ class Backend:
     def cancelable(self, query: JobQuery) -> JobQuery:
         """Return *query*, limited to jobs that can be canceled. Raise `InvalidQuery` if it asks for others."""
         states = query.states or CANCELABLE
-        if not states <= CANCELABLE or query.asks_for_ends:
+        if not states <= CANCELABLE or query.has_end_range:
             raise InvalidQuery("a job that has ended can't be canceled: only a pending, failed or processing one can")
         return replace(query, states=states)
 
@@ -362,21 +374,21 @@ class Backend:
             )
         return query
 
-    def _ids(self, which: JobQuery | Sequence[UUID], expected: int | None) -> Ids:
+    def _ids(self, which: JobQuery | Sequence[UUID], expected: int | None) -> IdList:
         if not isinstance(which, JobQuery):
             if len(which) > MOST:
                 raise InvalidQuery(f"{len(which):,} ids are too many for one request: at most {MOST:,} are taken")
-            return Ids(sorted(set(which)))
+            return IdList(sorted(set(which)))
         self._check(which)
         limit = MOST if expected is None else min(expected, MOST)
-        found = jobs.ids(self._transactions, which, limit=MOST, budget=self._budget)
+        found = jobs.find_ids(self._transactions, which, limit=MOST, budget=self._budget)
         if len(found) > limit:
             raise Grown(limit, len(found))
-        return Ids(found)
+        return IdList(found)
 
     @contextlib.contextmanager
     def _audited(
-        self, verb: str, which: JobQuery | Sequence[UUID], who: str, counts: Counts
+        self, verb: str, which: JobQuery | Sequence[UUID], who: str, counts: BulkResult
     ) -> Iterator[Callable[[], None]]:
         """Log the change at the end of the ``with`` block, also if it was interrupted.
 
@@ -403,7 +415,7 @@ class Backend:
 
     def _check(self, query: JobQuery) -> None:
         for path, value in query.payload:
-            if self._masks.cover(path.split(".")):
+            if self._masks.covers(path.split(".")):
                 raise InvalidQuery(f"{path!r} is hidden here, and can't be searched for")
             if self._masks and value.startswith(("{", "[")):  # a guess at what it has within
                 raise InvalidQuery("objects and arrays can't be searched for where fields are hidden: name one value")
@@ -412,7 +424,7 @@ class Backend:
         if not self._masks:
             return job
         private = {
-            name: self._masks.applied(value) if isinstance(value, RawJson) else value
+            name: self._masks.redact(value) if isinstance(value, RawJson) else value
             for name, value in job.private.items()
         }
         return replace(job, private=private)
@@ -421,7 +433,7 @@ class Backend:
         with _reached():
             try:
                 return Answer(ask())
-            except TooSlow as error:
+            except QueryTimeout as error:
                 return Answer(None, str(error))
 
 

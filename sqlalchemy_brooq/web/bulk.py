@@ -12,7 +12,7 @@ from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import MultiDict
 
-from sqlalchemy_brooq.admin.bulk import Counts
+from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import short_repr
@@ -101,19 +101,19 @@ def _counted(plan: Plan) -> dict[str, Any]:
     return {
         "answer": answer,
         "total": None if matches is None else matches.total - matches.replayed,
-        "period": None if query.asks_for_ends else query.period,
+        "period": None if query.has_end_range else query.period,
         "too_many": matches is not None and matches.total > MOST,
         "most": MOST,
     }
 
 
-def _done(plan: Plan, expected: int | None) -> Counts:
+def _done(plan: Plan, expected: int | None) -> BulkResult:
     backend, who = current.backend(), current.who()
     act = backend.cancel if plan.action == CANCEL else backend.replay
     return act(plan.query if plan.everything else plan.ids, who=who, expected=expected).counts
 
 
-def _rest(counts: Counts) -> Mapping[str, int]:
+def _rest(counts: BulkResult) -> Mapping[str, int]:
     """Return the numbers of jobs that were not changed, by reason."""
     found = {
         "already": counts.already,

@@ -13,7 +13,7 @@ from typing import Final
 from flask import Response, render_template, request
 from werkzeug.exceptions import HTTPException
 
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, TooSlow
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.web.auth import Throttled
@@ -32,7 +32,7 @@ CODES: Final[dict[type[Exception], HTTPStatus]] = {
     JobNotFound: HTTPStatus.NOT_FOUND,
     Grown: HTTPStatus.CONFLICT,
     Throttled: HTTPStatus.TOO_MANY_REQUESTS,
-    TooSlow: HTTPStatus.SERVICE_UNAVAILABLE,
+    QueryTimeout: HTTPStatus.SERVICE_UNAVAILABLE,
     Unreachable: HTTPStatus.SERVICE_UNAVAILABLE,
 }
 #: code -> what is said, where werkzeug's own text is about typing addresses, or about nothing

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from markupsafe import Markup, escape
 
-from sqlalchemy_brooq.admin.jobs import iso
+from sqlalchemy_brooq.admin.jobs import format_iso
 from sqlalchemy_brooq.util.durations import largest_units, pluralize
 
 UNKNOWN: Final = "unknown"
@@ -154,7 +154,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "share": share,
     "short": short,
     "span": span,
-    "iso": iso,
+    "iso": format_iso,
     "lately": lately,
     "tail": tail,
     "text": text,

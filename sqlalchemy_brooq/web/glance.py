@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from sqlalchemy_brooq.admin.stats import Holder, Series, Throughput, TopicOverview
+from sqlalchemy_brooq.admin.stats import LeaseHolder, Series, Throughput, TopicOverview
 from sqlalchemy_brooq.util.durations import pluralize
 from sqlalchemy_brooq.web import charts, formatting
 from sqlalchemy_brooq.web.backend import Answer
@@ -65,7 +65,7 @@ class Glance:
 
 def glance(
     topics: Answer[list[TopicOverview]],
-    holders: Answer[list[Holder]],
+    holders: Answer[list[LeaseHolder]],
     hour: Answer[Throughput],
     day: Answer[Throughput],
 ) -> Glance:
@@ -88,7 +88,7 @@ def _spark(name: str, series: Mapping[str, Series], topic: str, answer: Answer[T
     return charts.spark(name, series.get(topic) or Series(nothing, nothing, nothing))
 
 
-def _tiles(topics: Sequence[TopicOverview], holders: Answer[list[Holder]]) -> list[Tile]:
+def _tiles(topics: Sequence[TopicOverview], holders: Answer[list[LeaseHolder]]) -> list[Tile]:
     oldest = max((one.oldest_ready_seconds or 0 for one in topics), default=0)
     failed = _total(one.failed for one in topics)
     done, died = (_ended(topics, "last_hour", kind) for kind in ("done", "dead"))
@@ -113,7 +113,7 @@ def _tiles(topics: Sequence[TopicOverview], holders: Answer[list[Holder]]) -> li
     ]
 
 
-def _held_by(holders: Answer[list[Holder]]) -> str:
+def _held_by(holders: Answer[list[LeaseHolder]]) -> str:
     if holders.value is None:
         return ""
     if not holders.value:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.admin.jobs import IN_JSON
+from sqlalchemy_brooq.admin.jobs import PRIVATE_JSON_KEYS
 from sqlalchemy_brooq.config import MAX_DURATION
-from sqlalchemy_brooq.db.sql.jobs import PRIVATE
-from sqlalchemy_brooq.db.sql.stats import ENDS
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
+from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import MOST
 from sqlalchemy_brooq.web.parsing import BUCKETS, LONGEST_PAGE, MOST_BUCKETS, PAGE
@@ -74,7 +74,7 @@ def _map(values: Schema) -> Schema:
 
 
 def _by_end(values: Schema) -> Schema:
-    return _object(dict.fromkeys(ENDS, values))
+    return _object(dict.fromkeys(FINISHED_STATES, values))
 
 
 def _operation(name: str, summary: str, answer: Schema, *codes: int, **further: Any) -> dict[str, Any]:
@@ -177,7 +177,7 @@ _SCHEMAS: Final[dict[str, Schema]] = {
         },
         description="The state of a topic. A count is null if it took too long.",
     ),
-    "Series": _object({state: _array(_COUNT) for state in ENDS}),
+    "Series": _object({state: _array(_COUNT) for state in FINISHED_STATES}),
     "Holder": _object(
         {
             "worker": _TEXT,
@@ -188,7 +188,7 @@ _SCHEMAS: Final[dict[str, Schema]] = {
             "asked_at": _MOMENT,
         }
     ),
-    "Job": _object(_FACTS, optional=tuple(IN_JSON.values())),
+    "Job": _object(_FACTS, optional=tuple(PRIVATE_JSON_KEYS.values())),
     "WholeJob": _object(
         {
             **_FACTS,
@@ -204,7 +204,7 @@ _SCHEMAS: Final[dict[str, Schema]] = {
         description="Selects waiting and running jobs. All fields are optional.",
     ),
     "Replayable": _object(
-        _FILTER | {"states": _array({"type": "string", "enum": ENDS}, minItems=1)},
+        _FILTER | {"states": _array({"type": "string", "enum": FINISHED_STATES}, minItems=1)},
         optional=tuple(_FILTER.keys() - {"states"}),
         description="Selects finished jobs. Only the states are required.",
     ),
@@ -252,7 +252,7 @@ _LIST: Final = [
         style="form",
         explode=True,
     ),
-    _query("include", _array({"type": "string", "enum": list(PRIVATE)}), "Additional fields to return."),
+    _query("include", _array({"type": "string", "enum": list(PRIVATE_FIELDS)}), "Additional fields to return."),
     _query(
         "limit",
         {"type": "integer", "minimum": 1, "maximum": LONGEST_PAGE, "default": PAGE},

@@ -17,7 +17,7 @@ from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.admin.bulk import Counts
+from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobView
 from sqlalchemy_brooq.admin.stats import Throughput
 from sqlalchemy_brooq.errors import JobNotFound
@@ -207,7 +207,7 @@ def replay(job_id: UUID) -> Response:
     return _see("pages.job", job_id=found.id, note="replayed" if found.created else "again")
 
 
-def _left(job_id: UUID, counts: Counts) -> str | None:
+def _left(job_id: UUID, counts: BulkResult) -> str | None:
     """Return the name of the note that says why a job was not changed; ``None`` if it was.
 
     Raises:

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
 from sqlalchemy_brooq.config import DURATION, MAX_INTEGER
-from sqlalchemy_brooq.db.sql.jobs import PRIVATE, Since
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, TimeBound
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import short_repr
 
@@ -110,7 +110,7 @@ def state(text: str) -> JobState:
         raise InvalidQuery(f"state: {short_repr(text)} is not a state: {_listed(JobState)}") from None
 
 
-def since(text: str) -> Since:
+def since(text: str) -> TimeBound:
     """Return the time that *text* represents, or how long ago it was."""
     if re.match("[0-9]{4}-", text) is None:
         return duration(text)
@@ -146,8 +146,8 @@ def number(least: int, most: int) -> Callable[[str], int]:
 def included(given: Arguments) -> frozenset[str]:
     """Return the names of what is requested of each job in addition to its state and times."""
     names = frozenset(given.get("include", ()))
-    for name in names - PRIVATE.keys():
-        raise InvalidQuery(f"include: {short_repr(name)} is unknown: {_listed(PRIVATE)}")
+    for name in names - PRIVATE_FIELDS.keys():
+        raise InvalidQuery(f"include: {short_repr(name)} is unknown: {_listed(PRIVATE_FIELDS)}")
     return names
 
 

@@ -165,7 +165,7 @@ class Retention:
         return self._period
 
     def _empty(self, port: RetentionPort, counts: Counter[str]) -> None:
-        after: Cursor = retention.FIRST
+        after: Cursor = retention.START_CURSOR
         for _ in range(BATCHES):
             try:
                 batch = port.purge(after)

@@ -35,7 +35,7 @@ BUDGET: Final = 1.0
 LONGEST_PERIOD: Final = 1_920.0
 """The longest time in seconds between two samples that take too long."""
 
-_TIME_LIMIT: Final = stats_sql.time_limit()
+_TIME_LIMIT: Final = stats_sql.set_statement_timeout()
 _STATEMENTS: Final[Mapping[SampleKind, Executable]] = MappingProxyType(
     {
         SampleKind.READY_AGES: stats_sql.ready_ages(),

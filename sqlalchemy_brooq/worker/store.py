@@ -174,12 +174,12 @@ class WorkerConnections:
     def own_sessions(self) -> None:
         """Let the pumps use settings of their sessions: there is no pooler that shares them with other clients."""
         for connection in self.pumps:
-            connection.plan_once()
+            connection.use_generic_plans()
 
     def share_sessions(self) -> None:
         """Don't rely on the state of sessions any more: there is a pooler that shares them with other clients."""
         for connection in self.all:
-            connection.become_plain()
+            connection.enable_pooler_mode()
 
     def wake(self) -> None:
         """Break all connections on which a call is running, so that the loops that wait for the server can end."""
@@ -200,9 +200,9 @@ class WorkerConnections:
 SETTLE: Final = claim_sql.settle()
 CLAIM: Final = claim_sql.claim()
 CLAIM_ONE: Final = claim_sql.claim_one(ready=True)
-CANDIDATES: Final = claim_sql.picking()
-EXCHANGE: Final = claim_sql.exchange()
-CLAIM_STATUSES: Final = claim_sql.fates()
+CANDIDATES: Final = claim_sql.candidates()
+EXCHANGE: Final = claim_sql.settle_and_claim()
+CLAIM_STATUSES: Final = claim_sql.claim_statuses()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 REAP: Final = leases_sql.reap()

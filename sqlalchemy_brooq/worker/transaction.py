@@ -26,7 +26,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy_brooq.claim import Claim, callback, chained
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, abort_connection
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, LOCK_ERRORS, format_error, sqlstate
-from sqlalchemy_brooq.db.sql.common import holder_waits_for_us, set_lock_timeout
+from sqlalchemy_brooq.db.sql.common import is_blocking_lock_holder, set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, LifecycleError, TransactionMisused
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api
@@ -440,7 +440,7 @@ class TransactionRunner:
             return False
         if time.monotonic() >= attempt.lease_end:
             raise LockConflict(f"the row of job {claim.id} was held by somebody else until its lease ran out")
-        if connection.scalar(holder_waits_for_us(), {"job_id": claim.id}):
+        if connection.scalar(is_blocking_lock_holder(), {"job_id": claim.id}):
             raise LockConflict(f"whoever holds the row of job {claim.id} waits for what its handler has written")
         attempt.settling_since = time.monotonic()  # for the watchdog: the server still answers
         return None

@@ -14,7 +14,7 @@ from sqlalchemy.exc import IntegrityError
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.admin.bulk import CANCELABLE, Counts, Ids, cancel_jobs, choose, replay_jobs
+from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, cancel_jobs, replay_jobs, select_jobs
 from sqlalchemy_brooq.db.sql.jobs import Filter
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, Enqueued, JobState
 from tests.support.queues import MakeQueue, all_settled, count_by_state, transactions_on
@@ -27,37 +27,37 @@ DEAD = Filter(states=frozenset({JobState.DEAD}))
 
 @pytest.fixture
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "SLICE", 10)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 10)
 
 
 @pytest.fixture
 def no_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "PAUSES", (0.01,))
+    monkeypatch.setattr(bulk, "RETRY_DELAYS", (0.01,))
 
 
-def cancel(engine: Engine, ids: list[UUID], **options: Any) -> Counts:
-    counts = Counts()
-    cancel_jobs(transactions_on(engine), Ids(sorted(ids)), counts=counts, **options)
+def cancel(engine: Engine, ids: list[UUID], **options: Any) -> BulkResult:
+    counts = BulkResult()
+    cancel_jobs(transactions_on(engine), IdList(sorted(ids)), counts=counts, **options)
     assert counts.total == len(ids)
     return counts
 
 
-def replay(engine: Engine, ids: list[UUID], **options: Any) -> Counts:
-    counts = Counts()
-    replay_jobs(transactions_on(engine), Ids(sorted(ids)), counts=counts, **options)
+def replay(engine: Engine, ids: list[UUID], **options: Any) -> BulkResult:
+    counts = BulkResult()
+    replay_jobs(transactions_on(engine), IdList(sorted(ids)), counts=counts, **options)
     assert counts.total == len(ids)
     return counts
 
 
 def test_any_number_of_ids_comes_back_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "SLICE", 3)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 3)
     given = [UUID(int=n) for n in range(8)]
 
-    ids = Ids(given)
+    ids = IdList(given)
 
     assert len(ids) == 8
     assert list(ids.slices()) == [given[:3], given[3:6], given[6:]]
-    assert list(Ids().slices()) == []
+    assert list(IdList().slices()) == []
 
 
 def test_a_filter_chooses_what_was_there_and_counts_it_by_state(engine: Engine) -> None:
@@ -65,7 +65,7 @@ def test_a_filter_chooses_what_was_there_and_counts_it_by_state(engine: Engine) 
     insert_jobs(engine, "pending", topic="other")
     insert_jobs(engine, "done")
 
-    chosen = choose(transactions_on(engine), Filter(topics=("t",), states=CLAIMABLE))
+    chosen = select_jobs(transactions_on(engine), Filter(topics=("t",), states=CLAIMABLE))
     insert_jobs(engine, "pending")
 
     assert [one for part in chosen.ids.slices() for one in part] == sorted(ids)
@@ -80,7 +80,7 @@ def test_jobs_are_chosen_in_the_order_in_which_all_operations_lock_them(engine: 
     for id_ in ids:
         insert_jobs(engine, "done", id=f"'{id_}'")
 
-    chosen = choose(transactions_on(engine), Filter(topics=("t",)))
+    chosen = select_jobs(transactions_on(engine), Filter(topics=("t",)))
 
     assert list(chosen.ids.slices()) == [sorted(ids)]
 
@@ -99,7 +99,7 @@ def test_each_job_counts_as_what_became_of_it(engine: Engine) -> None:
 
     counts = cancel(engine, [nowhere, *(one for some in ids.values() for one in some)])
 
-    assert counts == Counts(changed=6, already=6, missing=[nowhere])
+    assert counts == BulkResult(changed=6, already=6, missing=[nowhere])
     assert count_by_state(engine) == {"canceled": 8, "done": 2, "dead": 2}
     assert job_row(engine, ids[JobState.PROCESSING][0])["locked_by"] == "w1"  # a trace
 
@@ -111,7 +111,7 @@ def test_a_job_that_was_claimed_since_it_was_chosen_is_left_alone_if_only_waitin
 
     counts = cancel(engine, [*pending, processing], states={JobState.PENDING})
 
-    assert counts == Counts(changed=2, unfit=1)
+    assert counts == BulkResult(changed=2, unfit=1)
     assert job_row(engine, processing)["state"] == "processing"
 
 
@@ -133,16 +133,16 @@ def test_many_jobs_go_in_slices_each_of_which_is_there_at_once(engine: Engine, s
 
 
 def test_what_is_broken_off_has_counted_what_is_done(engine: Engine, small_slices: None) -> None:
-    ids, counts = insert_jobs(engine, "pending", count=35), Counts()
+    ids, counts = insert_jobs(engine, "pending", count=35), BulkResult()
 
     def told() -> None:
         if counts.total >= 20:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        cancel_jobs(transactions_on(engine), Ids(sorted(ids)), counts=counts, progress=told)
+        cancel_jobs(transactions_on(engine), IdList(sorted(ids)), counts=counts, progress=told)
 
-    assert counts == Counts(changed=20)
+    assert counts == BulkResult(changed=20)
     assert count_by_state(engine) == {"canceled": 20, "pending": 15}
 
 
@@ -150,7 +150,7 @@ def test_what_is_broken_off_has_counted_what_is_done(engine: Engine, small_slice
 def test_a_job_that_the_database_refuses_is_an_error_and_stops_no_other(
     engine: Engine, small_slices: None, operation: Callable[..., None]
 ) -> None:
-    ids, counts = sorted(insert_jobs(engine, "failed" if operation is cancel_jobs else "dead", count=25)), Counts()
+    ids, counts = sorted(insert_jobs(engine, "failed" if operation is cancel_jobs else "dead", count=25)), BulkResult()
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET payload = '1' WHERE id = ANY (:ids)"), {"ids": [ids[3], ids[12]]})
         connection.execute(
@@ -158,9 +158,9 @@ def test_a_job_that_the_database_refuses_is_an_error_and_stops_no_other(
         )
 
     with pytest.raises(IntegrityError, match="is_fine"):
-        operation(transactions_on(engine), Ids(ids), counts=counts)
+        operation(transactions_on(engine), IdList(ids), counts=counts)
 
-    assert counts == Counts(changed=23)
+    assert counts == BulkResult(changed=23)
 
 
 def test_jobs_that_somebody_holds_come_last_and_are_waited_for_without_a_lock(
@@ -180,7 +180,7 @@ def test_jobs_that_somebody_holds_come_last_and_are_waited_for_without_a_lock(
         counts = cancel(engine, ids, progress=told)
 
     assert released.is_set()
-    assert counts == Counts(changed=25)
+    assert counts == BulkResult(changed=25)
 
 
 def test_jobs_that_somebody_holds_to_the_end_are_left_alone_and_counted(engine: Engine, no_patience: None) -> None:
@@ -190,7 +190,7 @@ def test_jobs_that_somebody_holds_to_the_end_are_left_alone_and_counted(engine: 
         consumer.execute(text("SELECT id FROM job WHERE id = ANY(:ids) FOR UPDATE"), {"ids": ids[:2]})
         counts = cancel(engine, ids)
 
-    assert counts == Counts(changed=3, held=2)
+    assert counts == BulkResult(changed=3, held=2)
 
 
 def test_a_cancel_beside_workers_counts_what_it_canceled_and_no_more(
@@ -219,10 +219,10 @@ def test_two_cancels_of_the_same_jobs_share_them(engine: Engine, small_slices: N
     assert one.already == other.changed
 
 
-def at_once(work: Callable[[], Counts]) -> list[Counts]:
+def at_once(work: Callable[[], BulkResult]) -> list[BulkResult]:
     together = threading.Barrier(2)
 
-    def begin(_: int) -> Counts:
+    def begin(_: int) -> BulkResult:
         together.wait()
         return work()
 
@@ -244,7 +244,7 @@ def test_a_replay_makes_one_job_for_each_that_is_over_and_tells_of_those_that_we
 
     counts = replay(engine, [*over, *active, nowhere], replays=replays)
 
-    assert counts == Counts(changed=5, already=1, unfit=6, missing=[nowhere])
+    assert counts == BulkResult(changed=5, already=1, unfit=6, missing=[nowhere])
     assert replays.pop(over[0]) == (first.id, False)
     assert replays.keys() == {*over[1:]}
     for original, (new, created) in replays.items():
@@ -297,8 +297,8 @@ def test_a_replay_that_somebody_else_is_about_to_make_is_left_to_them_and_the_ot
         brooq.replay(consumer, ids[4])
         counts = replay(engine, ids)
 
-    assert counts == Counts(changed=6, held=1)
-    assert replay(engine, ids) == Counts(already=7)
+    assert counts == BulkResult(changed=6, held=1)
+    assert replay(engine, ids) == BulkResult(already=7)
 
 
 def test_the_work_names_its_isolation_level_whatever_the_engine_has(engine: Engine) -> None:
@@ -311,7 +311,7 @@ def test_the_work_names_its_isolation_level_whatever_the_engine_has(engine: Engi
     )
     ids = insert_jobs(engine, "dead", count=3)
 
-    assert choose(transactions_on(serializable), DEAD).counts == {"dead": 3}
+    assert select_jobs(transactions_on(serializable), DEAD).counts == {"dead": 3}
     assert replay(serializable, ids).changed == 3
     assert cancel(serializable, ids).already == 3
     assert levels == {"READ COMMITTED"}

@@ -277,7 +277,7 @@ def test_a_check_that_takes_too_long_is_unknown_and_the_others_go_on(
 def test_a_check_that_fails_needs_a_person_and_the_others_go_on(engine: Engine, other_role: Engine) -> None:
     run_sql(engine, f"REVOKE ALL ON job FROM {other_role.url.username}")
 
-    findings = [one for one in found(other_role, topics=frozenset()) if one.level.needs_a_person]
+    findings = [one for one in found(other_role, topics=frozenset()) if one.level.needs_attention]
 
     assert [(one.check, one.level) for one in findings] == [
         ("rights", Level.PROBLEM),

@@ -61,7 +61,7 @@ def test_a_change_of_the_table_is_mended_by_the_advice(engine: Engine, fault: st
     for step in problem.advice:
         run_sql(engine, step.partition(", or ")[0])
 
-    assert not any(one.level.needs_a_person for one in found(engine, topics=frozenset()))
+    assert not any(one.level.needs_attention for one in found(engine, topics=frozenset()))
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, func, select, text
 
 from sqlalchemy_brooq.admin import jobs as browse
 from sqlalchemy_brooq.admin.bulk import CANCELABLE
-from sqlalchemy_brooq.admin.jobs import JobView, TooSlow, TopicStats
+from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, TopicStats
 from sqlalchemy_brooq.admin.redact import RawJson
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
@@ -27,15 +27,15 @@ SECONDS = timedelta(seconds=30)
 
 
 def listed(engine: Engine, wanted: Filter, limit: int = 1_000_000, **options: Any) -> list[JobView]:
-    return list(browse.jobs(transactions_on(engine), wanted, limit=limit, budget=SECONDS, **options))
+    return list(browse.iter_jobs(transactions_on(engine), wanted, limit=limit, budget=SECONDS, **options))
 
 
 def seen(engine: Engine, job_id: UUID, **options: Any) -> JobView:
-    return browse.job(transactions_on(engine), job_id, budget=SECONDS, **options)
+    return browse.get_job(transactions_on(engine), job_id, budget=SECONDS, **options)
 
 
 def counted(engine: Engine, *topics: str) -> list[TopicStats]:
-    return browse.stats(transactions_on(engine), topics, budget=SECONDS)
+    return browse.topic_stats(transactions_on(engine), topics, budget=SECONDS)
 
 
 # -- pages
@@ -56,7 +56,7 @@ def test_pages_lose_no_job_and_repeat_none_whatever_happens_meanwhile(engine: En
 
 
 def test_many_pages_are_read_as_one_list(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(browse, "PAGE", 10)
+    monkeypatch.setattr(browse, "PAGE_SIZE", 10)
     ids = insert_jobs(engine, "pending", count=35)
 
     assert [job.id for job in listed(engine, Filter())] == sorted(ids, reverse=True)
@@ -124,7 +124,7 @@ def test_rows_that_only_plain_sql_writes_are_shown(engine: Engine) -> None:
 
     jobs = listed(engine, Filter(), private=("payload", "key"))
     assert len(jobs) == 4
-    assert len({str(job.facts()) for job in jobs}) == 4
+    assert len({str(job.to_dict()) for job in jobs}) == 4
     assert seen(engine, jobs[0].id, pretty=True).chained_by is None
     (stats,) = counted(engine)
     assert (stats.ready, stats.scheduled) == (2, 2)
@@ -157,8 +157,8 @@ def test_a_list_that_takes_too_long_is_given_up(engine: Engine) -> None:
     with engine.begin() as other:
         other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
 
-        with pytest.raises(TooSlow, match=r"took longer than 50ms, and was given up: ask for a state"):
-            list(browse.jobs(transactions_on(engine), Filter(), limit=1, budget=timedelta(milliseconds=50)))
+        with pytest.raises(QueryTimeout, match=r"took longer than 50ms, and was given up: ask for a state"):
+            list(browse.iter_jobs(transactions_on(engine), Filter(), limit=1, budget=timedelta(milliseconds=50)))
 
 
 # -- one job
@@ -261,7 +261,7 @@ def test_a_count_that_takes_too_long_is_unknown_and_spoils_no_other(
     insert_jobs(engine, "dead")
     monkeypatch.setattr(jobs_sql, "dead", lambda _topics: select(func.pg_sleep(60)))
 
-    (stats,) = browse.stats(transactions_on(engine), budget=timedelta(seconds=2))
+    (stats,) = browse.topic_stats(transactions_on(engine), budget=timedelta(seconds=2))
 
     assert (stats.dead, stats.dead_at_least) == (None, 1)
     assert stats.ready == 0

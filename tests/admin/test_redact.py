@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.admin.redact import HIDDEN, Masks, RawJson, to_json
+from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, to_json
 
 NAMES = st.sampled_from(["a", "b", "secret", "SECRET", "card", "number", '"', "\\", "é", ""])
 VALUES = st.recursive(
@@ -20,7 +20,7 @@ VALUES = st.recursive(
 
 
 def hidden(value: Any, path: tuple[str, ...] = ()) -> Any:
-    """Return *value* as `Masks` of secret and card.number should show it; the plain way, over what was decoded."""
+    """Return *value* as `Redactor` of secret and card.number should show it; the plain way, over what was decoded."""
     if path and (path[-1].lower() == "secret" or path[-2:] == ("card", "number")):
         return HIDDEN
     if isinstance(value, dict):
@@ -41,7 +41,7 @@ def inside(value: Any, path: tuple[str, ...]) -> Any:
 
 @given(VALUES, st.sampled_from([None, 4]))
 def test_what_is_named_is_hidden_and_nothing_else(value: Any, indent: int | None) -> None:
-    shown = Masks(["Secret", "card.number"]).applied(RawJson(json.dumps(value, indent=indent)))
+    shown = Redactor(["Secret", "card.number"]).redact(RawJson(json.dumps(value, indent=indent)))
 
     assert json.loads(shown.text) == hidden(value)
 
@@ -58,18 +58,18 @@ def test_what_is_named_is_hidden_and_nothing_else(value: Any, indent: int | None
     ],
 )  # fmt: skip
 def test_the_rest_stays_to_the_last_space(document: str, shown: str) -> None:
-    assert Masks(["secret", "card.number"]).applied(RawJson(document)).text == shown
+    assert Redactor(["secret", "card.number"]).redact(RawJson(document)).text == shown
 
 
 def test_a_document_may_be_nested_deeper_than_python_calls() -> None:
     deep = '{"a":' * 50_000 + '{"secret":1}' + "}" * 50_000
 
-    assert Masks(["secret"]).applied(RawJson(deep)).text == deep.replace('"secret":1', f'"secret":"{HIDDEN}"')
+    assert Redactor(["secret"]).redact(RawJson(deep)).text == deep.replace('"secret":1', f'"secret":"{HIDDEN}"')
 
 
 def test_a_text_for_masks_would_hide_letters_and_is_refused() -> None:
     with pytest.raises(TypeError, match=r"\['secret'\], not one text"):
-        Masks("secret")
+        Redactor("secret")
 
 
 @pytest.mark.parametrize(
@@ -77,19 +77,19 @@ def test_a_text_for_masks_would_hide_letters_and_is_refused() -> None:
     [("secret", True), ("a.0.SECRET.b", True), ("card.number", True), ("card.0.number", True), ("number", False)],
 )
 def test_a_path_to_what_is_hidden_is_known(path: str, is_covered: bool) -> None:
-    assert Masks(["secret", "card.number"]).cover(path.split(".")) is is_covered
+    assert Redactor(["secret", "card.number"]).covers(path.split(".")) is is_covered
 
 
 @pytest.mark.parametrize("place", ["0", "-1", "+0", " 0", "\t-12 ", "-0", "٣"])
 def test_whatever_may_be_a_place_in_an_array_hides_no_path(place: str) -> None:
-    masks = Masks(["card.number", "items.0.key"])
+    masks = Redactor(["card.number", "items.0.key"])
 
-    assert masks.cover(["payload", "card", place, "number"])
-    assert masks.cover([place, "card", place, place, "number", "x"])
-    assert masks.cover(["items", place, "0", "key"])
-    assert not masks.cover(["card", place])
-    assert not masks.cover(["card", "x", "number"])
-    assert not masks.cover(["items", "1", "key"])
+    assert masks.covers(["payload", "card", place, "number"])
+    assert masks.covers([place, "card", place, place, "number", "x"])
+    assert masks.covers(["items", place, "0", "key"])
+    assert not masks.covers(["card", place])
+    assert not masks.covers(["card", "x", "number"])
+    assert not masks.covers(["items", "1", "key"])
 
 
 def test_raw_json_is_written_as_it_is_within_other_json() -> None:

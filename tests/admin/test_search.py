@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.admin import jobs
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, TooSlow
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, QueryTimeout
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from tests.support.catalogs import run_sql
 from tests.support.queues import transactions_on
@@ -25,7 +25,7 @@ SECONDS = timedelta(seconds=30)
 
 
 def page(engine: Engine, query: JobQuery, limit: int = 1_000, **options: Any) -> jobs.JobPage:
-    return jobs.page(transactions_on(engine), query, limit=limit, budget=SECONDS, **options)
+    return jobs.get_page(transactions_on(engine), query, limit=limit, budget=SECONDS, **options)
 
 
 def topics(engine: Engine, query: JobQuery) -> str:
@@ -103,7 +103,7 @@ def test_durations_count_from_the_first_page(engine: Engine) -> None:
 )
 def test_what_is_no_cursor_is_refused_before_any_sql(cursor: str) -> None:
     with pytest.raises(InvalidQuery, match="this is no cursor: take the one"):
-        jobs.page(lambda: pytest.fail("asked"), JobQuery(), after=cursor, limit=1, budget=SECONDS)
+        jobs.get_page(lambda: pytest.fail("asked"), JobQuery(), after=cursor, limit=1, budget=SECONDS)
 
 
 @pytest.mark.parametrize("end", ["9999-99-99T00:00:00+00:00", "now", "x'; --", "1" * 30])
@@ -184,8 +184,8 @@ def test_a_question_finds_what_it_says(engine: Engine, query: JobQuery, found: s
     )
 
     assert topics(engine, query) == found
-    assert jobs.count(transactions_on(engine), query, limit=100, budget=SECONDS).total == len(found)
-    assert len(jobs.ids(transactions_on(engine), query, limit=100, budget=SECONDS)) == len(found)
+    assert jobs.count_jobs(transactions_on(engine), query, limit=100, budget=SECONDS).total == len(found)
+    assert len(jobs.find_ids(transactions_on(engine), query, limit=100, budget=SECONDS)) == len(found)
 
 
 def test_a_page_says_how_far_back_it_looked(engine: Engine) -> None:
@@ -222,8 +222,8 @@ def test_no_more_are_counted_than_is_said(engine: Engine) -> None:
     insert_jobs(engine, "pending", count=20)
     insert_jobs(engine, "dead", count=20)
 
-    assert jobs.count(transactions_on(engine), JobQuery(), limit=30, budget=SECONDS).total == 31
-    assert len(jobs.ids(transactions_on(engine), JobQuery(), limit=30, budget=SECONDS)) == 31
+    assert jobs.count_jobs(transactions_on(engine), JobQuery(), limit=30, budget=SECONDS).total == 31
+    assert len(jobs.find_ids(transactions_on(engine), JobQuery(), limit=30, budget=SECONDS)) == 31
 
 
 def test_what_takes_too_long_is_given_up(engine: Engine) -> None:
@@ -231,12 +231,12 @@ def test_what_takes_too_long_is_given_up(engine: Engine) -> None:
     with engine.begin() as other:
         other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
 
-        with pytest.raises(TooSlow, match="finding these jobs took longer than 50ms, and was given up"):
-            jobs.page(transactions_on(engine), JobQuery(), limit=1, budget=soon)
-        with pytest.raises(TooSlow, match="counting these jobs took longer"):
-            jobs.count(transactions_on(engine), JobQuery(), limit=1, budget=soon)
-        with pytest.raises(TooSlow, match="finding what died"):
-            jobs.died(transactions_on(engine), limit=1, budget=soon)
+        with pytest.raises(QueryTimeout, match="finding these jobs took longer than 50ms, and was given up"):
+            jobs.get_page(transactions_on(engine), JobQuery(), limit=1, budget=soon)
+        with pytest.raises(QueryTimeout, match="counting these jobs took longer"):
+            jobs.count_jobs(transactions_on(engine), JobQuery(), limit=1, budget=soon)
+        with pytest.raises(QueryTimeout, match="finding what died"):
+            jobs.list_dead(transactions_on(engine), limit=1, budget=soon)
 
 
 def test_what_runs_for_longest_and_what_died_last_come_first(engine: Engine) -> None:
@@ -249,9 +249,9 @@ def test_what_runs_for_longest_and_what_died_last_come_first(engine: Engine) -> 
         run_sql(engine, f"UPDATE job SET claimed_at = {since} WHERE id = '{job_id}'")
     insert_jobs(engine, "dead", topic="long ago", updated_at="now() - interval '2 days'")
 
-    in_flight = jobs.in_flight(transactions_on(engine), limit=4, budget=SECONDS)
-    died = jobs.died(transactions_on(engine), limit=4, budget=SECONDS)
+    in_flight = jobs.list_running(transactions_on(engine), limit=4, budget=SECONDS)
+    died = jobs.list_dead(transactions_on(engine), limit=4, budget=SECONDS)
 
     assert "".join(job.topic for job in in_flight) == "abcd"
     assert "".join(job.topic for job in died) == "edcb"
-    assert len(jobs.died(transactions_on(engine), limit=10, budget=SECONDS)) == 5
+    assert len(jobs.list_dead(transactions_on(engine), limit=10, budget=SECONDS)) == 5

@@ -57,7 +57,7 @@ def test_a_worker_is_shown_by_its_first_claim_and_the_lease_that_ends_next(engin
         " FROM (SELECT id, 5 - row_number() OVER (ORDER BY id) AS n FROM job) AS numbered WHERE job.id = numbered.id",
     )
 
-    one, two = stats.holders(transactions_on(engine), budget=SECONDS)
+    one, two = stats.lease_holders(transactions_on(engine), budget=SECONDS)
 
     assert (one.worker, one.leases, one.expired) == ("w0", 2, 0)
     assert (two.worker, two.leases, two.expired) == ("w1", 2, 2)

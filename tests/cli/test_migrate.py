@@ -15,7 +15,7 @@ from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
 from sqlalchemy_brooq.cli.output import index_progress
 from sqlalchemy_brooq.db.embedded.server import LocalPostgres
-from sqlalchemy_brooq.db.sql.catalog import index_build
+from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.migrations.runner import LOCK_KEY
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import run_sql, tables
@@ -139,12 +139,12 @@ def test_the_progress_of_an_index_is_counted_in_what_was_read_of_the_table(engin
         building = pool.submit(run_sql, engine, "CREATE INDEX mine ON job (hold(topic))")
 
         def half_way() -> Any:
-            row = connection.execute(index_build(None)).first()
+            row = connection.execute(index_build_progress(None)).first()
             # While PostgreSQL reads the first block, it says that all are done.
             return row is not None and row.total // 3 < row.done < row.total and row
 
         found = eventually(half_way, message="it never came so far")
-        assert connection.execute(index_build("pg_catalog")).all() == []
+        assert connection.execute(index_build_progress("pg_catalog")).all() == []
         connection.execute(text("SELECT pg_advisory_unlock(1)"))
         building.result()
 

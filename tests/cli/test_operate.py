@@ -43,7 +43,7 @@ def test_a_job_that_was_not_found_is_named_and_the_others_are_canceled(engine: E
 def test_a_job_that_somebody_holds_is_a_failure(
     engine: Engine, database_url: URL, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "PAUSES", ())
+    monkeypatch.setattr(bulk, "RETRY_DELAYS", ())
     ids = insert_jobs(engine, "pending", count=2)
 
     with engine.begin() as consumer:

@@ -35,7 +35,7 @@ def add(
 
 def picked(connection: Connection, topics: list[str], want: int, mode: str) -> Plan:
     parameters: dict[str, Any] = {"want": want, **request_parameters(RoundRobin(topics).request(want))}
-    return explained(connection, claim_sql.picking(), parameters, mode)
+    return explained(connection, claim_sql.candidates(), parameters, mode)
 
 
 @pytest.fixture
@@ -109,6 +109,6 @@ def test_a_claim_goes_on_behind_a_mark(history: Connection) -> None:
     parameters: dict[str, Any] = {"want": 1, **request_parameters(turns.request(1, from_start=False))}
     history.execute(text("UPDATE job SET state = 'done' WHERE topic = 'served-0' AND id < :id"), {"id": ids[90_000]})
     for mode in PLANS:
-        plan = explained(history, claim_sql.picking(), parameters, mode)
+        plan = explained(history, claim_sql.candidates(), parameters, mode)
         assert plan.rows == 1
         assert plan.buffers < 300, mode

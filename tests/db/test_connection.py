@@ -13,8 +13,8 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.connection import PrivateConnection, await_server
-from sqlalchemy_brooq.db.engines import derived_engine
+from sqlalchemy_brooq.db.connection import PrivateConnection, wait_for_database
+from sqlalchemy_brooq.db.engines import create_psycopg_engine
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually, job_row
 
@@ -104,7 +104,7 @@ def test_a_server_of_any_language_is_waited_for_by_its_code(
         if len(asked) == 1:
             raise OperationalError("SELECT", None, kind(text))
 
-    await_server(engine, check)
+    wait_for_database(engine, check)
 
     assert len(asked) == 2
     engine.dispose()
@@ -117,7 +117,7 @@ def test_a_server_that_refuses_for_good_is_not_waited_for(database_url: URL) -> 
         raise OperationalError("SELECT", None, psycopg.errors.InvalidPassword("no words that are known"))
 
     with pytest.raises(OperationalError):
-        await_server(engine, check)
+        wait_for_database(engine, check)
     engine.dispose()
 
 
@@ -142,7 +142,7 @@ def test_what_only_another_driver_knows_is_left_out_of_the_workers_url() -> None
     options = {"ssl": "disable", "prepared_statement_cache_size": "0", "host": "db1:5433", "application_name": "shop"}
     theirs = create_async_engine(URL.create("postgresql+asyncpg", "ada", database="shop", query=options))
 
-    ours = derived_engine(theirs)
+    ours = create_psycopg_engine(theirs)
 
     assert ours.driver == "psycopg"
     assert ours.url.query == {"sslmode": "disable", "host": "db1:5433", "application_name": "shop"}

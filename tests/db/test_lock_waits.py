@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from sqlalchemy import Engine, text
 
-from sqlalchemy_brooq.db.sql.common import holder_waits_for_us, set_lock_timeout
+from sqlalchemy_brooq.db.sql.common import is_blocking_lock_holder, set_lock_timeout
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -32,12 +32,12 @@ def test_who_holds_a_row_may_wait_for_us(engine: Engine) -> None:
     with ThreadPoolExecutor(1) as pool, engine.connect() as other, engine.connect() as us:
         other.execute(ROW, held)
         us.execute(ROW, ours)
-        assert us.scalar(holder_waits_for_us(), held) is False
+        assert us.scalar(is_blocking_lock_holder(), held) is False
 
         waiting = pool.submit(other.execute, ROW, ours)
 
-        eventually(lambda: us.scalar(holder_waits_for_us(), held))
-        assert us.scalar(holder_waits_for_us(), free) is False
+        eventually(lambda: us.scalar(is_blocking_lock_holder(), held))
+        assert us.scalar(is_blocking_lock_holder(), free) is False
         us.rollback()
         waiting.result(WAIT_TIMEOUT)
-        assert us.scalar(holder_waits_for_us(), held) is False
+        assert us.scalar(is_blocking_lock_holder(), held) is False

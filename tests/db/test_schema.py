@@ -19,7 +19,7 @@ from sqlalchemy.exc import IntegrityError
 import sqlalchemy_brooq
 from sqlalchemy_brooq import SchemaMismatch, metadata
 from sqlalchemy_brooq.db import schema
-from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus, check_schema, location, schema_state
+from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus, check_schema, schema_state, version_location
 from sqlalchemy_brooq.migrations import migrate, migration_sql
 from sqlalchemy_brooq.migrations.operations import alembic_config
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
@@ -107,9 +107,9 @@ def test_each_revision_lies_where_consumers_are_told_to_look_for_it() -> None:
     package = Path(sqlalchemy_brooq.__file__).parent
     checkout = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["alembic"]["version_locations"]
 
-    assert checkout == [location(revision) for revision in REVISIONS]
+    assert checkout == [version_location(revision) for revision in REVISIONS]
     for script in ScriptDirectory.from_config(alembic_config()).walk_revisions():
-        directory = location(script.revision).removeprefix("sqlalchemy_brooq:")
+        directory = version_location(script.revision).removeprefix("sqlalchemy_brooq:")
         assert Path(script.path).parent == package / directory
 
 

@@ -16,7 +16,7 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 from sqlalchemy import URL, NullPool, create_engine
 
-from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, location
+from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
 from tests.support.alembic_chains import CUSTOMER, MERGE, ORDER, Chain
 from tests.support.alembic_projects import NEWEST, NEXT, OURS, THEIRS, MakeProject, Template
 from tests.support.catalogs import contents, drift, run_sql
@@ -132,7 +132,7 @@ def copied_versions(tmp_path: Path) -> Path:
 
 def test_a_later_revision_is_seen_only_where_its_folder_is_listed(tmp_path: Path) -> None:
     package = copied_versions(tmp_path)
-    ours = [location(revision).replace(VERSIONS, str(package)) for revision in (*REVISIONS, NEXT)]
+    ours = [version_location(revision).replace(VERSIONS, str(package)) for revision in (*REVISIONS, NEXT)]
     Path(ours[-1]).mkdir()
     Path(ours[-1], f"{NEXT}.py").write_text(f"revision, down_revision = '{NEXT}', '{NEWEST}'")
     chain = [f"\n    {place}" for place in (tmp_path / "alembic/versions", *ours)]

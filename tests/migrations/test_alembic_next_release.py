@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, inspect, text
 
-from sqlalchemy_brooq.db.schema import REVISIONS, location
+from sqlalchemy_brooq.db.schema import REVISIONS, version_location
 from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
 from tests.support.alembic_projects import BOTH, NEWEST, NEXT, OURS, THEIRS, MakeProject, Project
 from tests.support.commands import RunningWorker, render_url
@@ -21,7 +21,7 @@ from tests.support.doc_pages import PageRunner
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-FOLDER = location(NEXT)
+FOLDER = version_location(NEXT)
 REVISION = f'''\
 """
 A column for notes.

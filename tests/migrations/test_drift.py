@@ -7,7 +7,7 @@ from sqlalchemy import URL, Engine, MetaData, Table, create_engine
 from sqlalchemy.schema import CreateSchema
 
 from sqlalchemy_brooq import metadata
-from sqlalchemy_brooq.db.schema import Part, expected
+from sqlalchemy_brooq.db.schema import Part, expected_definitions
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import drift, run_sql
 
@@ -47,7 +47,7 @@ def test_nor_has_one_in_use(engine: Engine) -> None:
 def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: str, part: Part) -> None:
     run_sql(engine, change)
 
-    assert found(engine) == [f"the {' '.join(part)} is missing, which is {expected()[part]}"]
+    assert found(engine) == [f"the {' '.join(part)} is missing, which is {expected_definitions()[part]}"]
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: st
         (
             "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'job_leased'::regclass",
             ("index", "job_leased"),
-            f"{expected()['index', 'job_leased']} (not valid)",
+            f"{expected_definitions()['index', 'job_leased']} (not valid)",
         ),
         (
             "ALTER TABLE job DROP CONSTRAINT job_priority, ADD CONSTRAINT job_priority CHECK (priority < 9) NOT VALID",
@@ -88,7 +88,7 @@ def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: st
 def test_a_part_that_was_changed_is_told_with_both(engine: Engine, change: str, part: Part, now: str) -> None:
     run_sql(engine, change)
 
-    assert found(engine) == [f"the {' '.join(part)} is {now}, and should be {expected()[part]}"]
+    assert found(engine) == [f"the {' '.join(part)} is {now}, and should be {expected_definitions()[part]}"]
 
 
 @pytest.mark.parametrize(

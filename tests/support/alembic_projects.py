@@ -19,7 +19,7 @@ from alembic.config import main as alembic
 from sqlalchemy import URL
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.schema import REVISIONS, location
+from sqlalchemy_brooq.db.schema import REVISIONS, version_location
 from tests.support.commands import CommandResult, environment, render_url
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT
@@ -30,7 +30,7 @@ Template = Literal["generic", "async", "pyproject", "pyproject_async"]
 NEWEST: Final = REVISIONS[-1]
 NEXT: Final = f"brooq{len(REVISIONS) + 1:04}"
 #: What a consumer lists to have all of the library's revisions.
-OURS: Final = tuple(map(location, REVISIONS))
+OURS: Final = tuple(map(version_location, REVISIONS))
 THEIRS: Final = "%(here)s/alembic/versions"
 #: From 1.18 on. With an older alembic a consumer has to name our filter.
 HAS_PLUGINS: Final = find_spec("alembic.runtime.plugins") is not None

@@ -28,7 +28,7 @@ def test_one_lease_expires_and_no_other(engine: Engine) -> None:
     before = {id_: job_row(engine, id_) for id_ in (running, other, done)}
 
     for id_ in (running, done):
-        execute(engine, statements.expire(), job_id=id_)
+        execute(engine, statements.expire_lease(), job_id=id_)
 
     after = job_row(engine, running)
     assert after["locked_until"] == after["updated_at"] - INSTANT
@@ -40,7 +40,7 @@ def test_all_times_move_but_the_one_that_tells_a_claim_from_others(engine: Engin
     before = {id_: job_row(engine, id_) for id_ in ids}
     with engine.begin() as other:
         other.execute(REFERRED_TO)
-        execute(engine, statements.advance(), by=HOUR)
+        execute(engine, statements.advance_time(), by=HOUR)
 
     for id_ in ids:
         old, new = before[id_], job_row(engine, id_)
@@ -60,7 +60,7 @@ def test_ready_jobs_of_other_topics_are_counted(engine: Engine) -> None:
         insert_jobs(engine, "pending", topic=topic, available_at="now() + interval '1 h'")
 
     with engine.connect() as connection:
-        assert connection.execute(statements.unserved(), {"served": ["served", "x"]}).all() == [
+        assert connection.execute(statements.unhandled_counts(), {"served": ["served", "x"]}).all() == [
             ("a", 2),
             ("b", 2),
             ("c", 2),
@@ -92,7 +92,7 @@ def test_a_table_is_read_in_its_schema(engine: Engine) -> None:
         connection.execute(text("CREATE TABLE note (n int)"))
         connection.execute(text("INSERT INTO tenant.note VALUES (5)"))
 
-        assert connection.scalars(statements.contents("tenant", "note")).all() == ['{"n": 5}']
+        assert connection.scalars(statements.table_contents("tenant", "note")).all() == ['{"n": 5}']
 
 
 def test_the_clock_tells_the_transactions_time_and_the_moment(engine: Engine) -> None:

@@ -231,7 +231,7 @@ def test_a_change_of_many_jobs_is_on_record_as_far_as_it_came(
     engine: Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
-    monkeypatch.setattr(bulk, "SLICE", 2)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
     ids = [*map(str, sorted(insert_jobs(engine, "pending", count=3)))]
     program = Program(engine)
 

@@ -299,7 +299,7 @@ def test_more_than_one_request_may_change_is_refused(
 def test_a_job_that_somebody_holds_is_left_alone_and_said(
     engine: Engine, api: Program, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.admin.bulk.PAUSES", (0.0,))
+    monkeypatch.setattr("sqlalchemy_brooq.admin.bulk.RETRY_DELAYS", (0.0,))
     (job_id,) = insert_jobs(engine, "pending")
     with engine.begin() as other:
         other.execute(text("SELECT FROM job FOR UPDATE"))

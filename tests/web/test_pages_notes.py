@@ -22,7 +22,7 @@ HELD = "somebody else&#39;s transaction holds this job. Try again."
 
 @pytest.fixture
 def browser(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
-    monkeypatch.setattr(bulk, "PAUSES", ())
+    monkeypatch.setattr(bulk, "RETRY_DELAYS", ())
     client = create_app(engine, anonymous=Role.WRITE).test_client()
     client.set_cookie(auth.CSRF_COOKIE, CSRF)
     return client

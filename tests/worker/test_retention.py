@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import URL, Engine, create_engine, event, text
 
 from sqlalchemy_brooq.db.connection import PrivateConnection
-from sqlalchemy_brooq.db.sql.retention import FIRST, candidates, purge, purge_one
+from sqlalchemy_brooq.db.sql.retention import START_CURSOR, candidates, purge, purge_one
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.worker.retention import Batch, Retention, RetentionStore, lifetimes
@@ -223,7 +223,7 @@ def test_a_row_that_somebody_holds_is_left_for_the_next_round(engine: Engine) ->
 def test_the_oldest_go_first(engine: Engine) -> None:
     ids = old_jobs(engine, "canceled", 20)
 
-    RetentionStore(transactions_on(engine), TERMINAL, TTL, 5).purge(FIRST)
+    RetentionStore(transactions_on(engine), TERMINAL, TTL, 5).purge(START_CURSOR)
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[5:])
@@ -231,7 +231,7 @@ def test_the_oldest_go_first(engine: Engine) -> None:
 
 def test_a_row_is_due_when_its_time_is_over_and_not_just_then(engine: Engine) -> None:
     old_jobs(engine, "done", 2)
-    due = {"ttl": TTL, "batch": 10, **FIRST}
+    due = {"ttl": TTL, "batch": 10, **START_CURSOR}
 
     with engine.begin() as connection:
         first, second = connection.execute(text("SELECT id FROM job ORDER BY id")).scalars()
@@ -247,7 +247,7 @@ def test_a_row_is_due_when_its_time_is_over_and_not_just_then(engine: Engine) ->
 
 def test_a_batch_waits_for_no_row(engine: Engine) -> None:
     held, free = old_jobs(engine, "done", 2)
-    due = {"ttl": TTL, "batch": 10, **FIRST}
+    due = {"ttl": TTL, "batch": 10, **START_CURSOR}
 
     with engine.begin() as consumer, engine.connect() as connection:
         consumer.execute(text("UPDATE job SET topic = 'held' WHERE id = :id"), {"id": held})
@@ -268,7 +268,7 @@ def test_no_batch_reads_again_what_the_one_before_has_read(engine: Engine) -> No
     event.listen(engine, "before_cursor_execute", note)
     retention(engine, batch=5).run_once()
 
-    assert begins == [FIRST["after_id"], ids[4], ids[9]]
+    assert begins == [START_CURSOR["after_id"], ids[4], ids[9]]
 
 
 def test_a_batch_begins_behind_the_last_row_of_the_one_before(engine: Engine) -> None:
@@ -276,7 +276,7 @@ def test_a_batch_begins_behind_the_last_row_of_the_one_before(engine: Engine) ->
 
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET updated_at = now() - interval '60 days'"))
-        rows = connection.execute(candidates(TERMINAL), {"ttl": TTL, "batch": 10, **FIRST}).all()
+        rows = connection.execute(candidates(TERMINAL), {"ttl": TTL, "batch": 10, **START_CURSOR}).all()
         after = {"after_at": rows[1].updated_at, "after_id": rows[1].id}
         assert connection.execute(candidates(TERMINAL), {"ttl": TTL, "batch": 10, **after}).all() == rows[2:]
 
@@ -296,7 +296,7 @@ def test_a_batch_is_no_larger_than_it_says_under_any_plan(database_url: URL, eng
     ids = old_jobs(engine, "done", 60)
     planned = create_engine(database_url, connect_args={"options": f"-c {plan}"})
 
-    assert len(RetentionStore(transactions_on(planned), TERMINAL, TTL, 7).purge(FIRST).topics) == 7
+    assert len(RetentionStore(transactions_on(planned), TERMINAL, TTL, 7).purge(START_CURSOR).topics) == 7
 
     planned.dispose()
     with engine.connect() as connection:
@@ -309,7 +309,7 @@ def test_a_long_round_says_how_far_it_has_come_and_what_is_left(caplog: pytest.L
 
     class Endless:
         def purge(self, _: object) -> Batch:
-            return Batch(["t"] * 10, FIRST)
+            return Batch(["t"] * 10, START_CURSOR)
 
     Retention([Endless()], lambda topic, count: None, 60.0, lambda: float(next(seconds))).run_once()  # type: ignore[list-item]
 

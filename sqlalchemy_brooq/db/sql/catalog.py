@@ -92,7 +92,7 @@ def version_mark(schema: str | None) -> AnySelect:
     return _of_relation(select(func.obj_description(_RELATION.c.oid, "pg_class")).select_from(_RELATION), schema)
 
 
-def visible_in() -> AnySelect:
+def visible_schema() -> AnySelect:
     """Select the schema in which the connection's ``search_path`` finds the table ``job``; no row if it finds none."""
     return _of_relation(select(_NAMESPACE.c.nspname).select_from(_RELATION), None)
 
@@ -106,7 +106,7 @@ def parts(schema: str | None) -> TextualSelect:
     )
 
 
-def index_build(schema: str | None) -> AnySelect:
+def index_build_progress(schema: str | None) -> AnySelect:
     """Select the progress of an index of the table that is being built: (phase, done, total). No row if there is
     none.
     """

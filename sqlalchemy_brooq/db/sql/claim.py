@@ -1,6 +1,6 @@
 """Statements for the pump: write the outcomes of attempts (settle), and claim jobs.
 
-`exchange` does both in one statement, which saves a round trip and a commit. No statement here waits for a lock: rows
+`settle_and_claim` does both in one statement. No statement here waits for a lock: rows
 that another transaction has locked are skipped.
 """
 
@@ -117,9 +117,9 @@ def claim(picked: AnySelect | None = None) -> Executable:
     column of `BRANCH` an array ``branch_<column>``, with the branches in the order in which they are searched.
 
     Args:
-        picked: Selects and locks the ids to claim; `picking` by default.
+        picked: Selects and locks the ids to claim; `candidates` by default.
     """
-    claimed = _claiming(picking() if picked is None else picked)
+    claimed = _claiming(candidates() if picked is None else picked)
     return select(*claimed.c).order_by(*_running_order(claimed))
 
 
@@ -135,13 +135,13 @@ def claim_one(*, ready: bool) -> Executable:
     return claim(select(JOB.c.id).where(*waits).with_for_update(skip_locked=True, key_share=True))
 
 
-def exchange() -> Executable:
+def settle_and_claim() -> Executable:
     """`settle` and `claim` in one statement: each row has the columns of `claim`, and after them that of `settle`.
 
     If no job was claimed there is one row, with NULL in the columns of `claim`.
     """
     missing, settled = _settling()
-    claimed = _claiming(picking())
+    claimed = _claiming(candidates())
     answer = select(missing).subquery("answer")
     return (
         select(*claimed.c, answer.c.missing)
@@ -151,7 +151,7 @@ def exchange() -> Executable:
     )
 
 
-def fates() -> AnySelect:
+def claim_statuses() -> AnySelect:
     """Select (n, held, state) for claims whose outcomes were not written. ``held`` is true if the claim still holds
     the job.
 
@@ -226,7 +226,7 @@ def _claiming(ids: AnySelect) -> CTE:
     )
 
 
-def picking() -> AnySelect:
+def candidates() -> AnySelect:
     """Select and lock the ids of the jobs to claim.
 
     Branches are searched one after the other, until ``want`` jobs are locked. The outer LIMIT then ends the nested
@@ -255,12 +255,12 @@ def picking() -> AnySelect:
     return (
         select(candidate.c.id)
         .select_from(branch.join(candidate, true()))
-        .where(among(branch.c.priority, live_levels()))
+        .where(among(branch.c.priority, ready_priorities()))
         .limit(bind("want", type_=Integer))
     )
 
 
-def live_levels() -> AnySelect:
+def ready_priorities() -> AnySelect:
     """Select the priorities to search: those that are ``sure``, and those at which a job of any topic is ready."""
     level = rows_of("level", LEVEL)
     # Not EXISTS, which ignores ORDER BY: without that the planner may read the table instead of the index.

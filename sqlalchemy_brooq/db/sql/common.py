@@ -207,7 +207,7 @@ def set_lock_timeout() -> Executable:
 
 
 @cache
-def holder_waits_for_us() -> Executable:
+def is_blocking_lock_holder() -> Executable:
     """Select whether the transaction that has locked a job's row waits for the current transaction.
 
     False if several transactions share the lock. Parameter: ``job_id``.

@@ -55,7 +55,7 @@ from sqlalchemy_brooq.states import CLAIMABLE, HELD, REPLAY_KEY_PREFIX, TERMINAL
 
 
 #: Columns that an answer has only if the caller asks for them, by name. JSON is returned as text, as it is stored.
-PRIVATE: Final[Mapping[str, ColumnElement[Any]]] = MappingProxyType(
+PRIVATE_FIELDS: Final[Mapping[str, ColumnElement[Any]]] = MappingProxyType(
     {
         "key": JOB.c.idempotency_key.label("key"),
         "error": JOB.c.last_error.label("error"),
@@ -64,7 +64,7 @@ PRIVATE: Final[Mapping[str, ColumnElement[Any]]] = MappingProxyType(
     }
 )
 DOCUMENTS: Final = ("payload", "result")
-"""The names in `PRIVATE` whose columns are JSON."""
+"""The names in `PRIVATE_FIELDS` whose columns are JSON."""
 _MOMENTS: Final = ("available_at", "claimed_at", "locked_until", "created_at", "updated_at")
 
 
@@ -77,8 +77,10 @@ def one(*, payload: bool, pretty: bool) -> AnySelect:
         pretty: Whether the server indents their JSON. Decoding and encoding it here could change a number.
     """
     replay, is_replay = replay_of_job()
-    documents = {name: func.jsonb_pretty(JOB.c[name]).label(name) if pretty else PRIVATE[name] for name in DOCUMENTS}
-    shown = [PRIVATE["key"], PRIVATE["error"], *(documents.values() if payload else ())]
+    documents = {
+        name: func.jsonb_pretty(JOB.c[name]).label(name) if pretty else PRIVATE_FIELDS[name] for name in DOCUMENTS
+    }
+    shown = [PRIVATE_FIELDS["key"], PRIVATE_FIELDS["error"], *(documents.values() if payload else ())]
     noted = (JOB.c.meta[name].astext.label(name) for name in ("chained_by", "replays"))
     return (
         select(*described(), *shown, *noted, replay.c.id.label("replay_id"), replay.c.state.label("replay_state"))
@@ -166,7 +168,7 @@ def described() -> tuple[ColumnElement[Any], ...]:
 # literals, as in `browsing`.
 
 
-Since: TypeAlias = datetime | timedelta
+TimeBound: TypeAlias = datetime | timedelta
 """A point in time, or how long ago it was."""
 EVERY: Final = frozenset(JobState)
 
@@ -179,11 +181,11 @@ class Filter:
     states: frozenset[JobState] = frozenset()
     key: str | None = None
     """The exact idempotency key."""
-    created_since: Since | None = None
-    created_until: Since | None = None
-    ended_since: Since | None = None
+    created_since: TimeBound | None = None
+    created_until: TimeBound | None = None
+    ended_since: TimeBound | None = None
     """A condition for terminal jobs only. To exclude the other jobs, give only terminal `states`."""
-    ended_until: Since | None = None
+    ended_until: TimeBound | None = None
     """The same."""
     payload: tuple[tuple[tuple[str, ...], str], ...] = ()
     """Paths into the payload, each with the value that must be there, as text."""
@@ -218,14 +220,14 @@ class Filter:
         yield or_(*(and_(in_states(part), *conditions) for part, conditions in parts if part))
 
     def _between(
-        self, column: ColumnElement[datetime], since: Since | None, until: Since | None
+        self, column: ColumnElement[datetime], since: TimeBound | None, until: TimeBound | None
     ) -> Iterator[ColumnElement[bool]]:
         if since is not None:
             yield column >= self._moment(since)
         if until is not None:
             yield column < self._moment(until)
 
-    def _moment(self, when: Since) -> ColumnElement[datetime]:
+    def _moment(self, when: TimeBound) -> ColumnElement[datetime]:
         if isinstance(when, datetime):
             return bind(None, when, TIMESTAMP)
         now = func.now() if self.asked_at is None else bind(None, self.asked_at, TIMESTAMP)
@@ -239,7 +241,7 @@ def page_by_id(wanted: Filter, private: Collection[str], *, goes_on: bool) -> An
 
     Args:
         wanted: Which jobs.
-        private: The names of `PRIVATE` that the answer includes.
+        private: The names of `PRIVATE_FIELDS` that the answer includes.
         goes_on: Whether the page follows another one, whose last id is ``after_id``.
     """
     rest = [JOB.c.id < bind("after_id", type_=Uuid)] if goes_on else []
@@ -306,7 +308,7 @@ def _keyed_topics() -> ColumnElement[Any]:
 
 
 def _page(private: Collection[str]) -> AnySelect:
-    shown = (column for name, column in PRIVATE.items() if name in private)
+    shown = (column for name, column in PRIVATE_FIELDS.items() if name in private)
     return select(*described(), *shown).limit(bind("limit", type_=Integer))
 
 

@@ -27,7 +27,7 @@ from sqlalchemy_brooq.db.sql.common import TIMESTAMP, AnySelect, among, in_state
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import TERMINAL, JobState
 
-FIRST: Final[Mapping[str, Any]] = MappingProxyType(
+START_CURSOR: Final[Mapping[str, Any]] = MappingProxyType(
     {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": UUID(int=0)}
 )
 """The parameters for the first batch of a round: it begins before any row."""

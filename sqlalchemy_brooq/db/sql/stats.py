@@ -46,7 +46,7 @@ from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, JobState
 ORIGIN: Final = datetime(2000, 1, 1, tzinfo=UTC)
 """The first bucket of every chart begins here, so that the edges of buckets don't move as time passes."""
 _TOPIC_AND_STATE: Final = (JOB.c.topic, JOB.c.state)
-ENDS: Final = tuple(state for state in JobState if state in TERMINAL)
+FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states, in the order in which they are shown."""
 
 #: The planner's estimate of the rows in each state; no row if the table was never analyzed.
@@ -151,7 +151,7 @@ def _bucket(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
     return func.date_bin(width, moment, origin)
 
 
-def time_limit() -> AnySelect:
+def set_statement_timeout() -> AnySelect:
     """Set ``statement_timeout`` for the current transaction. Parameter: ``milliseconds``; 0 means no limit."""
     milliseconds = cast(bind("milliseconds", type_=Integer), Text)
     return select(func.set_config("statement_timeout", milliseconds, true()))

@@ -33,7 +33,7 @@ INSTANT: Final = literal(timedelta(microseconds=1), Interval())
 _COUNTS: Final = ("n_tup_ins", "n_tup_upd", "n_tup_del")
 
 
-def expire() -> Executable:
+def expire_lease() -> Executable:
     """Let the lease of the job ``job_id`` expire."""
     return (
         update(JOB)
@@ -42,7 +42,7 @@ def expire() -> Executable:
     )
 
 
-def advance() -> Executable:
+def advance_time() -> Executable:
     """Subtract ``by`` from all times of all jobs. Rows that another transaction has locked are skipped.
 
     Leases end `INSTANT` earlier than that, so that a lease of exactly that length has expired. The ``claimed_at`` of
@@ -62,12 +62,12 @@ def advance() -> Executable:
     )
 
 
-def state_of() -> AnySelect:
+def job_state() -> AnySelect:
     """Select (state, topic) of the job ``job_id``."""
     return select(JOB.c.state, JOB.c.topic).where(JOB.c.id == bind("job_id", type_=Uuid))
 
 
-def unserved() -> AnySelect:
+def unhandled_counts() -> AnySelect:
     """Count the ready jobs of topics that are not among ``served``: (topic, count)."""
     return (
         select(JOB.c.topic, func.count())
@@ -98,7 +98,7 @@ def written_tables() -> AnySelect:
     return select(counts.c.schemaname, counts.c.relname).where(total > 0).order_by(*counts.c[:2])
 
 
-def contents(schema: str, name: str) -> AnySelect:
+def table_contents(schema: str, name: str) -> AnySelect:
     """Select all rows of a table as JSON text."""
     rows = table(name, schema=schema).alias("rows")
     return select(cast(func.to_jsonb(rows.table_valued()), Text)).select_from(rows)
