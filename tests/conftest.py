@@ -6,8 +6,8 @@ import compileall
 import os
 import signal
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from unittest.mock import patch
@@ -48,14 +48,17 @@ def pytest_configure(config: pytest.Config) -> None:
         compileall.compile_dir(ROOT / "sqlalchemy_brooq", quiet=2)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """In a run of several processes, begin with the files of slow tests, and end with those of few: all end
-    together.
-    """
-    if hasattr(config, "workerinput"):
-        tests = Counter(item.location[0] for item in items)
-        slow = {item.location[0] for item in items if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: (item.location[0] not in slow, -tests[item.location[0]]))
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Skip the browser tests unless the dependency group ``slow`` is installed."""
+    return True if collection_path == ROOT / "tests/web/browser" and not find_spec("playwright") else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Keep tests that share a module-scoped fixture in one pytest-xdist process."""
+    for item in items:
+        if any(fixtures[-1].scope == "module" for fixtures in item._fixtureinfo.name2fixturedefs.values()):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
 
 
 @pytest.fixture

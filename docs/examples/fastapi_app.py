@@ -66,7 +66,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/orders", status_code=202)
 async def take_order(new: NewOrder) -> dict[str, int]:
-    # Don't commit in a dependency: the code after its `yield` may run after the answer was sent.
+    # Don't commit in a dependency: the code after its `yield` may run after the response was sent.
     async with sessions.begin() as session:
         order = Order(customer=new.customer)
         session.add(order)

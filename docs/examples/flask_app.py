@@ -49,10 +49,10 @@ with app.app_context():
 def confirm(claim: brooq.Claim, session: Session) -> None:
     order = session.get_one(Order, claim.payload["order"])
     order.confirmation = f"{current_app.config['SHOP']} thanks {order.customer}"
-    claim.chain(brooq.Job("mail.send", {"order": order.id}))  # is enqueued only if this commits
+    claim.chain(brooq.Job("email.send", {"order": order.id}))  # is enqueued only if this commits
 
 
-@queue.handler("mail.send")
+@queue.handler("email.send")
 def send(claim: brooq.Claim) -> None:
     order = db.session.get_one(Order, claim.payload["order"])
     print(f"to {order.customer}: {order.confirmation}", flush=True)

@@ -42,8 +42,8 @@ def confirm(claim: brooq.Claim, session: Session) -> None:
     order.is_confirmed = True
 
 
-# A mail is sent at least once, because the handler may run again.
-@queue.handler("mail.send")
+# An email is sent at least once, because the handler may run again.
+@queue.handler("email.send")
 def send(claim: brooq.Claim) -> None:
     print(f"to {claim.payload['to']}: thank you", flush=True)
     settled.set()
@@ -55,7 +55,7 @@ def take_order(customer: str) -> int:
         session.add(order)
         session.flush()  # now the order has an id
         session.add(brooq.Job("order.confirm", {"order": order.id}, idempotency_key=f"order-{order.id}"))
-        session.add(brooq.Job("mail.send", {"to": customer}))
+        session.add(brooq.Job("email.send", {"to": customer}))
         return order.id
 
 
@@ -64,7 +64,7 @@ def main() -> None:
     with queue:  # starts the worker of this process, and closes it at the end
         print(f"order {take_order('Ada')}")
         if not settled.wait(10):
-            sys.exit("no mail was sent")
+            sys.exit("no email was sent")
     engine.dispose()
 
 

@@ -95,11 +95,11 @@ def test_flask_queue_session_is_separate_from_db_session(
         with flask_queue.begin() as session:
             assert type(session) is type(db.session())
             assert session is not db.session()
-            session.add_all([order(customer="Ada"), Job("mail.send", {"order": 1})])
+            session.add_all([order(customer="Ada"), Job("email.send", {"order": 1})])
         assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (1, 1)
         assert len(db.session.new) == 1
         with pytest.raises(ZeroDivisionError), flask_queue.begin() as session:
-            session.add_all([order(customer="Bob"), Job("mail.send", {"order": 2})])
+            session.add_all([order(customer="Bob"), Job("email.send", {"order": 2})])
             _ = 1 / 0
         db.session.commit()
 

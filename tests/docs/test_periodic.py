@@ -119,7 +119,7 @@ def test_concurrent_schedulers_enqueue_each_slot_once(engine: Engine) -> None:
         for _ in range(5):
             together.wait(WAIT_TIMEOUT)
             with Session(engine) as session, session.begin():
-                times.append(schedule.look(session, None, [every]))
+                times.append(schedule.tick(session, None, [every]))
 
     threads = [threading.Thread(target=run) for _ in range(2)]
     for thread in threads:
@@ -178,7 +178,7 @@ def tick_at(engine: Engine, now: datetime, schedules: list[Any], last: datetime 
             return now
 
     with Clock(engine) as session, session.begin():
-        assert schedule.look(session, last, schedules) == now
+        assert schedule.tick(session, last, schedules) == now
 
 
 def test_catch_up_is_limited_to_window(engine: Engine) -> None:
