@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.util.compat import run_exit_functions
-from sqlalchemy_brooq.util.forks import end_process
+from sqlalchemy_brooq.util.forks import exit_process
 from sqlalchemy_brooq.util.log import log
 
 PATIENCE: Final = 3.0
@@ -50,7 +50,7 @@ def _end_after(waited: threading.Event, patience: float, last: Callable[[], None
         try:
             last()
         finally:
-            end_process(SystemExit(1))
+            exit_process(SystemExit(1))
 
 
 if __name__ == "__main__":

@@ -35,7 +35,8 @@ from datetime import timedelta
 from typing import TypeVar
 from uuid import UUID
 
-from sqlalchemy_brooq.util.durations import parse_duration, short_repr
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import parse_duration
 
 E = TypeVar("E", bound=BaseException)
 

@@ -16,12 +16,13 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.config import Config, HandlerOptions, suggestion
+from sqlalchemy_brooq.config import Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.typed.annotations import Scope, Unreadable, names_models, resolved
 from sqlalchemy_brooq.typed.reading import reader_of
 from sqlalchemy_brooq.typed.values import Reader
+from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.worker.attempt import Handler
 from sqlalchemy_brooq.worker.events import Callback, Callbacks
 
@@ -66,7 +67,7 @@ R = TypeVar("R")
 AR = TypeVar("AR", bound=Awaitable[Any])
 
 
-class Handlers(Protocol):
+class HandlerDecorator(Protocol):
     """Decorates a handler that is not transactional: ``(claim)`` or ``(claim, payload)``."""
 
     @overload
@@ -75,7 +76,7 @@ class Handlers(Protocol):
     def __call__(self, function: Callable[[Claim, P], R], /) -> Callable[[Claim, P], R]: ...
 
 
-class TransactionalHandlers(Protocol):
+class TransactionalDecorator(Protocol):
     """Decorates a transactional handler: ``(claim, session)``, or with the payload before or after the session."""
 
     @overload
@@ -320,7 +321,7 @@ class Registry:
         self.handlers = MappingProxyType({**self.handlers, topic: Handler(topic, call, resolved, is_async)})
         self._options[topic] = options
 
-    def call_on(self, event: str, callback: Callback) -> None:
+    def add_callback(self, event: str, callback: Callback) -> None:
         """Register *callback* for *event*.
 
         Raises:
@@ -328,7 +329,7 @@ class Registry:
         """
         self._callbacks.setdefault(_checked_event(event, callback), []).append(callback)
 
-    def resolve_again(self, config: Config) -> None:
+    def reconfigure(self, config: Config) -> None:
         """Apply the settings of *config* to all handlers, where they have no option of their own.
 
         Raises:
@@ -361,7 +362,7 @@ def _checked_event(event: str, callback: Callback) -> Event:
     """Return *event* as an `Event`; raise `RegistrationError` if there is none, or *callback* can't be called."""
     names = [each.value for each in Event]
     if event not in names:
-        hint = suggestion(event, names) if isinstance(event, str) else ""
+        hint = suggest(event, names) if isinstance(event, str) else ""
         raise RegistrationError(f"there is no event {event!r}{hint}: it is one of {', '.join(names)}")
     if not callable(callback):
         raise RegistrationError(f"callback for {event} refused: {callback!r} is not a function")

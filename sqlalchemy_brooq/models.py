@@ -48,7 +48,8 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy_brooq import payload as payloads
 from sqlalchemy_brooq.errors import InvalidJob, ProtectedColumn
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
-from sqlalchemy_brooq.util.durations import parse_duration, short_repr
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import parse_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 # Prevents that ORM code changes the columns of a job that only the engine may write.
@@ -273,7 +274,7 @@ class Job(Protected, Base):
         values = {
             "id": new_id(),
             "topic": validate_topic(topic),
-            "payload": {} if payload is payloads.EMPTY else payloads.copied(payload),
+            "payload": {} if payload is payloads.EMPTY else payloads.copy_payload(payload),
             "priority": checked_priority(priority),
             "idempotency_key": checked_key(idempotency_key),
         }
@@ -394,7 +395,7 @@ guard(
     {
         "topic": validate_topic,
         "priority": checked_priority,
-        "payload": payloads.copied,
+        "payload": payloads.copy_payload,
         "idempotency_key": checked_key,
         "available_at": lambda moment: (
             moment if moment is None or isinstance(moment, Later) else checked_moment(moment)

@@ -31,11 +31,11 @@ EMPTY: Final = object()
 Serializer = Callable[[Any], str]
 
 
-def copied(payload: Any) -> Any:
+def copy_payload(payload: Any) -> Any:
     """Return a copy of *payload*, as ``jsonb`` would return it.
 
     Objects of dataclasses, and of classes of pydantic and msgspec, are converted to JSON values. Other objects, such as
-    a ``datetime``, are copied as they are, since the engine's serializer may support them: `encoded` checks that when
+    a ``datetime``, are copied as they are, since the engine's serializer may support them: `encode_payload` checks when
     the job is written.
 
     Raises:
@@ -46,12 +46,12 @@ def copied(payload: Any) -> Any:
     except _ForeignType:
         plain = _without_models(payload)
         if plain is not payload:
-            return copied(plain)
+            return copy_payload(plain)
         _refuse_what_no_serializer_mends(payload)
         return _deep_copy(payload)
 
 
-def encoded(payload: Any, serializer: Serializer | None = None, what: str = _PAYLOAD) -> str:
+def encode_payload(payload: Any, serializer: Serializer | None = None, what: str = _PAYLOAD) -> str:
     """Return *payload* as JSON text that ``jsonb`` accepts.
 
     Args:
@@ -67,7 +67,7 @@ def encoded(payload: Any, serializer: Serializer | None = None, what: str = _PAY
     except _ForeignType as error:
         plain = _without_models(payload, what)
         if plain is not payload:
-            return encoded(plain, serializer, what)
+            return encode_payload(plain, serializer, what)
         place = _place_of_foreign(payload, serializer or _dumps)
         found = f"the value at {place!r}" if place else "it"
         raise PayloadError(f"{error}: convert {found} first") from error.__cause__
@@ -206,7 +206,7 @@ def _refuse_what_no_serializer_mends(payload: Any) -> None:
     """
     for leaf in _leaves(payload):
         if isinstance(leaf, str) or type(leaf) is float:  # what derives from float, a serializer may write otherwise
-            encoded(leaf)
+            encode_payload(leaf)
 
 
 def _leaves(payload: Any) -> Iterator[Any]:

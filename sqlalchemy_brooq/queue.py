@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
-from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from prometheus_client import CollectorRegistry
@@ -19,12 +19,12 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.config import CallKeywords, Config, ConfigKeywords, HandlerKeywords, HandlerOptions
+from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.db.connection import wait_for_database
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.handlers import Handlers, Registry, TransactionalHandlers
+from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import Enqueued, JobEvent
@@ -103,11 +103,11 @@ class Queue:
     @overload
     def handler(
         self, topic: str, *, transactional: Literal[False] = False, **options: Unpack[CallKeywords]
-    ) -> Handlers: ...
+    ) -> HandlerDecorator: ...
     @overload
     def handler(
         self, topic: str, *, transactional: Literal[True], **options: Unpack[CallKeywords]
-    ) -> TransactionalHandlers: ...
+    ) -> TransactionalDecorator: ...
     @overload
     def handler(self, topic: str, **options: Unpack[HandlerKeywords]) -> Callable[[Function], Function]: ...
     def handler(self, topic: str, **options: Any) -> Callable[[Any], Any]:
@@ -173,9 +173,9 @@ class Queue:
         with self._lifecycle:
             if self._was_started():
                 raise RegistrationError(f"callback for {event} refused: register callbacks before start()")
-            self.handler_registry.call_on(event, callback)
+            self.handler_registry.add_callback(event, callback)
 
-    def reconfigure(self, **settings: Unpack[ConfigKeywords]) -> None:
+    def reconfigure(self, **settings: Any) -> None:
         """Change settings before the queue is started. Options that a handler has set for itself stay as they are.
 
         ``brooq-worker run`` uses it for its options and for the environment.
@@ -190,8 +190,8 @@ class Queue:
         with self._lifecycle:
             if self._was_started():
                 raise LifecycleError("reconfigure() came too late: change settings before start()")
-            config = replace(self.config, **cast(dict[str, Any], settings))
-            self.handler_registry.resolve_again(config)
+            config = replace(self.config, **settings)
+            self.handler_registry.reconfigure(config)
             self.config = config
 
     # -- enqueuing in transactions of their own

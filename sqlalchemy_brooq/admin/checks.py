@@ -32,7 +32,8 @@ from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.stats import set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Job, validate_topic
-from sqlalchemy_brooq.util.durations import format_duration, pluralize, short_repr
+from sqlalchemy_brooq.util import pluralize, short_repr
+from sqlalchemy_brooq.util.durations import format_duration
 
 # The findings of the checks, and what the checks work with.
 

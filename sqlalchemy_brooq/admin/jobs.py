@@ -28,7 +28,8 @@ from sqlalchemy_brooq.db.sql.jobs import DOCUMENTS, EVERY, PRIVATE_FIELDS, Filte
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES, ready_ages, set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
-from sqlalchemy_brooq.util.durations import format_duration, short_repr
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import format_duration
 
 # Reads jobs for people: lists, one job with all its details, and counts by topic. Changes nothing.
 #

@@ -38,7 +38,7 @@ from sqlalchemy_brooq.cli.output import (
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Filter
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.util.durations import pluralize, short_repr
+from sqlalchemy_brooq.util import pluralize, short_repr
 
 # The options that select jobs, which the commands to list, cancel and replay jobs share.
 

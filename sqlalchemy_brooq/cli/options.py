@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import partial
 from io import StringIO
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 import click
@@ -18,11 +18,12 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy_brooq import config as environment
 from sqlalchemy_brooq.admin.jobs import Transactions
 from sqlalchemy_brooq.cli.errors import UsageError, translate_errors
-from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords
+from sqlalchemy_brooq.config import SETTINGS, Config
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.util.durations import parse_duration, short_repr
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import parse_duration
 
 # Reads the settings of the commands from options, the environment and a ``.env`` file, in this order of precedence.
 #
@@ -106,7 +107,7 @@ def setting_option(flag: str, name: str, metavar: str) -> Callable[[Function], F
     return click.option(flag, name, metavar=metavar, default=None, help=described)
 
 
-def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapping[str, str]) -> ConfigKeywords:
+def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapping[str, str]) -> dict[str, Any]:
     """Return the settings that override those of *config*: the options, and the variables of the environment.
 
     Args:
@@ -119,7 +120,7 @@ def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapp
     """
     texts = {name: text for name, text in options.items() if text is not None and text.strip()}
     environ = {**os.environ, **{SETTINGS[name].variable: text for name, text in texts.items()}}
-    given, _ = environment.read(environ, overridden=())
+    given = environment.origins(environ)
     # A derived value is derived anew by `reconfigure`; any other is needed here, as the rules compare settings.
     kept = {
         name: value
@@ -127,11 +128,11 @@ def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapp
         if name not in given and row.derived is None and (value := getattr(config, name)) != row.accept(row.default)
     }
     try:
-        read = Config.from_env(environ, **cast(ConfigKeywords, kept))
+        read = Config.from_env(environ, **kept)
     except ConfigError as error:
         labels = {SETTINGS[name].variable: flags[name] for name in texts}
         raise UsageError(*(_relabelled(problem, labels) for problem in error.problems)) from None
-    return cast(ConfigKeywords, {name: getattr(read, name) for name in given})
+    return {name: getattr(read, name) for name in given}
 
 
 def _upwards(directory: Path) -> tuple[Path, ...]:

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.config import SETTINGS, Config, Origin, Setting
 from sqlalchemy_brooq.errors import SchemaMismatch
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
-from sqlalchemy_brooq.util.durations import pluralize
+from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.health import service_app
 from sqlalchemy_brooq.worker.worker import StopReport
 

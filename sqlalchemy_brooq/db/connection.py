@@ -21,7 +21,7 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError, OperationalError
 
 from sqlalchemy_brooq.db.errors import OUTAGES, format_error, is_row_rejected, sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import default_isolation
-from sqlalchemy_brooq.util.forks import cut_off
+from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
 
 READ_COMMITTED: Final = "READ COMMITTED"
@@ -182,7 +182,7 @@ class PrivateConnection:
         Takes no lock, since a thread of the parent may have held it at the fork.
         """
         with contextlib.suppress(Exception):  # it may be closed, or not be made yet
-            cut_off(self._driver)
+            detach_socket(self._driver)
 
     def close(self) -> None:
         """Close the connection, so that it can't be used again. May be called more than once."""

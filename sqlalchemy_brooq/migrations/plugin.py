@@ -15,7 +15,7 @@ from sqlalchemy import MetaData
 
 from sqlalchemy_brooq.migrations.autogenerate import included, is_ours, refuse_twins
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
-from sqlalchemy_brooq.util.compat import FILTERS
+from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
 
 if TYPE_CHECKING:
     from alembic.autogenerate.api import AutogenContext
@@ -54,7 +54,7 @@ def _filters(context: AutogenContext) -> list[Any] | None:
     """Return alembic's list of filters, or ``None`` if it has none. The list is private to alembic; without it,
     `strip` still protects the table.
     """
-    filters = getattr(context, FILTERS, None)
+    filters = getattr(context, OBJECT_FILTERS, None)
     return filters if isinstance(filters, list) else None
 
 

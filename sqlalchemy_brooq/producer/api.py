@@ -23,7 +23,7 @@ from sqlalchemy_brooq.producer import session as unit_of_work
 from sqlalchemy_brooq.producer.insert import ROUNDS
 from sqlalchemy_brooq.producer.notify import CommittedChanges, PendingChanges, subscribe
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.util.durations import short_repr
+from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 # The functions that enqueue, cancel and replay jobs in the transaction of the consumer's session or connection.

@@ -20,7 +20,7 @@ from sqlalchemy.util import await_only
 from sqlalchemy_brooq.db.sql.enqueue import GIVEN, CopyJobs, delete_unclaimed, find_jobs, insert_job, insert_jobs
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import JOB, Job, Later, validate_topic
-from sqlalchemy_brooq.payload import Serializer, encoded
+from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 BATCH: Final = 1_000
@@ -91,11 +91,11 @@ def draft(job: Job, serializer: Serializer | None) -> Draft:
         job_id,
         values.get("topic") or validate_topic(""),
         values.get("priority", 0),
-        encoded(values.get("payload", {}), serializer),
+        encode_payload(values.get("payload", {}), serializer),
         None if delay is not None else moment,
         delay,
         values.get("idempotency_key"),
-        None if meta is None else encoded(meta, what="the meta"),
+        None if meta is None else encode_payload(meta, what="the meta"),
         extra,
     )
 

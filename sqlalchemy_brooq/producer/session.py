@@ -408,7 +408,7 @@ def _check_changed(session: Session) -> None:
     for job in session.dirty:
         for name in instances.changed_documents(job) if isinstance(job, Job) else ():
             try:
-                payload.encoded(job.__dict__[name], serializer_of(session), f"the {name}")
+                payload.encode_payload(job.__dict__[name], serializer_of(session), f"the {name}")
             except PayloadError as error:
                 refusal = refusal or error
                 session.expire(job, [name])

@@ -131,7 +131,7 @@ def _as_stored(payload: Any) -> Any:
     return it unchanged.
     """
     try:
-        return payloads.copied(payload)
+        return payloads.copy_payload(payload)
     except PayloadError:
         return payload
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from sqlalchemy_brooq.errors import LifecycleError
-from sqlalchemy_brooq.util.compat import WRAPPED
+from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
 
 log = logging.getLogger("sqlalchemy_brooq.testing")
 
@@ -195,7 +195,7 @@ class ConnectionShare:
 
     def __getattr__(self, name: str) -> Any:
         driver = self.shared.driver
-        if name == WRAPPED:  # what an async dialect has wrapped; a plain driver's is wrapped in nothing
+        if name == DRIVER_CONNECTION:  # what an async dialect has wrapped; a plain driver's is wrapped in nothing
             return getattr(driver, name, driver)
         return getattr(driver, name)
 

@@ -27,7 +27,8 @@ from sqlalchemy_brooq.testing.place import Place, arun, place_of
 from sqlalchemy_brooq.testing.records import AttemptRecord
 from sqlalchemy_brooq.testing.routing import AnyEngine, engine_of, route
 from sqlalchemy_brooq.testing.worker import RunTask, StandIn, Surroundings
-from sqlalchemy_brooq.util.durations import DurationLike, parse_duration, pluralize
+from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 from sqlalchemy_brooq.worker.executor import StartTask
 
 # Lets time pass for the jobs in a test.

@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session
 INSTANCE_STATE: Final = "_sa_instance_state"
 """The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
 
-WRAPPED: Final = "_connection"
+DRIVER_CONNECTION: Final = "_connection"
 """The attribute of an async dialect's DBAPI connection that has the driver's connection."""
 
-FILTERS: Final = "_object_filters"
+OBJECT_FILTERS: Final = "_object_filters"
 """The attribute of alembic's `AutogenContext` with the filters that exclude objects from a comparison."""
 
 

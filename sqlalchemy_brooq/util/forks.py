@@ -29,7 +29,7 @@ def fork_safe_lock() -> threading.Lock:
     return lock
 
 
-STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 """The signals that ask a process to stop."""
 
 _kept: Final[list[object]] = []
@@ -48,7 +48,7 @@ _before: Final = threading.local()
 
 def _hold_signals() -> None:
     """Let a signal wait that the child gets before `register_after_fork` has restored its signal handlers."""
-    _before.blocked = signal.pthread_sigmask(signal.SIG_BLOCK, STOPPING)
+    _before.blocked = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
 
 def _release_signals() -> None:
@@ -65,7 +65,7 @@ def _in_child() -> None:
 os.register_at_fork(before=_hold_signals, after_in_parent=_release_signals, after_in_child=_in_child)
 
 
-class ChildrenEnd:
+class ExitIfForked:
     """A context manager for the consumer's code: a child process that is forked in the block ends at the end of the
     block.
 
@@ -79,10 +79,10 @@ class ChildrenEnd:
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         if os.getpid() != self._process:
-            end_process(error)
+            exit_process(error)
 
 
-def end_process(error: BaseException | None) -> NoReturn:
+def exit_process(error: BaseException | None) -> NoReturn:
     """End this process with the exit code and the output of a program that ends with *error*, whatever its threads
     do.
     """
@@ -102,12 +102,12 @@ def end_process(error: BaseException | None) -> NoReturn:
         os._exit(code)  # without the functions of `atexit`: in a child, they are the parent's
 
 
-def keep(parents: object) -> None:
+def keep_alive(parents: object) -> None:
     """Keep *parents*, an object of the parent process, until this process ends."""
     _kept.append(parents)
 
 
-def cut_off(driver_connection: Any) -> None:
+def detach_socket(driver_connection: Any) -> None:
     """Detach this process from a connection of its parent, which the parent goes on using.
 
     The file descriptor is replaced by one of ``/dev/null``, so that nothing written here reaches the server.

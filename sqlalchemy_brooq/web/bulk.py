@@ -15,7 +15,7 @@ from werkzeug.datastructures import MultiDict
 from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.util.durations import short_repr
+from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.web import current
 from sqlalchemy_brooq.web.backend import MOST, Grown
 from sqlalchemy_brooq.web.forms import JobForm

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy_brooq.admin.stats import LeaseHolder, Series, Throughput, TopicOverview
-from sqlalchemy_brooq.util.durations import pluralize
+from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.web import charts, formatting
 from sqlalchemy_brooq.web.backend import Answer
 from sqlalchemy_brooq.web.charts import Spark

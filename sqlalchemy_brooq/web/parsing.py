@@ -15,7 +15,7 @@ from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
 from sqlalchemy_brooq.config import DURATION, MAX_INTEGER
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, TimeBound
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.util.durations import short_repr
+from sqlalchemy_brooq.util import short_repr
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from sqlalchemy_brooq.admin.jobs import JobView
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
-from sqlalchemy_brooq.util.durations import pluralize
+from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.web import formatting
 
 WIDTH: Final = 1000

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.errors import Interruption, InvalidPayload, Signal, delay_
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry import logs
 from sqlalchemy_brooq.telemetry.logs import format_traceback
-from sqlalchemy_brooq.util.forks import ChildrenEnd
+from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import run_in_thread
@@ -154,7 +154,7 @@ class Runner:
         if attempt.handler.options.transactional:
             self._effects.transactional(attempt, partial(call, attempt))
             return Ending.SETTLED
-        with ChildrenEnd():
+        with ExitIfForked():
             result = call(attempt)
         text = self._results.text(attempt, result)
         if has_effects(attempt.claim):
@@ -197,7 +197,7 @@ class Runner:
         if attempt.handler.options.transactional:
             await self._effects.atransactional(attempt)
             return Ending.SETTLED
-        with ChildrenEnd():
+        with ExitIfForked():
             result = await attempt.handler.function(attempt.claim)
         text = self._results.text(attempt, result)
         if has_effects(attempt.claim):

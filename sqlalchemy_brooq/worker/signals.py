@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, Self
 
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.states import LogEvent
-from sqlalchemy_brooq.util.forks import STOPPING, register_after_fork
+from sqlalchemy_brooq.util.forks import STOP_SIGNALS, register_after_fork
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.eventloop import resolve_future
 from sqlalchemy_brooq.worker.worker import Health, StopReport
@@ -50,7 +50,7 @@ class StopSignals:
         self._ends = os.pipe()
         for end in self._ends:
             os.set_blocking(end, False)
-        for number in STOPPING:
+        for number in STOP_SIGNALS:
             self._old[number] = signal.signal(number, self._note)
         register_after_fork(self._restore)
         return self

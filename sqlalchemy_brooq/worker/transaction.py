@@ -34,7 +34,7 @@ from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Event, LogEvent, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.compat import is_flushing
-from sqlalchemy_brooq.util.forks import ChildrenEnd
+from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
@@ -122,7 +122,7 @@ class GuardedSession:
         self._listen()
         self._lent = True
         try:
-            with ChildrenEnd():
+            with ExitIfForked():
                 yield
         finally:
             self._lent = False

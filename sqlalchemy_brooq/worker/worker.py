@@ -23,9 +23,8 @@ from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.util import forks
+from sqlalchemy_brooq.util import forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer
-from sqlalchemy_brooq.util.durations import pluralize
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
@@ -329,7 +328,7 @@ class Worker:
 
     def detach_after_fork(self) -> None:
         """Detach from the worker in a forked child process, in which none of its threads run."""
-        forks.keep(self)
+        forks.keep_alive(self)
         self._lines.detach_after_fork()
 
     def _requeue_waiting(self) -> None:

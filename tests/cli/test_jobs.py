@@ -83,7 +83,7 @@ def test_nothing_to_list_is_no_failure(database_url: URL, command: str, said: st
         (("--limit", "9" * 30), "is not in the range"),
         (("--after", "12"), "'12' is not the ID of a job, which is a UUID"),
         (("--state", "cancelled"), "'cancelled' is not one of 'pending'"),
-        (("--older-than", "30"), "'30' has a number with no unit"),
+        (("--older-than", "30"), "'30' has no unit"),
         (("--older-than", "2h", "--newer-than", "1h"), "no job is both"),
         (("--state", "pending", "--ended-within", "1h"), "none is that is pending"),
         (("--topic", "\udcff"), "is not UTF-8 text"),

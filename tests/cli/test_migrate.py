@@ -189,7 +189,7 @@ def test_a_lock_timeout_without_a_unit_is_wrong_usage(server_url: URL) -> None:
     answer = migrate("--lock-timeout", "3", url=server_url)
 
     assert answer.code == 2
-    assert answer.error.startswith("--lock-timeout: '3' has a number with no unit")
+    assert answer.error.startswith("--lock-timeout: '3' has no unit")
 
 
 @pytest.mark.parametrize(

@@ -154,7 +154,7 @@ def test_a_setting_that_disagrees_with_a_handler_names_the_handler(shop: Path) -
 
     assert answer.code == 2
     assert answer.error.startswith(
-        "handler for 'nap': attempt_timeout: 100ms is longer than max_execution_timeout, 50ms"
+        "handler for 'nap': attempt_timeout: 100ms must not exceed max_execution_timeout, which is 50ms"
     )
 
 

@@ -16,14 +16,14 @@ from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.cli.errors import UsageError
 from sqlalchemy_brooq.cli.options import database_url, load_dotenv, settings_over
 from sqlalchemy_brooq.cli.run import FLAGS
-from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords, HandlerOptions
+from sqlalchemy_brooq.config import SETTINGS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
 from tests.support.commands import SECRET, UNREACHABLE_URL, brooq_worker, invoke
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
-def over(config: Config | None = None, /, **options: str) -> ConfigKeywords:
+def over(config: Config | None = None, /, **options: str) -> dict[str, object]:
     return settings_over(config or Config(), options, FLAGS)
 
 
@@ -85,7 +85,9 @@ def test_settings_are_judged_together_with_what_the_program_gave() -> None:
 
     assert "QUEUE_MAX_EXECUTION_TIMEOUT, 5m (the default)" in refusal()[0]
     assert over(Config(max_execution_timeout="1h")).keys() == {"attempt_timeout"}
-    with pytest.raises(UsageError, match="QUEUE_ATTEMPT_TIMEOUT: 10m is longer than max_execution_timeout, 9m"):
+    with pytest.raises(
+        UsageError, match="QUEUE_ATTEMPT_TIMEOUT: 10m must not exceed max_execution_timeout, which is 9m"
+    ):
         over(Config(max_execution_timeout="9m"))
 
 

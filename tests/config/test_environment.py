@@ -10,14 +10,13 @@ import sys
 from collections.abc import Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import cast
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq import config
-from sqlalchemy_brooq.config import SETTINGS, Config, ConfigKeywords, Setting
+from sqlalchemy_brooq.config import SETTINGS, Config, Setting
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util.durations import format_duration
 from tests.support.invalid_settings import DURATIONS, INTEGERS
@@ -42,7 +41,7 @@ def _nothing_warned_about_yet(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def problems_in_env(environ: Mapping[str, str], **overrides: object) -> tuple[str, ...]:
     with pytest.raises(ConfigError) as refusal:
-        Config.from_env(environ, **cast("ConfigKeywords", overrides))
+        Config.from_env(environ, **overrides)
     return refusal.value.problems
 
 

@@ -14,7 +14,6 @@ from sqlalchemy_brooq.config import (
     OPTIONS,
     SETTINGS,
     Config,
-    ConfigKeywords,
     HandlerKeywords,
     HandlerOptions,
     ResolvedOptions,
@@ -38,7 +37,7 @@ def bad_settings() -> st.SearchStrategy[dict[str, object]]:
 def test_the_table_the_keywords_and_the_fields_name_the_same_settings() -> None:
     fields = [field.name for field in dataclasses.fields(Config) if field.name != "_derived"]
 
-    assert list(SETTINGS) == fields == list(get_type_hints(ConfigKeywords))
+    assert list(SETTINGS) == fields
 
 
 def test_the_table_the_keywords_and_the_fields_name_the_same_options() -> None:

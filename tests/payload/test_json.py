@@ -17,7 +17,7 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq import Job, PayloadError, payload
-from sqlalchemy_brooq.payload import MAX_DEPTH, copied, encoded
+from sqlalchemy_brooq.payload import MAX_DEPTH, copy_payload, encode_payload
 
 text = st.text(st.characters(exclude_categories=()))  # surrogates and NUL among them
 numbers = st.integers(-(10**40), 10**40) | st.floats()
@@ -44,12 +44,12 @@ def as_jsonb(connection: Connection, document: str) -> Any:
 def test_a_payload_is_either_refused_or_comes_back_from_jsonb(engine: Engine, value: Any) -> None:
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         try:
-            document = encoded(value)
+            document = encode_payload(value)
         except PayloadError:
             with pytest.raises((DBAPIError, UnicodeEncodeError, ValueError)):
                 as_jsonb(connection, json.dumps(value, ensure_ascii=False))
         else:
-            assert as_jsonb(connection, document) == approximately(copied(value))
+            assert as_jsonb(connection, document) == approximately(copy_payload(value))
 
 
 def approximately(value: Any) -> Any:
@@ -68,7 +68,7 @@ def approximately(value: Any) -> Any:
 @given(values)
 def test_a_copy_is_what_json_makes_of_a_value(value: Any) -> None:
     try:
-        copy = copied(value)
+        copy = copy_payload(value)
     except PayloadError:
         return
 
@@ -103,7 +103,7 @@ class Colour(StrEnum):
 
 
 def test_what_json_writes_as_a_value_is_one() -> None:
-    assert copied({"size": Size.SMALL, "colour": Colour.RED, Colour.RED: True}) == {
+    assert copy_payload({"size": Size.SMALL, "colour": Colour.RED, Colour.RED: True}) == {
         "size": 1,
         "colour": "red",
         "red": True,
@@ -155,8 +155,8 @@ def test_a_foreign_type_waits_for_the_engines_serializer(value: Any) -> None:
     job = Job("t", {"value": value})
 
     with pytest.raises(PayloadError, match="the payload is not JSON: "):
-        encoded(job.payload)
-    assert encoded(job.payload, lambda _: '"written"') == '"written"'
+        encode_payload(job.payload)
+    assert encode_payload(job.payload, lambda _: '"written"') == '"written"'
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_a_foreign_type_waits_for_the_engines_serializer(value: Any) -> None:
 )
 def test_the_error_says_what_to_convert(value: Any, place: str) -> None:
     with pytest.raises(PayloadError, match=rf"^the payload is not JSON: .*: convert {place} first$"):
-        encoded(value)
+        encode_payload(value)
 
 
 def test_the_deepest_nesting_and_escapes_that_only_look_bad_are_taken(engine: Engine) -> None:
@@ -183,23 +183,23 @@ def test_the_deepest_nesting_and_escapes_that_only_look_bad_are_taken(engine: En
             '"\\ud800',
             "\U0001f600",
         ):
-            assert as_jsonb(connection, encoded(value)) == copied(value) == value
+            assert as_jsonb(connection, encode_payload(value)) == copy_payload(value) == value
 
 
 def test_escaped_pairs_of_a_serializer_are_no_lone_surrogates(engine: Engine) -> None:
     with engine.connect() as connection:
-        assert as_jsonb(connection, encoded("\U0001f600", json.dumps)) == "\U0001f600"
+        assert as_jsonb(connection, encode_payload("\U0001f600", json.dumps)) == "\U0001f600"
 
 
 def test_what_is_larger_than_jsonb_can_hold_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payload, "MAX_SIZE", 10)
 
-    assert copied("ü" * 4) == "üüüü"
+    assert copy_payload("ü" * 4) == "üüüü"
     with pytest.raises(PayloadError, match="has 12 bytes: jsonb takes at most 10"):
-        copied("ü" * 5)
+        copy_payload("ü" * 5)
 
 
 @pytest.mark.parametrize("number", ["1e308", "1e-400", "-1.5e300", "1E5"])
 def test_numbers_of_a_serializer_within_a_doubles_range_are_taken(engine: Engine, number: str) -> None:
     with engine.connect() as connection:
-        assert as_jsonb(connection, encoded(0, lambda _: number)) == pytest.approx(float(number))
+        assert as_jsonb(connection, encode_payload(0, lambda _: number)) == pytest.approx(float(number))

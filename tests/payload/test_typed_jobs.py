@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, PayloadError
-from sqlalchemy_brooq.payload import encoded
+from sqlalchemy_brooq.payload import encode_payload
 from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
@@ -185,14 +185,14 @@ def test_an_object_that_contains_itself_is_refused() -> None:
 
 def test_a_class_is_no_object_of_it() -> None:
     with pytest.raises(PayloadError, match="not JSON"):
-        encoded(Job("t", {"class": Order}).payload)
+        encode_payload(Job("t", {"class": Order}).payload)
 
 
 def test_what_only_the_engines_serializer_knows_may_be_in_an_object() -> None:
     payload = Job("t", Holder([b"bytes", 5])).payload
 
     assert payload == {"value": [b"bytes", 5]}
-    assert encoded(payload, lambda value: str(value["value"][1])) == "5"
+    assert encode_payload(payload, lambda value: str(value["value"][1])) == "5"
 
 
 def test_a_handler_may_return_an_object_as_its_result(engine: Engine, make_queue: MakeQueue) -> None:

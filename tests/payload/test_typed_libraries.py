@@ -17,7 +17,7 @@ import pydantic.dataclasses
 import pytest
 
 from sqlalchemy_brooq import InvalidPayload, Job, PayloadError
-from sqlalchemy_brooq.payload import copied
+from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.typed.annotations import Unreadable
 from sqlalchemy_brooq.typed.reading import reader_of
 from sqlalchemy_brooq.typed.writing import written
@@ -137,7 +137,7 @@ OBJECTS = [
 def test_what_a_job_was_given_is_what_its_handler_gets(value: Any) -> None:
     payload = Job("t", value).payload
 
-    assert copied(payload) == payload
+    assert copy_payload(payload) == payload
     assert reader_of(type(value), {})(payload) == value
 
 

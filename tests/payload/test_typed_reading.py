@@ -30,7 +30,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq import InvalidPayload
-from sqlalchemy_brooq.payload import copied
+from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.typed.reading import reader_of
 from sqlalchemy_brooq.typed.values import Reader
 from tests.support.payload_models import Box, Colour, Line
@@ -131,14 +131,14 @@ FIELDS = [one.name for one in fields(Wide)]
 def test_what_a_job_was_given_is_what_its_handler_gets(value: Wide, inner: Wide | None) -> None:
     object.__setattr__(value, "inner", inner)
 
-    assert read_wide(copied(value)) == value
+    assert read_wide(copy_payload(value)) == value
 
 
 @pytest.mark.slow
 @settings(deadline=None)
 @given(widest)
 def test_pydantic_reads_the_same_out_of_what_we_write(value: Wide) -> None:
-    text = json.dumps(copied(value))
+    text = json.dumps(copy_payload(value))
 
     assert pydantic.TypeAdapter(Wide).validate_json(text) == read_wide(json.loads(text)) == value
 
@@ -158,7 +158,7 @@ def test_pydantic_reads_the_same_out_of_what_we_write(value: Wide) -> None:
 def test_keys_are_read_back_from_the_text_that_json_makes_of_them(key: Any, mapping: dict[Any, int]) -> None:
     read = reader_of(Box[dict[key, int]], {})
 
-    assert read(copied(Box(mapping))) == Box(mapping)
+    assert read(copy_payload(Box(mapping))) == Box(mapping)
 
 
 json_values = st.recursive(
@@ -173,7 +173,7 @@ json_values = st.recursive(
 @given(widest, st.dictionaries(st.sampled_from(FIELDS), json_values, min_size=1, max_size=4))
 @example(None, {})
 def test_any_other_value_is_refused_without_being_shown(value: Wide | None, changes: dict[str, Any]) -> None:
-    refusal = refusal_of(read_wide, {} if value is None else {**copied(value), **changes})
+    refusal = refusal_of(read_wide, {} if value is None else {**copy_payload(value), **changes})
 
     if refusal is not None:
         named = {re.split(r"[:.\[]", problem)[0] for problem in refusal.problems}

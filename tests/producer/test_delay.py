@@ -55,7 +55,7 @@ def test_a_longer_delay_is_refused_before_it_reaches_the_server(delay: str | tim
     [
         ("-1s", "'-1s' is negative"),
         (-MICROSECOND, "-0.001ms is negative"),
-        ("30", "'30' has a number with no unit"),
+        ("30", "'30' has no unit"),
         (30, "30 has no unit"),
         (True, "True is not a duration"),
         ("soon", "'soon' is not a duration"),

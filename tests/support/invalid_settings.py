@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import cast
 
 import pytest
 
-from sqlalchemy_brooq.config import DURATION, INTEGER, MAX_DURATION, MAX_INTEGER, SETTINGS, Config, ConfigKeywords
+from sqlalchemy_brooq.config import DURATION, INTEGER, MAX_DURATION, MAX_INTEGER, SETTINGS, Config
 from sqlalchemy_brooq.errors import ConfigError
 
 SECOND = timedelta(seconds=1)
@@ -27,7 +26,7 @@ BAD: dict[str, list[object]] = {
 
 def config(**settings: object) -> Config:
     """Build a `Config` of what type checkers would refuse."""
-    return Config(**cast("ConfigKeywords", settings))
+    return Config(**settings)
 
 
 def problems_of(**settings: object) -> tuple[str, ...]:

@@ -122,7 +122,7 @@ def test_an_async_stand_in_keeps_the_driver_s_own_connection(async_engine_url: U
         engine = create_async_engine(async_engine_url)
         async with engine.connect() as connection:
             pooled = await connection.get_raw_connection()
-            found = getattr(pooled.dbapi_connection, compat.WRAPPED), pooled.driver_connection
+            found = getattr(pooled.dbapi_connection, compat.DRIVER_CONNECTION), pooled.driver_connection
         await engine.dispose()
         return found
 
@@ -135,4 +135,4 @@ def test_alembic_keeps_its_filters_where_we_look(engine: Engine) -> None:
     with engine.connect() as connection:
         context = AutogenContext(MigrationContext.configure(connection), MetaData())
 
-        assert isinstance(getattr(context, compat.FILTERS), list)
+        assert isinstance(getattr(context, compat.OBJECT_FILTERS), list)

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.util.durations import format_duration, largest_units, parse_duration, short_repr
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import format_duration, largest_units, parse_duration
 
 UNITS = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds", "ms": "milliseconds"}
 NO_UNIT = st.one_of(st.integers().filter(bool), st.floats(), st.booleans(), st.integers(min_value=1).map(str))
@@ -57,10 +58,10 @@ def test_the_number_zero_needs_no_unit() -> None:
         (float("nan"), "nan has no unit"),
         (float("inf"), "inf has no unit"),
         pytest.param(10**5000, "int too long to show has no unit", id="huge"),
-        ("30", "'30' has a number with no unit"),
-        ("1.5", "'1.5' has a number with no unit"),
-        ("00", "'00' has a number with no unit"),
-        ("1h30", "'1h30' has a number with no unit"),
+        ("30", "'30' has no unit"),
+        ("1.5", "'1.5' has no unit"),
+        ("00", "'00' has no unit"),
+        ("1h30", "'1h30' has no unit"),
         (True, "True is not a duration"),
         (False, "False is not a duration"),
         (None, "None is not a duration"),

@@ -207,7 +207,7 @@ def test_a_form_repeats_what_was_filled_in_and_nothing_else() -> None:
     ("question", "words"),
     [
         ("state=gone", "gone is not a state"),
-        ("within=7", "has a number with no unit"),
+        ("within=7", "has no unit"),
         ("since=yesterday", "yesterday is not a time"),
         ("path=a", "which value is looked for"),
         ("value=1", "needs the path"),

@@ -278,7 +278,7 @@ def test_a_delay_that_is_neither_text_nor_timedelta_is_refused(delay: Any, error
     ("delay", "fault"),
     [
         (timedelta(seconds=-1), "-1s is negative"),
-        ("5", "'5' has a number with no unit"),
+        ("5", "'5' has no unit"),
         ("soon", "'soon' is not a duration"),
         ("-1s", "'-1s' is negative"),
     ],
