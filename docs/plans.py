@@ -15,7 +15,7 @@ import psycopg
 from sqlalchemy import Connection, Executable, create_engine, text
 from sqlalchemy.dialects.postgresql import psycopg as dialects
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import enqueue as enqueue_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
@@ -165,7 +165,7 @@ def _listed(words: list[str]) -> str:
 
 
 def main() -> None:
-    with LocalPostgres(durable=False) as server:
+    with EmbeddedPostgres() as server:
         migrate(server.url())
         engine = create_engine(server.url())
         with engine.begin() as connection:

@@ -17,9 +17,9 @@ from hypothesis import HealthCheck, settings
 from sqlalchemy import URL, Engine, NullPool, create_engine
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from tests.support.commands import environment
 from tests.support.databases import Admin, fresh_database
+from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 
 # For subprocesses. In this process, pytest's "filterwarnings" turns every warning into an error.

@@ -14,7 +14,7 @@ from typing import Final
 from sqlalchemy import URL, NullPool, create_engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from sqlalchemy_brooq.demo import programs
 from sqlalchemy_brooq.demo.interrupts import Interrupts
 from sqlalchemy_brooq.demo.schema_keeper import described, drop_schema
@@ -54,7 +54,7 @@ def embedded(interrupts: Interrupts) -> Iterator[Place]:
     """
     with _libpq_left_alone(), ExitStack() as stack:
         with interrupts.deferred():
-            server = stack.enter_context(LocalPostgres(durable=True))
+            server = stack.enter_context(EmbeddedPostgres())
         engine = create_engine(server.url(), poolclass=NullPool)
         with engine.connect() as connection:
             version = connection.scalar(text("SELECT current_setting('server_version')"))

@@ -13,11 +13,11 @@ from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.admin import checks
 from sqlalchemy_brooq.admin.checks import Level
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.catalogs import run_sql
 from tests.support.checks import NOW, found, soon, the_problem
 from tests.support.commands import invoke
+from tests.support.local_postgres import LocalPostgres
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 

@@ -18,7 +18,7 @@ import psycopg
 from psycopg import sql
 from sqlalchemy import URL, make_url
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from tests.benchmark.contestants import Contestant, Stock
 
 SERVER_SETTINGS: Final = {"shared_buffers": "1GB", "max_connections": "200"}
@@ -49,7 +49,7 @@ def conninfo(url: str | URL) -> str:
 class Database:
     """A database of a measurement's own, looked at from outside."""
 
-    def __init__(self, url: URL, connection: Connection, log: LocalPostgres | None) -> None:
+    def __init__(self, url: URL, connection: Connection, log: EmbeddedPostgres | None) -> None:
         self.url: Final = url.render_as_string(hide_password=False)
         self.connection: Final = connection
         self._own_server = log
@@ -126,12 +126,12 @@ class Lab:
         self._stack = ExitStack()
         self._templates: dict[str, str] = {}
         self._prefix = f"brooq_bench_{token_hex(3)}"
-        self._own: LocalPostgres | None = None
+        self._own: EmbeddedPostgres | None = None
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             if self._given is None:
-                self._own = stack.enter_context(LocalPostgres(settings=SERVER_SETTINGS))
+                self._own = stack.enter_context(EmbeddedPostgres(settings=SERVER_SETTINGS))
                 self._url = self._own.url()
             else:
                 self._url = make_url(self._given).set(drivername="postgresql+psycopg")

@@ -17,10 +17,10 @@ from typing import Final, Literal
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from tests.chaos.crew import Crew, WorkerProcess
 from tests.chaos.ledger import Ledger
 from tests.chaos.workload import LEASE
+from tests.support.local_postgres import LocalPostgres
 
 PACE: Final = 1.0
 """Seconds between two kills."""

@@ -12,13 +12,13 @@ from typing import Final
 
 from sqlalchemy import Engine, create_engine
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from tests.chaos.crew import KINDS, Crew
 from tests.chaos.faults import Count, Faults
 from tests.chaos.ledger import Ledger, Outcome
 from tests.chaos.producer import Producer
 from tests.chaos.workload import SLOTS, make_tables
+from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
 
 LEFT_OVER: Final = 200

@@ -14,12 +14,12 @@ from psycopg import sql
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
 from sqlalchemy_brooq.cli.output import index_progress
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.migrations.runner import LOCK_KEY
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import run_sql, tables
 from tests.support.commands import COMMAND, SECRET, CommandResult, brooq_worker, free_port, invoke, render_url
+from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
 
 

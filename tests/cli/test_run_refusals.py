@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.cli_app import REFUSING, SHOP, done, insert, write
 from tests.support.commands import RunningWorker, brooq_worker, http_get, invoke, render_url
+from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually, job_row
 
 

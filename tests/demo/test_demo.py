@@ -17,12 +17,12 @@ import psycopg
 import pytest
 from sqlalchemy import URL
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.demo.account import WIDTH
 from sqlalchemy_brooq.demo.place import checked_url
 from sqlalchemy_brooq.errors import ConfigError
 from tests.support.commands import COMMAND, environment, render_url
 from tests.support.databases import Admin, fresh_database
+from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT, is_alive
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 

@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.models import metadata
 from sqlalchemy_brooq.producer.notify import CommittedChanges, subscribe
 from tests.support.entry_points import create_job_in_state
+from tests.support.local_postgres import LocalPostgres
 from tests.support.producer_app import Base, Order, listen
 from tests.support.recording import (
     Notifications,

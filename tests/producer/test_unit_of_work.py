@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, metadata
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from tests.support.local_postgres import LocalPostgres
 from tests.support.producer_app import Batch, Entry, LoggedJob, Order, Parcel, committed, keyed
 from tests.support.recording import capture_statements, committed_jobs
 

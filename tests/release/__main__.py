@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
+from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from tests.release.contents import PACKAGE, ROOT, names_in, problems_of_sdist, problems_of_wheel, tracked
 
 DIST: Final = ROOT / "dist"
@@ -60,7 +60,7 @@ def used(archive: Path, directory: Path) -> None:
     done(f"{archive.name}: install", [str(python), "-m", "pip", "install", "-q", f"{archive}[demo]"], directory)
     done(f"{archive.name}: version", [str(program), "--version"], directory)
     shutil.copy(CONSUMER, directory)
-    with LocalPostgres(durable=False) as server:
+    with EmbeddedPostgres() as server:
         url = server.url().render_as_string(hide_password=False)
         said = done(f"{archive.name}: consumer", [str(python), CONSUMER.name], directory, DATABASE_URL=url)
     if f" in {directory}/venv/" not in said:

@@ -11,13 +11,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 from sqlalchemy import URL
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres, give, server_account
+from sqlalchemy_brooq.db.embedded import chown_to_server_user, server_user
 from tests.support.commands import free_port
+from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
 
 PROGRAM: Final = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
@@ -88,15 +89,13 @@ def pgbouncer() -> Iterator[Pooled]:
     assert PROGRAM is not None
     settings = {"log_statement": "all", "log_line_prefix": "> ", "max_connections": "50"}
     with LocalPostgres(durable=False, settings=settings) as server:
-        account, port = server_account(), free_port()
+        port = free_port()
         home = server.directory / "pooler"
         home.mkdir()
         (home / "ini").write_text(_SETTINGS.format(directory=server.directory, port=port, sessions=SESSIONS, home=home))
         for path in (home / "ini", home):
-            give(path, account)
-        user: dict[str, Any] = (
-            {} if account is None else {"user": account.uid, "group": account.gid, "extra_groups": []}
-        )
+            chown_to_server_user(path)
+        user = server_user()
         with subprocess.Popen([PROGRAM, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **user) as pooler:
             try:
                 eventually(lambda: "process up" in _text(home / "pgbouncer.log"), message="the pooler didn't start")

@@ -21,8 +21,9 @@ from pytest_postgresql import factories
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres, PostgresUnavailable
+from sqlalchemy_brooq.db.embedded import PostgresUnavailable
 from tests.support.databases import Admin
+from tests.support.local_postgres import LocalPostgres
 
 SERVER_VARIABLE: Final = "BROOQ_TEST_DATABASE_URL"
 

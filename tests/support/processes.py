@@ -48,7 +48,7 @@ def python_for_nobody() -> str | None:
     """
     version = f"python3.{sys.version_info.minor}"
     for python in (sys.executable, shutil.which(version, path="/usr/bin:/usr/local/bin")):
-        if python and _succeeds([python, "-c", "import psycopg, sqlalchemy_brooq.db.embedded.server"]):
+        if python and _succeeds([python, "-c", "import psycopg, sqlalchemy_brooq.db.embedded"]):
             return python
     return None
 

@@ -15,10 +15,10 @@ from playwright.sync_api import Page, expect
 from sqlalchemy import Engine, create_engine, text
 
 from sqlalchemy_brooq import Queue
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.web import Role
 from tests.support.browser import DESK, PHONE, RULES, Open, Serve, needs_chromium, picture, problems, put, renewed
+from tests.support.local_postgres import LocalPostgres
 from tests.support.sample_jobs import DEAD, RUNNING, SCHEDULED, fill
 
 pytestmark = needs_chromium

@@ -25,10 +25,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
 from tests.support.handlers import both
+from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import create_probe_table
 from tests.support.sync_async import QueueHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row

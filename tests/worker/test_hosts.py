@@ -15,9 +15,9 @@ from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
+from tests.support.local_postgres import LocalPostgres
 from tests.support.networks import Network
 from tests.support.programs import Program, program
 from tests.support.queues import create_probe_table

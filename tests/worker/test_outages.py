@@ -11,10 +11,10 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.embedded.server import LocalPostgres
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker import dispatcher
 from sqlalchemy_brooq.worker.service import Loop
+from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 

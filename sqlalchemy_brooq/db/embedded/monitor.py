@@ -1,13 +1,7 @@
-"""Runs a PostgreSQL server for the process that started it, and stops the server when that process ends.
+"""Runs PostgreSQL on behalf of the parent process, and cleans up when the parent exits.
 
-This program starts the server as the right user, forwards the signals that stop it, waits for its remaining processes
-after a crash, and removes its folders if the parent has ended.
-
-It is a program of its own (``python -I -S monitor.py ORDERS``) for two reasons: code between fork and exec is safe only
-in a process with a single thread; and Linux sends the signal for a parent's death when the *thread* that forked has
-ended, so a server started by a short thread would end with it.
-
-It must import nothing but the standard library.
+This is a separate script for two reasons: running code between fork and exec is only safe in a single-threaded process,
+and Linux sends the parent-death signal when the *thread* that forked exits. It may only import the standard library.
 """
 
 from __future__ import annotations
@@ -20,139 +14,71 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
-from types import FrameType
+from dataclasses import dataclass
 from typing import Any, Final
 
-#: What the keeper is sent → what it sends on.
-STOP_SIGNALS: Final[Mapping[int, int]] = {
-    signal.SIGTERM: signal.SIGTERM,
-    signal.SIGINT: signal.SIGINT,
-    signal.SIGQUIT: signal.SIGQUIT,
-    signal.SIGUSR1: signal.SIGKILL,
-}
-#: How often to look whether the parent still lives, in seconds.
-LOOK: Final = 0.2
-#: How long the other processes of a server may take to notice that the postmaster is dead, in seconds.
-GRACE: Final = 1.0
-#: How long a fast shutdown may take once the parent is gone, in seconds.
-PATIENCE: Final = 10.0
-
+PARENT_CHECK_INTERVAL: Final = 0.2
+FAST_SHUTDOWN_TIMEOUT: Final = 10.0
 _PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
-class Keeper:
-    """Runs commands one after the other, as long as *parent* lives.
+@dataclass
+class Monitor:
+    """Runs commands in order and forwards shutdown signals to them.
 
     Args:
-        parent: The ID of the process to serve.
-        folders: The folders to remove when the parent has ended.
-        user: The ID of the user to run the commands as; ``None`` for the present one.
-        group: The ID of that user's group.
+        parent_pid: The process whose exit shuts the server down.
+        commands: The commands to run. The last one is the server.
+        directories: Directories to remove if the parent has exited.
+        run_as: The `subprocess` arguments that select the user.
     """
 
-    def __init__(self, parent: int, folders: Sequence[str], user: int | None, group: int | None) -> None:
-        self._parent = parent
-        self._folders = folders
-        self._account: dict[str, Any] = {} if user is None else {"user": user, "group": group, "extra_groups": []}
-        self._child: int | None = None
-        self._asked: int | None = None
-        self._orphaned_at: float | None = None
-        self._reaping_since: float | None = None
-        self._prctl = _prctl()
+    parent_pid: int
+    commands: list[list[str]]
+    directories: list[str]
+    run_as: dict[str, Any]
+    _child: subprocess.Popen[bytes] | None = None
+    _stop_signal: int | None = None
+    _orphaned_at: float | None = None
 
-    def run(self, commands: Sequence[Sequence[str]]) -> int:
-        """Run *commands* until one fails or a stop is requested. Return the exit code of the last one."""
-        self._listen()
-        self._prctl(_PR_SET_CHILD_SUBREAPER, 1)
-        code = 0
-        for command in commands:
-            if code or self._asked is not None:
+    def run(self) -> None:
+        """Run the commands until one fails or a shutdown is requested."""
+        self._install_signal_handlers()
+        for command in self.commands:
+            # preexec_fn runs after the change of user, which would clear the parent-death signal.
+            self._child = subprocess.Popen(command, preexec_fn=_exit_with_monitor, **self.run_as)  # noqa: S603, PLW1509
+            if self._stop_signal:
+                self._forward(self._stop_signal)
+            if self._child.wait() or self._stop_signal:
                 break
-            code = self._run_one(command)
-        self._reap()
-        if os.getppid() != self._parent:
-            for directory in self._folders:
+        if os.getppid() != self.parent_pid:
+            for directory in self.directories:
                 shutil.rmtree(directory, ignore_errors=True)
-        return code if code >= 0 else 128 - code
 
-    def _run_one(self, command: Sequence[str]) -> int:
-        child = subprocess.Popen(  # noqa: S603 - the parent's own command
-            command,
-            # There is one thread here. The signal is asked for after the change of user, which would clear it.
-            preexec_fn=self._end_with_keeper,  # noqa: PLW1509
-            **self._account,
-        )
-        self._child = child.pid
-        if self._asked is not None:
-            self._signal(self._asked)
-        code = child.wait()
-        self._child = None
-        return code
-
-    def _reap(self) -> None:
-        """Wait for the children of a killed postmaster, which are now children of this process.
-
-        Until the last one has ended, a server can't be started with the same data.
-        """
-        self._reaping_since = time.monotonic()
-        with suppress(ChildProcessError):
-            while True:
-                os.wait()
-
-    def _end_with_keeper(self) -> None:
-        self._prctl(_PR_SET_PDEATHSIG, signal.SIGINT)
-
-    def _listen(self) -> None:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for number in STOP_SIGNALS:
-            signal.signal(number, self._on_stop)
-        signal.signal(signal.SIGALRM, self._on_look)
-        signal.setitimer(signal.ITIMER_REAL, LOOK, LOOK)
-        # The mask is inherited from the thread that started us, which may block what we listen for.
+    def _install_signal_handlers(self) -> None:
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+            signal.signal(signum, self._forward)
+        signal.signal(signal.SIGALRM, self._check_parent)
+        signal.setitimer(signal.ITIMER_REAL, PARENT_CHECK_INTERVAL, PARENT_CHECK_INTERVAL)
+        # The signal mask is inherited from the thread that started this process.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
-    def _on_stop(self, number: int, _frame: FrameType | None) -> None:
-        self._signal(STOP_SIGNALS[number])
+    def _check_parent(self, _signum: int, _frame: object) -> None:
+        if os.getppid() != self.parent_pid:
+            self._orphaned_at = self._orphaned_at or time.monotonic()
+            timed_out = time.monotonic() - self._orphaned_at > FAST_SHUTDOWN_TIMEOUT
+            self._forward(signal.SIGQUIT if timed_out else signal.SIGINT)
 
-    def _on_look(self, _number: int, _frame: FrameType | None) -> None:
-        if self._reaping_since is not None:
-            if time.monotonic() - self._reaping_since > GRACE:
-                _kill_children()
-        elif os.getppid() == self._parent:
-            return
-        elif self._orphaned_at is None:
-            self._orphaned_at = time.monotonic()
-            self._signal(signal.SIGINT)
-        elif time.monotonic() - self._orphaned_at > PATIENCE:
-            self._signal(signal.SIGQUIT)
-
-    def _signal(self, number: int) -> None:
-        self._asked = number
+    def _forward(self, signum: int, _frame: object = None) -> None:
+        self._stop_signal = signum
         if self._child is not None:
-            with suppress(ProcessLookupError):
-                os.kill(self._child, number)
+            self._child.send_signal(signum)
 
 
-def _kill_children() -> None:
-    """Kill processes that don't notice the end of the postmaster, because they are computing or waiting."""
-    with suppress(FileNotFoundError):  # Linux tells; elsewhere such children aren't ours
-        for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split():
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
-
-
-def _prctl() -> Callable[[int, int], object]:
-    """Return Linux's ``prctl``, or a function that does nothing on other systems."""
-    if sys.platform != "linux":
-        return lambda _option, _value: None
-    prctl: Callable[[int, int], object] = ctypes.CDLL(None, use_errno=True).prctl
-    return prctl
+def _exit_with_monitor() -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGINT)
 
 
 if __name__ == "__main__":
-    orders = json.loads(sys.argv[1])
-    sys.exit(Keeper(orders["parent"], orders["folders"], orders["user"], orders["group"]).run(orders["commands"]))
+    Monitor(**json.loads(sys.argv[1])).run()
