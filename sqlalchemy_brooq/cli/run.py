@@ -321,7 +321,7 @@ def demo_command(context: click.Context, database_url: str | None, seed: int | N
 def _run_demo(option: str | None, seed: int | None) -> int:
     url = None if option is None else database_url(option).render_as_string(hide_password=False)
     try:
-        from sqlalchemy_brooq.demo.shop import run_demo
+        from sqlalchemy_brooq.demo.runner import run_demo
     except ImportError as error:
         raise CommandError(
             f"the demo needs more than a worker does ({first_line(error)}): "

@@ -1,1 +1,1 @@
-"""The program of ``brooq-worker demo``, and a launcher for a local PostgreSQL, which the tests use as well."""
+"""An example shop, and the demo that runs it."""

@@ -1,94 +1,116 @@
-"""The demo: a small shop that enqueues jobs in its transactions, and workers that run them, one of which is killed."""
+"""An example application: a shop that enqueues jobs in the same transaction as its orders."""
 
 from __future__ import annotations
 
-import contextlib
-import signal
-import sys
-from collections.abc import Iterator
-from typing import Final, TextIO
+import random
+from decimal import Decimal
+from typing import Final
 
-from sqlalchemy import URL, Engine
+from sqlalchemy import Engine, ForeignKey, insert, select, update
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from sqlalchemy_brooq.demo.account import Account
-from sqlalchemy_brooq.demo.crew import Crew
-from sqlalchemy_brooq.demo.handlers import shop_engine
-from sqlalchemy_brooq.demo.interrupts import Interrupts, Stopped
-from sqlalchemy_brooq.demo.place import Place, checked_url, embedded, own_schema
-from sqlalchemy_brooq.demo.stage import Stage
-from sqlalchemy_brooq.demo.story import Story
+import sqlalchemy_brooq as brooq
 
-SEED: Final = 1
-TITLE: Final = "A small shop, its jobs, and a worker that is killed"
+PRICES: Final = {"Teapot": "24.90", "Notebook": "6.50", "Desk lamp": "39.00", "Umbrella": "18.75", "Backpack": "54.00"}
+CUSTOMERS: Final = ("ada", "alan", "barbara", "dennis", "edgar", "grace", "ken", "margaret")
+
+VALID_CARD: Final = "4242 4242 4242 4242"
+DECLINED_CARD: Final = "4000 0000 0000 0002"
+#: The simulated mail server of this domain accepts an email only on the third attempt.
+FLAKY_DOMAIN: Final = "flaky.example"
+FLAKY_FAILURES: Final = 2
 
 
-def run_demo(database_url: str | URL | None = None, *, seed: int = SEED, out: TextIO | None = None) -> int:
-    """Run the demo, which takes less than a minute, and print what happens.
+class Base(DeclarativeBase):
+    """The base class of the shop's models."""
 
-    At the end, all processes, folders and schemas are removed, also after Ctrl-C, an error, or ``kill -9`` of this
-    process. In the main thread, the signals SIGINT, SIGTERM and SIGHUP stop the demo.
 
-    Args:
-        database_url: A PostgreSQL server, on which a new schema is used. By default, a local server is started.
-        seed: Determines the customers and their orders.
-        out: The file for the report; stdout by default.
+class Product(Base):
+    """A product for sale."""
 
-    Returns:
-        The exit code: 0 if all results were as promised, otherwise 1; after a signal, 128 plus its number.
+    __tablename__ = "product"
+
+    name: Mapped[str] = mapped_column(primary_key=True)
+    price: Mapped[Decimal]
+    units_sold: Mapped[int] = mapped_column(default=0)
+
+
+class Order(Base):
+    """A paid order for one product."""
+
+    __tablename__ = "customer_order"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    email: Mapped[str]
+    product_name: Mapped[str] = mapped_column(ForeignKey(Product.name))
+    total: Mapped[Decimal]
+
+
+class LedgerEntry(Base):
+    """A recorded sale. There is no unique constraint on the order: only the queue prevents duplicates."""
+
+    __tablename__ = "ledger_entry"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    order_id: Mapped[int] = mapped_column(ForeignKey(Order.id))
+    amount: Mapped[Decimal]
+
+
+class PaymentDeclinedError(Exception):
+    """The payment provider declined the card."""
+
+
+def create_tables(engine: Engine) -> None:
+    """Create the shop's tables and products, unless they exist."""
+    with engine.begin() as connection:
+        Base.metadata.create_all(connection)
+        if connection.scalar(select(Product.name).limit(1)) is None:
+            products = [{"name": name, "price": Decimal(price)} for name, price in PRICES.items()]
+            connection.execute(insert(Product), products)
+
+
+def create_queue(engine: Engine, config: brooq.Config | None = None) -> brooq.Queue:
+    """Return a queue with the shop's handlers."""
+    queue = brooq.Queue(engine, config)
+    queue.register("sale.record", record_sale, brooq.HandlerOptions(transactional=True))
+    queue.register("receipt.send", send_receipt, brooq.HandlerOptions(keep_result=True))
+    return queue
+
+
+def place_order(session: Session, email: str, product_name: str, card: str = VALID_CARD) -> Order:
+    """Add an order and its jobs to the session's transaction, and charge the card.
 
     Raises:
-        ConfigError: *database_url* is not a PostgreSQL URL.
-        PostgresUnavailable: There is no PostgreSQL to start.
-        DemoUnavailable: The database can't be reached, or the schema can't be created.
-        WorkerFailed: A worker ended without being asked to.
+        PaymentDeclinedError: The card was declined. Rolling back discards the order and its jobs.
     """
-    url = None if database_url is None else checked_url(database_url)
-    account = Account(out or sys.stdout)
-    with Interrupts() as interrupts:
-        code = 1
-        with contextlib.suppress(Stopped):
-            code = _tell(account, url, interrupts, seed)
-        _end(account, url, interrupts.number)
-        return code if interrupts.number is None else 128 + interrupts.number
+    order = Order(email=email, product_name=product_name, total=session.get_one(Product, product_name).price)
+    session.add(order)
+    session.flush()
+    session.add(brooq.Job("sale.record", {"order_id": order.id}))
+    session.add(brooq.Job("receipt.send", {"order_id": order.id, "to": email}))
+    session.flush()  # charge the card only after every INSERT has succeeded
+    if card == DECLINED_CARD:
+        raise PaymentDeclinedError("the card was declined")
+    return order
 
 
-def _tell(account: Account, url: URL | None, interrupts: Interrupts, seed: int) -> int:
-    """Run the story in a database for it, clean up, and return the exit code."""
-    with (
-        embedded(interrupts) if url is None else own_schema(url, interrupts) as place,
-        Crew(place.url, interrupts) as crew,
-        _engine(place.url) as engine,
-        interrupts.over_afterwards(),
-    ):
-        _introduce(account, place, seed)
-        return 0 if Story(Stage(account, engine, crew, interrupts), seed).tell() else 1
+def place_random_order(
+    session: Session, rng: random.Random, *, domain: str = "mail.example", card: str = VALID_CARD
+) -> Order:
+    """Place an order for a random product, from a random customer with an email address at *domain*."""
+    return place_order(session, f"{rng.choice(CUSTOMERS)}@{domain}", rng.choice(list(PRICES)), card)
 
 
-def _introduce(account: Account, place: Place, seed: int) -> None:
-    account.title(TITLE)
-    if place.schema is None:
-        account.say(f"PostgreSQL {place.version}, started for this and gone afterwards. Seed {seed}.")
-        account.note("Each statement below is what one would type in psql.")
-        return
-    account.say(f"PostgreSQL {place.version}, in a schema made for this and dropped afterwards. Seed {seed}.")
-    account.note("Each statement below is what one would type in psql, after")
-    account.note(f"=> SET search_path TO {place.schema};")
+def record_sale(claim: brooq.Claim, session: Session) -> None:
+    """Record a sale exactly once: these changes commit together with the job's outcome."""
+    order = session.get_one(Order, claim.payload["order_id"])
+    session.execute(insert(LedgerEntry).values(order_id=order.id, amount=order.total))
+    session.execute(update(Product).filter_by(name=order.product_name).values(units_sold=Product.units_sold + 1))
 
 
-def _end(account: Account, url: URL | None, signal_number: int | None) -> None:
-    gone = "The server is gone, with its folder" if url is None else "The schema was dropped"
-    if signal_number is None:
-        account.say(f"{gone}: nothing is left behind.")
-    elif account.has_begun:
-        account.say(f"Stopped by {signal.Signals(signal_number).name}. {gone}: nothing is left behind.")
-    else:
-        account.say(f"Stopped by {signal.Signals(signal_number).name}, before it began.")
-
-
-@contextlib.contextmanager
-def _engine(url: URL) -> Iterator[Engine]:
-    engine = shop_engine(url)
-    try:
-        yield engine
-    finally:
-        engine.dispose()
+def send_receipt(claim: brooq.Claim) -> dict[str, str]:
+    """Simulate emailing a receipt. If a handler raises an exception, its job is retried with backoff."""
+    recipient = claim.payload["to"]
+    if recipient.endswith(FLAKY_DOMAIN) and claim.attempt <= FLAKY_FAILURES:
+        raise ConnectionError("mail server is down")
+    return {"sent_to": recipient}

@@ -1,49 +1,67 @@
-"""A worker process of the shop: ``python -m sqlalchemy_brooq.demo.worker``, started by `crew`.
+"""The demo's worker processes.
 
-It logs to stdout, and ends when its parent ends.
+A worker reads the database URL from stdin, because other users can see its arguments. It exits when stdin is closed, so
+it never outlives the demo.
 """
 
 from __future__ import annotations
 
-import logging
 import os
+import subprocess
 import sys
-import threading
+import tempfile
 from typing import Final
 
-from sqlalchemy import make_url
+from sqlalchemy import URL, create_engine
 
-from sqlalchemy_brooq.demo import programs
-from sqlalchemy_brooq.demo.handlers import build_queue, shop_engine
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.demo import shop
 
-READY: Final = "ready "
-"""The beginning of the line that says that the worker runs, followed by its identity."""
-
-
-def main() -> int:
-    """Run the worker until SIGTERM. Return 0 if all handlers have ended and all outcomes were written, otherwise 1."""
-    logging.raiseExceptions = False  # once nobody reads the log, nobody wants to hear of that either
-    logging.basicConfig(stream=sys.stdout, format="%(levelname)s %(message)s", level=logging.INFO)
-    orders = programs.read_orders()
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    engine = shop_engine(make_url(orders["url"]))
-    queue = build_queue(engine)
-
-    def ready() -> None:
-        health = queue.health()
-        print(f"{READY}{health.worker if health else ''}", flush=True)
-
-    report = queue.run(ready=ready)
-    queue.close()
-    engine.dispose()
-    return 0 if report.clean else 1
+#: All intervals are much shorter than the defaults, to keep the demo short.
+LEASE_SECONDS: Final = 2
+CONFIG: Final = brooq.Config(
+    workers=4, lease=f"{LEASE_SECONDS}s", reaper_period="250ms", poll_interval="200ms", backoff_base="250ms"
+)
 
 
-def _end_with_parent() -> None:
-    """End the process as soon as the parent has ended."""
-    programs.await_release()
+class WorkerProcess:
+    """Starts a process that runs the shop's jobs."""
+
+    def __init__(self, name: str, url: URL) -> None:
+        self.name = name
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115 - closed by kill()
+        self._killed = False
+        self._process = subprocess.Popen(  # noqa: S603
+            [sys.executable, "-P", "-m", __name__],  # -P: files in the current directory must not shadow modules
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stderr=self._log,
+            start_new_session=True,  # Ctrl-C goes to the demo only
+        )
+        self.pid = self._process.pid
+        if self._process.stdin:
+            self._process.stdin.write(f"{url.render_as_string(hide_password=False)}\n".encode())
+
+    def check(self) -> None:
+        """Raise `BrooqError` if the process has exited unexpectedly."""
+        if not self._killed and (code := self._process.poll()) is not None:
+            self._log.seek(0)
+            last_line = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise brooq.BrooqError(f"{self.name} exited unexpectedly with code {code}. {last_line}")
+
+    def kill(self) -> None:
+        """Send SIGKILL to the process and wait for it to exit."""
+        self._killed = True
+        with self._process:
+            self._process.kill()
+        self._log.close()
+
+
+def _main() -> None:
+    shop.create_queue(create_engine(input()), CONFIG).start()
+    sys.stdin.read()
     os._exit(1)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    _main()

@@ -257,7 +257,7 @@ def test_without_python_dotenv_the_file_is_left_alone_and_a_note_says_so(
 
 # -- the demo
 
-SHOP = "sqlalchemy_brooq.demo.shop"
+SHOP = "sqlalchemy_brooq.demo.runner"
 
 
 def test_the_demo_hands_over_its_options_and_ends_with_the_shops_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:

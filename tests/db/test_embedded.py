@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db import embedded
 from sqlalchemy_brooq.db.embedded import EmbeddedPostgres, PostgresUnavailable
 from sqlalchemy_brooq.errors import LifecycleError
 from tests.support.local_postgres import LocalPostgres
-from tests.support.processes import IS_ROOT, checkout_environment, is_alive, needs_root, nobody, python_for_nobody
+from tests.support.processes import IS_ROOT, as_nobody, checkout_environment, is_alive, needs_root, python_for_nobody
 from tests.support.waiting import eventually
 
 #: Starts a server, prints a line of JSON about it, and runs the code that it then reads from stdin.
@@ -205,7 +205,7 @@ def test_regular_user_owns_server() -> None:
     if IS_ROOT:
         if not (python := python_for_nobody()):
             pytest.skip("this Python or checkout is not readable by other users")
-        options = {"python": python, **nobody()}
+        options = {"python": python, **as_nobody()}
     parent = Parent(**options)
     owner = Path(parent.directory, "data/postmaster.pid").stat().st_uid
     parent.process.communicate()

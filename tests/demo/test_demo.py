@@ -1,3 +1,5 @@
+"""``brooq-worker demo``: its output, its final check and its cleanup."""
+
 from __future__ import annotations
 
 import os
@@ -5,337 +7,210 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
 from uuid import uuid4
 
-import psycopg
 import pytest
-from sqlalchemy import URL
+from sqlalchemy import URL, Engine, inspect, text
 
-from sqlalchemy_brooq.demo.account import WIDTH
-from sqlalchemy_brooq.demo.place import checked_url
-from sqlalchemy_brooq.errors import ConfigError
-from tests.support.commands import COMMAND, environment, render_url
-from tests.support.databases import Admin, fresh_database
-from tests.support.local_postgres import LocalPostgres
-from tests.support.processes import ROOT, is_alive
+from sqlalchemy_brooq.demo import runner, shop
+from tests.support.commands import COMMAND, environment, invoke, render_url
+from tests.support.processes import is_alive
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-COMMAND_LINE = (*COMMAND, "demo")
-MODULE = (sys.executable, "-m", "sqlalchemy_brooq.demo")
-
-KILLED_HERE = "6. A worker is killed"
-needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="looks for processes in /proc")
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="finds processes in /proc")
 
 
-class RunningDemo:
-    """The demo in a process of its own, and every process that comes from it."""
+class DemoProcess:
+    """The demo, running in a subprocess."""
 
-    def __init__(self, *command: str, **variables: str) -> None:
-        self._mark = f"BROOQ_DEMO_OF_TEST={uuid4().hex}"
-        self.began = time.monotonic()
+    def __init__(self, *arguments: str, **variables: str) -> None:
+        self._token = uuid4().hex
+        self.stdout = self.stderr = ""
         self.process = subprocess.Popen(
-            command,
-            cwd=ROOT,
-            env=environment({**dict([self._mark.split("=")]), **variables}),
+            [*COMMAND, "demo", *arguments],
+            env=environment({"BROOQ_TEST_TOKEN": self._token, **variables}),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,
         )
-        self.out: list[str] = []
 
-    def until(self, words: str) -> str:
-        """Read the account as far as the line with *words*, and return that line."""
+    def read_until(self, fragment: str) -> None:
         for line in self.process.stdout or ():
-            self.out.append(line)
-            if words in line:
-                return line
-        pytest.fail(f"{words!r} never came: {''.join(self.out)}{self.errors()}", pytrace=False)
+            self.stdout += line
+            if fragment in line:
+                return
+        self.wait()
+        pytest.fail(f"{fragment!r} was not printed:\n{self.stdout}{self.stderr}", pytrace=False)
 
-    def end(self, number: int | None = None) -> int:
-        """Send a signal to the process group, as a terminal does, and return the exit code."""
-        if number is not None:
-            os.killpg(self.process.pid, number)
-        self.out += self.process.stdout or ()
+    def wait(self, signum: int | None = None) -> int:
+        """Return the exit code, after sending *signum* to the process group as a terminal would."""
+        if signum is not None:
+            os.killpg(self.process.pid, signum)
+        self.stdout += "".join(self.process.stdout or ())
+        self.stderr += "".join(self.process.stderr or ())
         return self.process.wait(WAIT_TIMEOUT)
 
-    def errors(self) -> str:
-        return self.process.stderr.read() if self.process.stderr else ""
-
-    def processes(self) -> dict[int, str]:
-        """Return what lives of the processes that have inherited the environment: pid -> command."""
-        found = {}
+    def command_lines(self) -> list[str]:
+        """Return the command lines of all live processes that inherited the demo's environment."""
+        commands = []
         for directory in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if self._mark.encode() in (directory / "environ").read_bytes() and is_alive(int(directory.name)):
-                    found[int(directory.name)] = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-        return found
+                if self._token.encode() in (directory / "environ").read_bytes() and is_alive(int(directory.name)):
+                    commands.append((directory / "cmdline").read_text())
+        return commands
 
-    def server_folder(self) -> Path:
-        """Return the folder of the server that it has started."""
-        places = (re.search(r" unix_socket_directories=(\S+)", command) for command in self.processes().values())
-        return Path(next(place[1] for place in places if place))
+    def server_directory(self) -> Path:
+        return Path(re.findall(r'"-k", "(.+?)"', "".join(self.command_lines()))[0])
 
 
 @contextmanager
-def demo(*command: str, **variables: str) -> Iterator[RunningDemo]:
-    running = RunningDemo(*command, **variables)
-    try:
-        with running.process:
-            yield running
-    finally:
-        running.process.kill()
+def start_demo(*arguments: str, **variables: str) -> Iterator[DemoProcess]:
+    """Start the demo and wait for its first step."""
+    demo = DemoProcess(*arguments, **variables)
+    with demo.process:
+        try:
+            demo.read_until("1. Commit")
+            yield demo
+        finally:
+            demo.process.kill()
 
 
-def on(url: URL) -> tuple[str, ...]:
-    return (*MODULE, "--database-url", render_url(url))
+def demo_schemas(engine: Engine) -> list[str]:
+    return [name for name in inspect(engine).get_schema_names() if name.startswith("brooq_demo_")]
 
 
-def schemas(admin: psycopg.Connection[Any]) -> list[Any]:
-    return admin.execute("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'brooq\\_demo\\_%'").fetchall()
+def test_complete_run() -> None:
+    with start_demo(PGHOSTADDR="192.0.2.1") as demo:
+        directory = demo.server_directory() if sys.platform == "linux" else None
+        code = demo.wait()
 
-
-@contextmanager
-def connected(url: URL) -> Iterator[psycopg.Connection[Any]]:
-    with psycopg.connect(render_url(url.set(drivername="postgresql")), autocommit=True) as connection:
-        yield connection
-
-
-class Day(NamedTuple):
-    """A run that has ended, and what was in the database afterwards."""
-
-    code: int
-    account: list[str]
-    schemas: list[Any]
-    own_jobs: list[Any]
-
-
-@pytest.fixture(scope="module")
-def day(server_url: URL, admin: Admin, migrated: Any) -> Day:
-    """A whole run in a database with a queue of the user's own; somebody books an order a second time while it goes
-    on.
-    """
-    with fresh_database(admin, server_url, template=migrated.template_dbname) as url, connected(url) as connection:
-        connection.execute("INSERT INTO job (topic) VALUES ('of.the.user')")
-        with demo(*on(url)) as running:
-            running.until(KILLED_HERE)
-            [(schema,)] = schemas(connection)
-            connection.execute(
-                f"INSERT INTO {schema}.ledger_entry (order_number, amount)"
-                f" SELECT order_number, amount FROM {schema}.ledger_entry ORDER BY id LIMIT 1"
-            )
-            code = running.end()
-        own_jobs = connection.execute("SELECT topic, state, attempts FROM job").fetchall()
-        return Day(code, running.out, schemas(connection), own_jobs)
-
-
-# -- the whole of it
+    assert (code, demo.stderr) == (0, ""), demo.stdout
+    assert re.search(r"inserted 2 jobs.*\n.*0 of those jobs exist", demo.stdout)
+    assert re.search(r"receipt.send +done +attempt [3-9]", demo.stdout)
+    assert re.search(r"(?s)kill -9 .*sale.record +done +attempt [2-9]", demo.stdout)
+    assert "All checks passed" in demo.stdout
+    lines = demo.stdout.splitlines()
+    assert len(lines) < 40
+    assert all(len(line) <= 80 and line.isascii() and line.isprintable() for line in lines)
+    assert demo.command_lines() == []
+    assert directory is None or not directory.exists()
 
 
 @pytest.mark.slow
-def test_the_demo_keeps_every_promise_within_a_minute_and_leaves_nothing_behind() -> None:
-    with demo(*COMMAND_LINE) as running:
-        running.until(KILLED_HERE)
-        directory = running.server_folder() if sys.platform == "linux" else None
-        code = running.end()
-        errors = running.errors()
-
-    account = "".join(running.out)
-    assert code == 0, account
-    assert errors == ""
-    assert time.monotonic() - running.began < 60
-    assert re.search(r"All \d+ promises were kept", account)
-    assert "kill -9" in account
-    assert "BROKEN" not in account
-    if directory is not None:
-        assert running.processes() == {}
-        assert not directory.exists()
-
-
-@pytest.mark.slow
-def test_the_account_fits_eighty_plain_columns_and_is_never_silent_for_long(day: Day) -> None:
-    moments = [float(found[1]) for line in day.account if (found := re.match(r" *(\d+\.\d)s  ", line))]
-
-    assert [line for line in day.account if len(line.rstrip("\n")) > WIDTH] == []
-    assert "".join(day.account).isascii()
-    assert "\x1b" not in "".join(day.account)
-    assert max(later - sooner for sooner, later in pairwise(moments)) < 10
-
-
-@pytest.mark.slow
-def test_a_broken_promise_is_marked_and_the_exit_code_is_one(day: Day) -> None:
-    marked = [line.split("|")[0].strip() for line in day.account if "BROKEN" in line and "|" in line]
-
-    assert day.code == 1
-    assert marked == ["ledger entries: exactly once", "orders in the report's result"]
-    assert any("2 of" in line and "promises BROKEN" in line for line in day.account)
-
-
-@pytest.mark.slow
-def test_on_the_users_server_no_schema_is_left_and_the_users_own_queue_is_untouched(day: Day) -> None:
-    assert day.schemas == []
-    assert day.own_jobs == [("of.the.user", "pending", 0)]
-
-
-# -- the end before the end
-
-
-@needs_proc
-def test_ctrl_c_in_the_middle_ends_every_process_and_removes_the_folder() -> None:
-    with demo(*COMMAND_LINE) as running:
-        running.until("worker B is up")
-        directory = running.server_folder()
-        assert len(running.processes()) > 3
-
-        code = running.end(signal.SIGINT)
-
-        assert code == 128 + signal.SIGINT
-        assert running.processes() == {}
-        assert not directory.exists()
-        assert "Stopped by SIGINT" in "".join(running.out)
-        assert running.errors() == ""
-
-
-@needs_proc
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_in_the_middle_ends_every_process_and_drops_the_schema(
-    empty_database_url: URL, number: signal.Signals
+def test_duplicate_entry_fails_check_and_existing_jobs_are_untouched(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with connected(empty_database_url) as connection, demo(*on(empty_database_url)) as running:
-        running.until("Starting two worker processes")
+    verify = runner._Demo._verify
 
-        code = running.end(number)
+    def verify_with_duplicate(demo: runner._Demo) -> bool:
+        with demo._sessions.begin() as session:
+            session.add(shop.LedgerEntry(order_id=1, amount=1))
+        return verify(demo)
 
-        assert code == 128 + number
-        assert running.processes() == {}
-        assert schemas(connection) == []
-        assert f"Stopped by {number.name}" in "".join(running.out)
-        assert running.errors() == ""
+    monkeypatch.setattr(runner._Demo, "_verify", verify_with_duplicate)
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO job (topic) VALUES ('receipt.send')"))
 
+    result = invoke("demo", "--database-url", render_url(engine.url))
 
-@needs_proc
-def test_ctrl_c_before_it_has_begun_leaves_nothing_behind(empty_database_url: URL) -> None:
-    with connected(empty_database_url) as connection, demo(*on(empty_database_url)) as running:
-        eventually(lambda: "schema_keeper" in "".join(running.processes().values()))
-
-        code = running.end(signal.SIGINT)
-
-        assert code == 128 + signal.SIGINT
-        assert running.errors() == ""
-        eventually(lambda: not running.processes())
-        assert schemas(connection) == []
+    assert result.code == 1
+    assert re.search(r"exactly one ledger entry +50 +49  FAILED", result.out)
+    assert "1 of 4 checks FAILED" in result.out
+    assert demo_schemas(engine) == []
+    with engine.connect() as connection:
+        assert tuple(connection.execute(text("SELECT state, attempts FROM job")).one()) == ("pending", 0)
 
 
-@needs_proc
-@pytest.mark.parametrize("moment", ["1. The tables", "worker B is up"])
-def test_after_kill_9_the_schema_and_every_process_go_by_themselves(empty_database_url: URL, moment: str) -> None:
-    with connected(empty_database_url) as connection, demo(*on(empty_database_url)) as running:
-        running.until(moment)
-        assert len(schemas(connection)) == 1
+@linux_only
+@pytest.mark.slow
+def test_ctrl_c_removes_server() -> None:
+    with start_demo() as demo:
+        directory = demo.server_directory()
+        code = demo.wait(signal.SIGINT)
 
-        running.end(signal.SIGKILL)
-
-        eventually(lambda: not running.processes(), message="processes were left behind")
-        assert schemas(connection) == []
-
-
-@needs_proc
-def test_after_kill_9_the_embedded_server_and_its_folder_go_by_themselves() -> None:
-    with demo(*MODULE) as running:
-        running.until("worker B is up")
-        directory = running.server_folder()
-
-        running.end(signal.SIGKILL)
-
-        eventually(lambda: not running.processes(), message="processes were left behind")
-        assert not directory.exists()
+    assert (code, demo.stderr) == (128 + signal.SIGINT, "")
+    assert "Stopped by SIGINT" in demo.stdout
+    assert demo.command_lines() == []
+    assert not directory.exists()
 
 
-@needs_proc
-def test_a_worker_that_ends_by_itself_ends_the_demo_with_one_line(empty_database_url: URL) -> None:
-    with connected(empty_database_url) as connection, demo(*on(empty_database_url)) as running:
-        pid = int(re.findall(r"pid (\d+)", running.until("worker B is up"))[0])
-        os.kill(pid, signal.SIGKILL)
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda signum: signum.name)
+def test_signal_during_setup_drops_schema(
+    empty_engine: Engine, signum: signal.Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_tables = shop.create_tables
 
-        code = running.end()
+    def create_tables_after_signal(engine: Engine) -> None:
+        signal.raise_signal(signum)
+        create_tables(engine)
 
-        assert code == 1
-        assert running.errors().startswith("Error: worker B ended by itself with the exit code -9")
-        assert running.processes() == {}
-        assert schemas(connection) == []
+    monkeypatch.setattr(shop, "create_tables", create_tables_after_signal)
 
+    result = invoke("demo", "--database-url", render_url(empty_engine.url))
 
-@needs_proc
-def test_a_reader_who_goes_away_ends_it_quietly() -> None:
-    with demo(*MODULE) as running:
-        running.until("1. The tables")
-        directory = running.server_folder()
-        assert running.process.stdout is not None
-        running.process.stdout.close()
-
-        code = running.process.wait(WAIT_TIMEOUT)
-
-        assert code == 1
-        assert running.errors() == ""
-        assert running.processes() == {}
-        assert not directory.exists()
+    assert (result.code, result.err) == (128 + signum, "")
+    assert f"Stopped by {signum.name}" in result.out
+    assert [is_alive(int(pid)) for pid in re.findall(r"pid (\d+)", result.out)] == [False, False]
+    assert demo_schemas(empty_engine) == []
 
 
-# -- what can't work
+@linux_only
+@pytest.mark.slow
+def test_server_and_workers_exit_with_killed_demo() -> None:
+    with start_demo() as demo:
+        demo.read_until("2. Rollback")
+        directory = demo.server_directory()
+        demo.wait(signal.SIGKILL)
+
+    eventually(lambda: not demo.command_lines(), message="processes are still running")
+    assert not directory.exists()
 
 
-def failed(*command: str, **variables: str) -> tuple[int, str]:
-    """Return the exit code, and the one line that the demo ends with."""
-    done = subprocess.run(
-        command, cwd=ROOT, env=environment(variables), capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
-    )
-    assert done.stdout == ""
-    assert len(done.stderr.splitlines()) == 1, done.stderr
-    assert "s3cret" not in done.stderr
-    return done.returncode, done.stderr
+def test_unexpected_worker_exit_is_reported(empty_engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "sqlalchemy.py").write_text("input(); raise SystemExit('broken installation')")
+
+    result = invoke("demo", "--database-url", render_url(empty_engine.url), PYTHONPATH=str(tmp_path))
+
+    assert result.code == 1
+    assert re.fullmatch(r"Error: worker . exited unexpectedly with code 1. broken installation\n", result.err)
+    assert demo_schemas(empty_engine) == []
 
 
 @pytest.mark.parametrize(
-    ("url", "code", "reason"),
+    ("url", "expected_code", "message"),
     [
         ("postgresql://u:s3cret@127.0.0.1:1/db", 1, "Connection refused"),
-        ("postgresql://u:s3cret@host.invalid/db", 1, "[Errno -"),  # the oldest psycopg doesn't name the host
+        ("postgresql://u:s3cret@host.invalid/db", 1, "[Errno -"),
         ("postgresql://u:s3cret@127.0.0.1:1/db?nonsense=s3cret", 1, 'invalid connection option "nonsense"'),
-        ("mysql://u:s3cret@127.0.0.1/db", 2, "works on postgresql alone"),
-        ("postgresql+asyncpg://u:s3cret@127.0.0.1/db", 2, "write postgresql://"),
-        ("s3cret", 2, "write it like postgresql://user:password@host:5432/database"),
+        ("mysql://u:s3cret@127.0.0.1/db", 2, "mysql"),
+        ("postgresql+asyncpg://u:s3cret@127.0.0.1/db", 2, "asyncpg"),
+        ("s3cret", 2, "postgresql://"),
     ],
+    ids=["closed-port", "unknown-host", "unknown-option", "wrong-dialect", "wrong-driver", "malformed"],
 )
-def test_a_url_that_leads_nowhere_is_one_line_without_the_password(url: str, code: int, reason: str) -> None:
-    answer, line = failed(*MODULE, "--database-url", url)
+def test_invalid_url_is_reported_without_password(url: str, expected_code: int, message: str) -> None:
+    result = invoke("demo", "--database-url", url)
 
-    assert (answer, reason in line) == (code, True), line
-
-
-def test_a_role_that_may_not_make_a_schema_is_told_what_it_needs(postgres_server: LocalPostgres) -> None:
-    with connected(postgres_server.url()) as connection:
-        connection.execute("CREATE ROLE guest LOGIN")
-
-    code, line = failed(*on(postgres_server.url().set(username="guest")))
-
-    assert code == 1
-    assert "may not make a schema" in line
-    assert "GRANT CREATE ON DATABASE postgres TO guest" in line
+    assert (result.code, result.out, len(result.err.splitlines())) == (expected_code, "", 1)
+    assert message in result.err
+    assert "s3cret" not in result.err
 
 
-def test_missing_binaries_are_one_line_that_names_the_ways_out() -> None:
-    code, line = failed(*MODULE, BROOQ_PGBIN="/nowhere")
+def test_failure_to_create_schema_is_reported(server_url: URL) -> None:
+    url = server_url.update_query_dict({"options": "-c default_transaction_read_only=on"})
 
-    assert code == 1
-    assert "/nowhere holds no initdb" in line
+    result = invoke("demo", "--database-url", render_url(url))
+
+    assert result.code == 1
+    assert "cannot execute CREATE SCHEMA" in result.err
 
 
-def test_a_url_of_another_driver_is_refused_before_anything_is_started() -> None:
-    with pytest.raises(ConfigError, match="psycopg2"):
-        checked_url("postgresql+psycopg2://localhost/db")
+def test_missing_binaries_are_reported() -> None:
+    result = invoke("demo", BROOQ_PGBIN="/missing")
+
+    assert result.code == 1
+    assert "/missing does not contain initdb" in result.err
