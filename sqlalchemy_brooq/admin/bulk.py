@@ -15,11 +15,11 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
-from sqlalchemy_brooq.admin.jobs import Transactions
+from sqlalchemy_brooq.admin.jobs import JobQuery
+from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, isolate_rejected_rows, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
-from sqlalchemy_brooq.db.sql.jobs import Filter
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Enqueued, Event, JobState
@@ -90,7 +90,7 @@ class BulkResult:
         return self.changed + self.already + self.unfit + self.held + len(self.missing)
 
 
-def select_jobs(transactions: Transactions, wanted: Filter, *, for_replay: bool = False) -> Selection:
+def select_jobs(transactions: Transactions, wanted: JobQuery, *, for_replay: bool = False) -> Selection:
     """Return the IDs of the jobs that match *wanted* now.
 
     Jobs that match only later are not included, so a user who confirms the number confirms exactly these jobs.
@@ -101,7 +101,7 @@ def select_jobs(transactions: Transactions, wanted: Filter, *, for_replay: bool 
         for_replay: Leave out the jobs that were replayed before, and only count them.
     """
     found = Selection()
-    statement = jobs_sql.chosen_for_replay(wanted) if for_replay else jobs_sql.chosen(wanted)
+    statement = jobs_sql.matching(wanted.conditions(), for_replay=for_replay)
     with transactions() as connection:
         rows = connection.execution_options(yield_per=READ).execute(statement)
         for job_id, state, *is_replayed in rows:
@@ -131,7 +131,7 @@ def cancel_jobs(
             chosen.
         progress: Called after each transaction.
     """
-    statement = jobs_sql.cancel_slice(states)
+    statement = jobs_sql.cancel_batch(states)
 
     def cancel(connection: Connection, ids: list[UUID]) -> tuple[set[UUID], PendingChanges]:
         rows = connection.execute(statement, {"job_id": ids}).all()
@@ -166,7 +166,7 @@ def replay_jobs(
     def replay(connection: Connection, ids: list[UUID]) -> tuple[set[UUID], PendingChanges]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_LIMIT})
         originals = {new_id(): one for one in ids}
-        rows = connection.execute(jobs_sql.replay_slice(), {"copy_job_id": ids, "copy_id": list(originals)}).all()
+        rows = connection.execute(jobs_sql.replay_batch(), {"copy_job_id": ids, "copy_id": list(originals)}).all()
         tally = PendingChanges()
         for row in rows:
             tally.counts[row.topic, True] += 1
@@ -255,7 +255,7 @@ class _Work:
         return [one for one in rest if not self._is_settled(one, found.get(one))]
 
     def _fates(self, connection: Connection, ids: list[UUID]) -> Sequence[Any]:
-        return connection.execute(jobs_sql.fates(), {"job_id": ids}).all() if ids else ()
+        return connection.execute(jobs_sql.job_statuses(), {"job_id": ids}).all() if ids else ()
 
     def _is_settled(self, job_id: UUID, row: Any) -> bool:
         """Count a job that was not changed, and return ``True``; return ``False`` if another transaction has it

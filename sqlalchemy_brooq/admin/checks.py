@@ -27,7 +27,6 @@ from sqlalchemy_brooq.db.connection import PrivateConnection, short_transaction
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import Difference, schema_state, table_differences, translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
-from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.stats import set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
@@ -485,7 +484,7 @@ def is_served(context: Context) -> Iterator[Finding]:
     if served is None:
         yield _TOPICS.note("not looked at: give MODULE:QUEUE, of all your workers, to learn of topics nobody serves")
         return
-    waiting = [row for row in context.connection.execute(jobs_sql.waiting()) if row.topic not in served]
+    waiting = [row for row in context.connection.execute(stats_sql.waiting()) if row.topic not in served]
     if not waiting:
         yield _TOPICS.ok(f"this code has a handler for all jobs that wait (it knows {pluralize(len(served), 'topic')})")
         return
@@ -530,7 +529,7 @@ def is_worked_on(context: Context) -> Iterator[Finding]:
         whose = "no job" if served is None else "no job with a handler"
         yield _READY.ok(f"{whose} has been ready for {format_duration(context.long)} or longer")
         return
-    in_flight = {row.topic: row.in_flight for row in context.connection.execute(jobs_sql.in_flight())}
+    in_flight = {row.topic: row.in_flight for row in context.connection.execute(stats_sql.in_flight())}
     topics = [
         f"{named(topic)} (the oldest for {ago(-seconds)}, {in_flight.get(topic, 0):,} in flight)"
         for seconds, topic in late[:NAMED]

@@ -1,60 +1,80 @@
-"""The figures of the dashboard: counts by topic, throughput, lease holders and retention. Changes nothing.
+"""Read-only statistics for the CLI and the dashboard: counts by topic, throughput, leases and retention.
 
-No question here reads the whole table, however many terminal jobs it has.
+Each query runs in its own transaction, so related counts may differ slightly. *timeout* applies per query; unless a
+function says otherwise, exceeding it raises `QueryTimeout`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Any, Final
 
-from sqlalchemy_brooq.admin.jobs import (
-    TopicCounts,
-    Transactions,
-    ask,
-    ask_or_raise,
-    count_topics,
-    too_slow,
-    topic_questions,
-)
+from sqlalchemy import Executable
+
+from sqlalchemy_brooq.admin.jobs import QueryTimeout, fetch_rows
+from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
-from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
 from sqlalchemy_brooq.states import JobState
+from sqlalchemy_brooq.util.durations import format_duration
 
-DAY: Final = timedelta(days=1)
-MOST: Final = 10_000
-"""Counting due rows stops after this many."""
+MAX_DUE_COUNT: Final = 10_000
+DEAD_SAMPLE_SIZE: Final = 100_000
+MAX_AGE: Final = timedelta(days=3_650_000).total_seconds()
+"""The age in seconds that is reported for a timestamp of ``-infinity``."""
+
+
+@dataclass(slots=True)
+class TopicCounts:
+    """The job counts of a topic. A count is ``None`` if its query timed out."""
+
+    topic: str
+    ready: int | None = 0
+    scheduled: int | None = 0
+    in_flight: int | None = 0
+    failed: int | None = 0
+    """Ready and scheduled jobs whose last attempt failed."""
+    oldest_ready_seconds: float | None = None
+    """Also ``None`` if no job is ready."""
+    last_hour: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
+    """Jobs that finished in the last hour, by state."""
+
+
+@dataclass(slots=True)
+class TopicStats(TopicCounts):
+    """The counts shown by ``brooq-worker stats``."""
+
+    dead: int | None = 0
+    dead_at_least: int | None = None
+    """If `dead` timed out, the dead jobs among the `DEAD_SAMPLE_SIZE` most recently finished."""
 
 
 @dataclass(slots=True)
 class TopicOverview(TopicCounts):
-    """The counts of `topic_overview`."""
+    """The counts shown by the dashboard. None of them needs a full table scan."""
 
     last_day: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
-    """As `last_hour`, for the last 24 hours."""
 
     @property
     def failure_share_last_hour(self) -> float | None:
-        """The share of dead jobs among those that were done or died within the last hour, from 0 to 1.
-
-        ``None`` if there were no such jobs, or their number is unknown.
-        """
-        return _failure_share(self.last_hour)
+        """The failure rate, dead / (done + dead); ``None`` if it is unknown or there were no such jobs."""
+        return _failure_rate(self.last_hour)
 
     @property
     def failure_share_last_day(self) -> float | None:
-        """The same for the last 24 hours."""
-        return _failure_share(self.last_day)
+        """The failure rate over the last 24 hours."""
+        return _failure_rate(self.last_day)
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """How many jobs of a topic ended in each bucket of time, by their terminal state."""
+    """The number of finished jobs in each time bucket, by state."""
 
     done: list[int]
     dead: list[int]
@@ -63,12 +83,11 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """How many jobs ended in each bucket of time."""
+    """Finished jobs over time, by topic."""
 
     moments: list[datetime]
-    """When each bucket begins. The last bucket is the current one."""
+    """The start of each bucket; the last bucket is the current one."""
     width: timedelta
-    """The length of a bucket."""
     topics: dict[str, Series]
 
 
@@ -79,18 +98,17 @@ class LeaseHolder:
     worker: str
     leases: int
     oldest: datetime | None
-    """When it claimed the job that it has held for longest."""
+    """The time of its earliest claim."""
     until: datetime
-    """When the first of its leases expires."""
+    """The earliest expiry of its leases."""
     expired: int
-    """How many of its leases have expired."""
     asked_at: datetime
-    """When the database was asked, by its own clock."""
+    """The time of the query, on the database clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A foreign key that references jobs: retention can't delete a job that it points at."""
+    """A foreign key to the ``job`` table, which can prevent retention from deleting jobs."""
 
     table: str
     constraint: str
@@ -98,109 +116,115 @@ class Reference:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What retention keeps, and what it has to delete."""
+    """The retention settings and backlog."""
 
     ttls: Mapping[JobState, timedelta] | None
-    """How long terminal jobs are kept, by state; zero means forever. ``None`` if no queue was given."""
+    """How long finished jobs are kept (zero means forever); ``None`` if unknown."""
     rows: Mapping[JobState, int] | None
-    """The planner's estimate of the rows in each terminal state; ``None`` if the table was never analyzed."""
+    """The planner's row estimates; ``None`` if the table was never analyzed."""
     oldest_end: datetime | None
-    """When the oldest terminal job ended; ``None`` if there is none."""
+    """The earliest finish time of any job."""
     asked_at: datetime
-    """When the database was asked, by its own clock."""
     due: Mapping[JobState, int | None] | None
-    """How many rows are due for deletion. `MOST` + 1 means "more than `MOST`"; ``None`` means unknown."""
+    """Jobs due for deletion, counted up to `MAX_DUE_COUNT` + 1."""
     held_by: Sequence[Reference]
-    """The foreign keys that reference jobs."""
 
 
-def topic_overview(transactions: Transactions, *, budget: timedelta) -> list[TopicOverview]:
-    """Count the jobs of each topic that has active jobs, or jobs that ended within the last day; sorted by topic.
+def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, timeout: timedelta) -> list[TopicStats]:
+    """Count the jobs of *topics* (by default all), sorted by topic. Counts that time out are ``None``."""
+    counts, unknown = _count_by_topic(transactions, topics, timeout, dead=stats_sql.dead(topics))
+    if "dead" in unknown:
+        with contextlib.suppress(QueryTimeout):
+            for topic, dead in fetch_rows(transactions, stats_sql.latest_dead(DEAD_SAMPLE_SIZE), timeout):
+                counts[topic]["dead_at_least"] = dead
+    return [TopicStats(topic, **counts[topic], **unknown) for topic in sorted(counts) if not topics or topic in topics]
 
-    Args:
-        transactions: Returns a context manager with a connection in a transaction. Each count has a transaction of its
-            own, so they may differ a little.
-        budget: The time limit for each count. A count that takes longer is unknown.
+
+def topic_overview(transactions: Transactions, *, timeout: timedelta) -> list[TopicOverview]:
+    """Count unfinished jobs and those finished in the last day, sorted by topic. Counts that time out are ``None``.
 
     Raises:
-        TooSlow: Counts took longer than *budget*, and the others found no topic.
+        QueryTimeout: Some queries timed out and the others found no topics.
     """
-    questions = (*topic_questions(), (("last_day",), jobs_sql.ended(), {"period": DAY}))
-    found, unknown = count_topics(transactions, TopicOverview, questions, budget)
-    if unknown and not found:
-        raise too_slow("counting jobs by topic", budget)
-    return found
+    counts, unknown = _count_by_topic(transactions, (), timeout, last_day=stats_sql.finished((), timedelta(days=1)))
+    if unknown and not counts:
+        raise QueryTimeout(f"counting jobs took longer than {format_duration(timeout)} and was canceled")
+    return [TopicOverview(topic, **counts[topic], **unknown) for topic in sorted(counts)]
 
 
 def throughput(
-    transactions: Transactions, period: timedelta, buckets: int, topic: str | None = None, *, budget: timedelta
+    transactions: Transactions, period: timedelta, buckets: int, topic: str | None = None, *, timeout: timedelta
 ) -> Throughput:
-    """Count the jobs that ended within the last *period*, in *buckets* parts of the same length.
-
-    Raises:
-        TooSlow: It took longer than *budget*.
-    """
+    """Count the jobs that finished within the last *period*, in *buckets* intervals of equal length."""
     width = period / buckets
-    doing = "counting what ended"
-    ((last,),) = ask_or_raise(transactions, stats_sql.bucket_of_now(), {"width": width}, budget, doing)
-    moments = [(last - width * n).astimezone(UTC) for n in reversed(range(buckets))]
-    parameters = {"width": width, "begin": moments[0]}
-    found: dict[str, Series] = {}
-    for row in ask_or_raise(transactions, stats_sql.throughput(topic), parameters, budget, doing):
-        series = found.setdefault(row.topic, Series(*([0] * buckets for _ in FINISHED_STATES)))
-        place = min(round((row.bucket - moments[0].timestamp()) / width.total_seconds()), buckets - 1)
-        getattr(series, row.state)[place] += row.jobs
-    return Throughput(moments, width, {name: found[name] for name in sorted(found)})
+    ((current,),) = fetch_rows(transactions, stats_sql.current_bucket(width), timeout)
+    starts = [current.astimezone(UTC) - width * n for n in reversed(range(buckets))]
+    series = defaultdict[str, Series](lambda: Series([0] * buckets, [0] * buckets, [0] * buckets))
+    for row in fetch_rows(transactions, stats_sql.throughput([topic] if topic else [], starts[0], width), timeout):
+        index = min(round((row.bucket - starts[0].timestamp()) / width.total_seconds()), buckets - 1)
+        getattr(series[row.topic], row.state)[index] += row.jobs
+    return Throughput(starts, width, dict(sorted(series.items())))
 
 
-def lease_holders(transactions: Transactions, *, budget: timedelta) -> list[LeaseHolder]:
-    """Return the workers that hold leases, sorted by name.
-
-    Raises:
-        TooSlow: It took longer than *budget*.
-    """
-    rows = ask_or_raise(transactions, stats_sql.holders(), {}, budget, "counting leases")
-    return [LeaseHolder(**row._mapping) for row in rows]  # noqa: SLF001 - SQLAlchemy's public name for it
+def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[LeaseHolder]:
+    """Return the workers that hold leases, sorted by name."""
+    return [LeaseHolder(**row._asdict()) for row in fetch_rows(transactions, stats_sql.lease_holders(), timeout)]
 
 
-def retention(transactions: Transactions, ttls: Mapping[JobState, timedelta] | None, *, budget: timedelta) -> Retention:
-    """Return what retention keeps, and what it has to delete.
+def retention(
+    transactions: Transactions, ttls: Mapping[JobState, timedelta] | None, *, timeout: timedelta
+) -> Retention:
+    """Return the retention backlog for *ttls*. Counts of due jobs that time out are ``None``."""
 
-    Args:
-        transactions: Returns a context manager with a connection in a transaction.
-        ttls: How long terminal jobs are kept, by state; ``None`` if that is unknown.
-        budget: The time limit for each question. A count of due rows that takes longer is unknown.
+    def count_due(state: JobState, ttl: timedelta) -> int | None:
+        statement = stats_sql.due_for_deletion(state, ttl, MAX_DUE_COUNT + 1)
+        try:
+            return fetch_rows(transactions, statement, timeout)[0][0] if ttl else 0
+        except QueryTimeout:
+            return None
 
-    Raises:
-        TooSlow: Another question took longer than *budget*.
-    """
-    doing = "looking at what is over"
     with transactions() as connection:
-        table = connection.scalar(catalog_sql.table_oid(translated_schema(connection)))
-    known = {"table": table}
-    rows = {row.state: row.rows for row in ask_or_raise(transactions, stats_sql.estimates(), known, budget, doing)}
-    (ends,) = ask_or_raise(transactions, stats_sql.oldest_end(), {}, budget, doing)
-    references = ask_or_raise(transactions, stats_sql.references(), known, budget, doing)
-    return Retention(
-        ttls=ttls,
-        rows={state: rows.get(state, 0) for state in FINISHED_STATES} if rows else None,
-        oldest_end=ends.end,
-        asked_at=ends.asked_at,
-        due=None if ttls is None else {state: _due(transactions, state, ttl, budget) for state, ttl in ttls.items()},
-        held_by=[Reference(row.table, row.constraint) for row in references],
-    )
+        table = connection.scalar(catalog_sql.table_oid(translated_schema(connection))) or 0
+    estimates = dict(fetch_rows(transactions, catalog_sql.row_estimates(table), timeout))
+    ((oldest_end, now),) = fetch_rows(transactions, stats_sql.oldest_finished(), timeout)
+    rows = {state: estimates.get(state, 0) for state in FINISHED_STATES} if estimates else None
+    due = None if ttls is None else {state: count_due(state, ttl) for state, ttl in ttls.items()}
+    references = [Reference(*row) for row in fetch_rows(transactions, catalog_sql.foreign_keys(table), timeout)]
+    return Retention(ttls, rows, oldest_end, now, due, references)
 
 
-def _due(transactions: Transactions, state: JobState, ttl: timedelta, budget: timedelta) -> int | None:
-    """Count the rows in *state* that are older than *ttl*, up to `MOST` + 1; zero if *ttl* is, which means forever."""
-    if not ttl:
-        return 0
-    rows = ask(transactions, stats_sql.due({state}), {"ttl": ttl, "limit": MOST + 1}, budget)
-    return None if rows is None else int(rows[0][0])
+def _count_by_topic(
+    transactions: Transactions, topics: Collection[str], timeout: timedelta, **extra: Executable
+) -> tuple[defaultdict[str, dict[str, Any]], dict[str, None]]:
+    """Query the fields of `TopicCounts` and *extra*. Return the values by topic, and the fields that timed out."""
+    queries: dict[tuple[str, ...], Executable] = {
+        ("ready", "scheduled", "failed"): stats_sql.waiting(topics),
+        ("in_flight",): stats_sql.in_flight(topics),
+        ("oldest_ready_seconds",): stats_sql.ready_ages(),
+        ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
+        **{(name,): statement for name, statement in extra.items()},
+    }
+    counts: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    unknown: dict[str, None] = {}
+    for names, statement in queries.items():
+        try:
+            for row in fetch_rows(transactions, statement, timeout):
+                counts[row.topic] |= {name: _field_value(name, row) for name in names}
+        except QueryTimeout:
+            unknown |= dict.fromkeys(names)
+    return counts, unknown
 
 
-def _failure_share(ends: Mapping[str, int] | None) -> float | None:
-    if ends is None:
+def _field_value(name: str, row: Any) -> Any:
+    if name in ("last_hour", "last_day"):
+        return {state.value: getattr(row, state) for state in FINISHED_STATES}
+    if name == "oldest_ready_seconds":
+        return None if row.seconds is None else min(row.seconds, MAX_AGE)
+    return getattr(row, name)
+
+
+def _failure_rate(counts: Mapping[str, int] | None) -> float | None:
+    if counts is None:
         return None
-    verdicts = ends[JobState.DONE] + ends[JobState.DEAD]
-    return ends[JobState.DEAD] / verdicts if verdicts else None
+    total = counts[JobState.DONE] + counts[JobState.DEAD]
+    return counts[JobState.DEAD] / total if total else None

@@ -17,8 +17,9 @@ import click
 
 from sqlalchemy_brooq.admin import jobs as browse
 from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection, cancel_jobs, replay_jobs, select_jobs
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobView, TopicStats, Transactions, payload_conditions
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.redact import RawJson, to_json
+from sqlalchemy_brooq.admin.stats import TopicStats, topic_stats
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.options import database_options, duration, jobs_database, parsed_id, plain_text
 from sqlalchemy_brooq.cli.output import (
@@ -35,7 +36,8 @@ from sqlalchemy_brooq.cli.output import (
     room_on_stdout,
     safe,
 )
-from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Filter
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
@@ -105,7 +107,7 @@ def made_filter(
     newer_than: timedelta | None,
     ended_within: timedelta | None,
     payload: tuple[tuple[str, str], ...],
-) -> Filter:
+) -> JobQuery:
     """Return the filter for the values of the options.
 
     Raises:
@@ -121,18 +123,17 @@ def made_filter(
     if ended_within is not None:
         wanted = (wanted or TERMINAL) & TERMINAL
     try:
-        conditions = payload_conditions(payload)
+        return JobQuery(
+            topics,
+            wanted,
+            key,
+            created_since=newer_than,
+            created_until=older_than,
+            ended_since=ended_within,
+            payload=payload,
+        )
     except InvalidQuery as error:
         raise UsageError(f"--payload: {error}") from None
-    return Filter(
-        topics,
-        wanted,
-        key,
-        created_since=newer_than,
-        created_until=older_than,
-        ended_since=ended_within,
-        payload=conditions,
-    )
 
 
 # ``brooq-worker jobs`` and ``brooq-worker show``: list jobs, and show everything about one.
@@ -197,7 +198,7 @@ def jobs_command(
     wanted = made_filter(**options)
     with jobs_database(database_url, schema) as transactions:
         # One job more than is printed, to find out whether there are more.
-        found = browse.iter_jobs(transactions, wanted, limit=limit + 1, after=after, private=private, budget=timeout)
+        found = browse.iter_jobs(transactions, wanted, limit=limit + 1, after=after, private=private, timeout=timeout)
         if as_json:
             print_json_array(job.to_dict() for job in islice(found, limit))
         else:
@@ -252,7 +253,7 @@ def show_command(job_id: UUID, no_payload: bool, as_json: bool, database_url: st
     The exit code is 1 if there is no job with this ID.
     """
     with jobs_database(database_url, schema) as transactions:
-        job = browse.get_job(transactions, job_id, payload=not no_payload, pretty=not as_json, budget=UNLIMITED)
+        job = browse.get_job(transactions, job_id, payload=not no_payload, pretty=not as_json, timeout=UNLIMITED)
     if as_json:
         click.echo(to_json(job.to_detailed_dict(), indent=2))
     else:
@@ -330,7 +331,7 @@ def stats_command(
     means that counting took too long, and "7+" that at least 7 were found; use a longer --timeout.
     """
     with jobs_database(database_url, schema) as transactions:
-        found = browse.topic_stats(transactions, topics, budget=timeout)
+        found = topic_stats(transactions, topics, timeout=timeout)
     if as_json:
         print_json_array(map(asdict, found))
     elif found:
@@ -359,7 +360,7 @@ def _age(stats: TopicStats) -> str:
     return UNKNOWN if stats.ready is None else DASH
 
 
-ANY: Final = Filter()
+ANY: Final = JobQuery()
 PIPED: Final = 1.0
 """How long to wait for an answer that is piped in, in seconds."""
 
@@ -445,7 +446,7 @@ def replay_command(
                 click.echo(f"{job_id} {'is' if created else 'had been'} replayed as {new}")
 
 
-def _wanted(words: Wording, ids: Collection[UUID], wanted: Filter) -> Filter:
+def _wanted(words: Wording, ids: Collection[UUID], wanted: JobQuery) -> JobQuery:
     """Return *wanted* after checking that there are either IDs or a filter, but not both."""
     if ids and wanted != ANY:
         raise click.UsageError("give the ids of jobs, or options that say which, but not both")
@@ -454,7 +455,7 @@ def _wanted(words: Wording, ids: Collection[UUID], wanted: Filter) -> Filter:
     return wanted
 
 
-def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wanted: Filter, yes: bool) -> Selection:
+def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wanted: JobQuery, yes: bool) -> Selection:
     """Return the jobs, in ascending order of their IDs. If a filter selected them, the user has to confirm their
     number.
     """

@@ -16,10 +16,9 @@ import click
 from sqlalchemy import URL, Engine, create_engine, event
 
 from sqlalchemy_brooq import config as environment
-from sqlalchemy_brooq.admin.jobs import Transactions
 from sqlalchemy_brooq.cli.errors import UsageError, translate_errors
 from sqlalchemy_brooq.config import SETTINGS, Config
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session, short_transaction
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr

@@ -22,18 +22,10 @@ from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin import jobs, stats
 from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, cancel_jobs, replay_jobs
-from sqlalchemy_brooq.admin.jobs import (
-    InvalidQuery,
-    JobPage,
-    JobQuery,
-    JobView,
-    MatchCounts,
-    QueryTimeout,
-    Transactions,
-)
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, JobQuery, JobView, MatchCounts, QueryTimeout
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor
 from sqlalchemy_brooq.admin.stats import LeaseHolder, Retention, Throughput, TopicOverview
-from sqlalchemy_brooq.db.connection import ConnectLimit, abort_connection, short_transaction
+from sqlalchemy_brooq.db.connection import ConnectLimit, Transactions, abort_connection, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
@@ -249,7 +241,7 @@ class Backend:
         return self._cache.answer(
             "topics",
             FRESH,
-            lambda: self._answer(lambda: stats.topic_overview(self._transactions, budget=self._budget)),
+            lambda: self._answer(lambda: stats.topic_overview(self._transactions, timeout=self._budget)),
         )
 
     def throughput(self, period: timedelta, buckets: int, topic: str | None = None) -> Answer[Throughput]:
@@ -262,30 +254,30 @@ class Backend:
             (period, buckets, topic),
             age,
             lambda: self._answer(
-                lambda: stats.throughput(self._transactions, period, buckets, topic, budget=self._budget)
+                lambda: stats.throughput(self._transactions, period, buckets, topic, timeout=self._budget)
             ),
         )
 
     def holders(self) -> Answer[list[LeaseHolder]]:
         """Return the workers that hold leases."""
-        return self._answer(lambda: stats.lease_holders(self._transactions, budget=self._budget))
+        return self._answer(lambda: stats.lease_holders(self._transactions, timeout=self._budget))
 
     def retention(self) -> Answer[Retention]:
         """Return how long jobs are kept, and how many are due for deletion."""
-        return self._answer(lambda: stats.retention(self._transactions, self._ttls, budget=self._budget))
+        return self._answer(lambda: stats.retention(self._transactions, self._ttls, timeout=self._budget))
 
     # -- jobs
 
     def in_flight(self, limit: int) -> Answer[list[JobView]]:
         """Return the running jobs, starting with the one that has run for the longest time."""
         return self._answer(
-            lambda: jobs.list_running(self._transactions, limit=limit, private=LISTED, budget=self._budget)
+            lambda: jobs.list_running(self._transactions, limit=limit, private=LISTED, timeout=self._budget)
         )
 
     def died(self, limit: int) -> Answer[list[JobView]]:
         """Return the jobs that died within the last day, the latest first."""
         return self._answer(
-            lambda: jobs.list_dead(self._transactions, limit=limit, private=LISTED, budget=self._budget)
+            lambda: jobs.list_dead(self._transactions, limit=limit, private=LISTED, timeout=self._budget)
         )
 
     def jobs(
@@ -300,7 +292,7 @@ class Backend:
 
         def read() -> JobPage:
             found = jobs.get_page(
-                self._transactions, query, after=after, limit=limit, private=private, budget=self._budget
+                self._transactions, query, after=after, limit=limit, private=private, timeout=self._budget
             )
             return replace(found, jobs=[self._masked(job) for job in found.jobs])
 
@@ -314,14 +306,14 @@ class Backend:
             TooSlow: The query took too long.
         """
         with _reached():
-            return self._masked(jobs.get_job(self._transactions, job_id, pretty=pretty, budget=self._budget))
+            return self._masked(jobs.get_job(self._transactions, job_id, pretty=pretty, timeout=self._budget))
 
     # -- changes
 
     def count(self, query: JobQuery) -> Answer[MatchCounts]:
         """Return how many jobs a change would be for. If the total is `MOST` + 1, there may be more."""
         self._check(query)
-        return self._answer(lambda: jobs.count_jobs(self._transactions, query, limit=MOST, budget=self._budget))
+        return self._answer(lambda: jobs.count_jobs(self._transactions, query, limit=MOST, timeout=self._budget))
 
     def cancel(self, which: JobQuery | Sequence[UUID], *, who: str, expected: int | None = None) -> Changes:
         """Cancel the jobs with the given IDs or those that match a query.
@@ -381,7 +373,7 @@ class Backend:
             return IdList(sorted(set(which)))
         self._check(which)
         limit = MOST if expected is None else min(expected, MOST)
-        found = jobs.find_ids(self._transactions, which, limit=MOST, budget=self._budget)
+        found = jobs.find_ids(self._transactions, which, limit=MOST, timeout=self._budget)
         if len(found) > limit:
             raise Grown(limit, len(found))
         return IdList(found)

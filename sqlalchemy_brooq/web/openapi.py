@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.admin.jobs import PRIVATE_JSON_KEYS
 from sqlalchemy_brooq.config import MAX_DURATION
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
@@ -188,7 +187,7 @@ _SCHEMAS: Final[dict[str, Schema]] = {
             "asked_at": _MOMENT,
         }
     ),
-    "Job": _object(_FACTS, optional=tuple(PRIVATE_JSON_KEYS.values())),
+    "Job": _object(_FACTS, optional=tuple(PRIVATE_FIELDS.values())),
     "WholeJob": _object(
         {
             **_FACTS,

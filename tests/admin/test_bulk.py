@@ -15,14 +15,14 @@ from sqlalchemy.exc import IntegrityError
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, cancel_jobs, replay_jobs, select_jobs
-from sqlalchemy_brooq.db.sql.jobs import Filter
+from sqlalchemy_brooq.admin.jobs import JobQuery
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, Enqueued, JobState
 from tests.support.queues import MakeQueue, all_settled, count_by_state, transactions_on
 from tests.support.recording import capture_commits, capture_notifications
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually, job_row
 
-DEAD = Filter(states=frozenset({JobState.DEAD}))
+DEAD = JobQuery(states=frozenset({JobState.DEAD}))
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def test_a_filter_chooses_what_was_there_and_counts_it_by_state(engine: Engine) 
     insert_jobs(engine, "pending", topic="other")
     insert_jobs(engine, "done")
 
-    chosen = select_jobs(transactions_on(engine), Filter(topics=("t",), states=CLAIMABLE))
+    chosen = select_jobs(transactions_on(engine), JobQuery(topics=("t",), states=CLAIMABLE))
     insert_jobs(engine, "pending")
 
     assert [one for part in chosen.ids.slices() for one in part] == sorted(ids)
@@ -80,7 +80,7 @@ def test_jobs_are_chosen_in_the_order_in_which_all_operations_lock_them(engine: 
     for id_ in ids:
         insert_jobs(engine, "done", id=f"'{id_}'")
 
-    chosen = select_jobs(transactions_on(engine), Filter(topics=("t",)))
+    chosen = select_jobs(transactions_on(engine), JobQuery(topics=("t",)))
 
     assert list(chosen.ids.slices()) == [sorted(ids)]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -12,11 +13,12 @@ from sqlalchemy import Connection, Engine, func, select, text
 
 from sqlalchemy_brooq.admin import jobs as browse
 from sqlalchemy_brooq.admin.bulk import CANCELABLE
-from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, TopicStats
+from sqlalchemy_brooq.admin.jobs import JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import RawJson
+from sqlalchemy_brooq.admin.stats import TopicStats, topic_stats
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
-from sqlalchemy_brooq.db.sql.jobs import Filter, page_by_id
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from tests.support.catalogs import run_sql
 from tests.support.queues import transactions_on
@@ -26,16 +28,16 @@ from tests.support.scripts import import_script
 SECONDS = timedelta(seconds=30)
 
 
-def listed(engine: Engine, wanted: Filter, limit: int = 1_000_000, **options: Any) -> list[JobView]:
-    return list(browse.iter_jobs(transactions_on(engine), wanted, limit=limit, budget=SECONDS, **options))
+def listed(engine: Engine, wanted: JobQuery, limit: int = 1_000_000, **options: Any) -> list[JobView]:
+    return list(browse.iter_jobs(transactions_on(engine), wanted, limit=limit, timeout=SECONDS, **options))
 
 
 def seen(engine: Engine, job_id: UUID, **options: Any) -> JobView:
-    return browse.get_job(transactions_on(engine), job_id, budget=SECONDS, **options)
+    return browse.get_job(transactions_on(engine), job_id, timeout=SECONDS, **options)
 
 
 def counted(engine: Engine, *topics: str) -> list[TopicStats]:
-    return browse.topic_stats(transactions_on(engine), topics, budget=SECONDS)
+    return topic_stats(transactions_on(engine), topics, timeout=SECONDS)
 
 
 # -- pages
@@ -45,7 +47,7 @@ def test_pages_lose_no_job_and_repeat_none_whatever_happens_meanwhile(engine: En
     ids = {*insert_jobs(engine, "pending", count=40), *insert_jobs(engine, "done", count=40)}
     pages: list[UUID] = []
     after = None
-    while page := listed(engine, Filter(), limit=7, after=after):
+    while page := listed(engine, JobQuery(), limit=7, after=after):
         pages += (job.id for job in page)
         after = pages[-1]
         insert_jobs(engine, "pending", count=3)
@@ -59,29 +61,29 @@ def test_many_pages_are_read_as_one_list(engine: Engine, monkeypatch: pytest.Mon
     monkeypatch.setattr(browse, "PAGE_SIZE", 10)
     ids = insert_jobs(engine, "pending", count=35)
 
-    assert [job.id for job in listed(engine, Filter())] == sorted(ids, reverse=True)
-    assert len(listed(engine, Filter(), limit=23)) == 23
-    assert len(listed(engine, Filter(), limit=20)) == 20
+    assert [job.id for job in listed(engine, JobQuery())] == sorted(ids, reverse=True)
+    assert len(listed(engine, JobQuery(), limit=23)) == 23
+    assert len(listed(engine, JobQuery(), limit=20)) == 20
 
 
 @pytest.mark.parametrize(
     ("wanted", "found"),
     [
-        (Filter(), "abcdef"),
-        (Filter(topics=("a", "b")), "ab"),
-        (Filter(states=frozenset({JobState.DEAD, JobState.FAILED})), "cd"),
-        (Filter(key="k"), "e"),
-        (Filter(topics=("f",), key="k"), ""),
-        (Filter(created_until=timedelta(hours=2)), "b"),
-        (Filter(created_since=timedelta(hours=2)), "acdef"),
-        (Filter(created_until=timedelta(minutes=30), created_since=timedelta(hours=2)), "acef"),
-        (Filter(states=TERMINAL, ended_since=timedelta(minutes=20)), "de"),
-        (Filter(states=frozenset({JobState.DONE}), ended_since=timedelta(minutes=20)), "e"),
+        (JobQuery(), "abcdef"),
+        (JobQuery(topics=("a", "b")), "ab"),
+        (JobQuery(states=frozenset({JobState.DEAD, JobState.FAILED})), "cd"),
+        (JobQuery(key="k"), "e"),
+        (JobQuery(topics=("f",), key="k"), ""),
+        (JobQuery(created_until=timedelta(hours=2)), "b"),
+        (JobQuery(created_since=timedelta(hours=2)), "acdef"),
+        (JobQuery(created_until=timedelta(minutes=30), created_since=timedelta(hours=2)), "acef"),
+        (JobQuery(states=TERMINAL, ended_since=timedelta(minutes=20)), "de"),
+        (JobQuery(states=frozenset({JobState.DONE}), ended_since=timedelta(minutes=20)), "e"),
     ],
     # Not by the text of a filter, whose sets are in no order: all processes of a run must find the same tests.
     ids=["all", "topics", "states", "key", "key of another topic", "old", "new", "between", "ended", "ended and done"],
 )
-def test_a_filter_finds_what_it_says(engine: Engine, wanted: Filter, found: str) -> None:
+def test_a_filter_finds_what_it_says(engine: Engine, wanted: JobQuery, found: str) -> None:
     insert_jobs(engine, "pending", topic="a")
     insert_jobs(engine, "processing", topic="b", created_at="now() - interval '3 h'")
     insert_jobs(engine, "failed", topic="c")
@@ -97,17 +99,17 @@ def test_a_key_is_found_in_all_topics(engine: Engine) -> None:
         insert_jobs(engine, "done", topic=topic, idempotency_key="'k'")
         insert_jobs(engine, "done", topic=topic, idempotency_key="'another'")
 
-    assert sorted(job.topic for job in listed(engine, Filter(key="k"))) == ["a", "b", "c", "d"]
+    assert sorted(job.topic for job in listed(engine, JobQuery(key="k"))) == ["a", "b", "c", "d"]
 
 
 def test_a_period_has_its_beginning_and_not_its_end(engine: Engine) -> None:
     moment = datetime(2026, 12, 1, 8, 30, tzinfo=UTC)
     insert_jobs(engine, "done", created_at=f"'{moment}'", updated_at=f"'{moment}'")
 
-    assert len(listed(engine, Filter(created_since=moment))) == 1
-    assert len(listed(engine, Filter(states=TERMINAL, ended_since=moment))) == 1
-    assert listed(engine, Filter(created_until=moment)) == []
-    assert listed(engine, Filter(states=TERMINAL, ended_until=moment)) == []
+    assert len(listed(engine, JobQuery(created_since=moment))) == 1
+    assert len(listed(engine, JobQuery(states=TERMINAL, ended_since=moment))) == 1
+    assert listed(engine, JobQuery(created_until=moment)) == []
+    assert listed(engine, JobQuery(states=TERMINAL, ended_until=moment)) == []
 
 
 def test_rows_that_only_plain_sql_writes_are_shown(engine: Engine) -> None:
@@ -122,7 +124,7 @@ def test_rows_that_only_plain_sql_writes_are_shown(engine: Engine) -> None:
             payload="'1e400'",
         )
 
-    jobs = listed(engine, Filter(), private=("payload", "key"))
+    jobs = listed(engine, JobQuery(), private=("payload", "key"))
     assert len(jobs) == 4
     assert len({str(job.to_dict()) for job in jobs}) == 4
     assert seen(engine, jobs[0].id, pretty=True).chained_by is None
@@ -136,8 +138,8 @@ def test_what_is_the_consumer_s_comes_only_where_it_is_asked_for(engine: Engine)
         engine, "dead", idempotency_key="'secret-key'", last_error="'secret-error'", payload="'\"secret\"'"
     )
 
-    (plain,) = listed(engine, Filter())
-    (full,) = listed(engine, Filter(), private=("key", "error", "payload"))
+    (plain,) = listed(engine, JobQuery())
+    (full,) = listed(engine, JobQuery(), private=("key", "error", "payload"))
 
     assert "secret" not in str(plain)
     assert "secret-key" in str(full)
@@ -157,8 +159,8 @@ def test_a_list_that_takes_too_long_is_given_up(engine: Engine) -> None:
     with engine.begin() as other:
         other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
 
-        with pytest.raises(QueryTimeout, match=r"took longer than 50ms, and was given up: ask for a state"):
-            list(browse.iter_jobs(transactions_on(engine), Filter(), limit=1, budget=timedelta(milliseconds=50)))
+        with pytest.raises(QueryTimeout, match=r"took longer than 50ms and was canceled"):
+            list(browse.iter_jobs(transactions_on(engine), JobQuery(), limit=1, timeout=timedelta(milliseconds=50)))
 
 
 # -- one job
@@ -227,7 +229,10 @@ def test_stats_count_each_topic(engine: Engine) -> None:
     assert [one.topic for one in counted(engine, "c", "a", "nowhere")] == ["a", "c"]
 
 
-@pytest.mark.parametrize("count", [jobs_sql.waiting, jobs_sql.in_flight, jobs_sql.ended, jobs_sql.dead])
+@pytest.mark.parametrize(
+    "count",
+    [stats_sql.waiting, stats_sql.in_flight, partial(stats_sql.finished, period=timedelta(hours=1)), stats_sql.dead],
+)
 def test_only_the_topics_that_are_asked_for_are_counted(
     engine: Engine, count: Callable[[Collection[str]], AnySelect]
 ) -> None:
@@ -236,14 +241,14 @@ def test_only_the_topics_that_are_asked_for_are_counted(
             insert_jobs(engine, state, topic=topic)
 
     with engine.connect() as connection:
-        assert [row.topic for row in connection.execute(count(["b"]), {"period": SECONDS * 60})] == ["b"]
+        assert [row.topic for row in connection.execute(count(["b"]))] == ["b"]
 
 
 def test_a_job_is_ready_from_the_moment_on_for_which_it_was_planned(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic, available_at) VALUES ('t', now())"))
 
-        assert connection.execute(jobs_sql.waiting()).all() == [("t", 1, 0, 0)]
+        assert connection.execute(stats_sql.waiting()).all() == [("t", 1, 0, 0)]
 
 
 def test_the_latest_dead_are_those_among_the_jobs_that_ended_last(engine: Engine) -> None:
@@ -251,17 +256,17 @@ def test_the_latest_dead_are_those_among_the_jobs_that_ended_last(engine: Engine
         insert_jobs(engine, state, updated_at=f"now() - interval '{ago} min'")
 
     with engine.connect() as connection:
-        assert connection.execute(jobs_sql.latest_dead(), {"limit": 5}).all() == [("t", 3)]
-        assert connection.execute(jobs_sql.latest_dead(), {"limit": 3}).all() == [("t", 1)]
+        assert connection.execute(stats_sql.latest_dead(5)).all() == [("t", 3)]
+        assert connection.execute(stats_sql.latest_dead(3)).all() == [("t", 1)]
 
 
 def test_a_count_that_takes_too_long_is_unknown_and_spoils_no_other(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     insert_jobs(engine, "dead")
-    monkeypatch.setattr(jobs_sql, "dead", lambda _topics: select(func.pg_sleep(60)))
+    monkeypatch.setattr(stats_sql, "dead", lambda _topics: select(func.pg_sleep(60)))
 
-    (stats,) = browse.topic_stats(transactions_on(engine), budget=timedelta(seconds=2))
+    (stats,) = topic_stats(transactions_on(engine), timeout=timedelta(seconds=2))
 
     assert (stats.dead, stats.dead_at_least) == (None, 1)
     assert stats.ready == 0
@@ -273,35 +278,34 @@ def test_a_count_that_takes_too_long_is_unknown_and_spoils_no_other(
 
 def test_what_is_asked_of_a_large_table_is_read_through_an_index(engine: Engine) -> None:
     plans = import_script("plans.py")
-    some = {"limit": 20}
 
-    def page(wanted: Filter, *, goes_on: bool = False) -> AnySelect:
-        return page_by_id(wanted, (), goes_on=goes_on)
+    def select_page(query: JobQuery, *after: UUID, limit: int = 20) -> AnySelect:
+        return jobs_sql.page(query.conditions(), (), limit, by_end=False, after=after)
 
     with engine.begin() as connection:
         plans.fill(connection, 50_000)
-        for statement, parameters, index in (
-            (page(Filter()), some, "job_pkey"),
-            (page(Filter(), goes_on=True), {**some, "after_id": UUID(int=1 << 127)}, "job_pkey"),
-            (page(Filter(states=frozenset({JobState.PROCESSING}))), some, "job_leased"),
-            (page(Filter(("email.send",), key="key-10")), some, "job_idempotency"),
-            (page(Filter(key="key-10")), some, "job_idempotency"),
-            (page(Filter(states=TERMINAL, ended_since=timedelta(minutes=5))), {"limit": 5_000}, "job_terminal"),
-            (jobs_sql.chosen(Filter(states=CANCELABLE)), {}, "job_leased"),
-            (jobs_sql.fates(), {"job_id": [UUID(int=5)]}, "job_pkey"),
-            (jobs_sql.one(payload=True, pretty=False), {"job_id": UUID(int=5)}, "job_pkey"),
-            (jobs_sql.waiting(), {}, "job_ready"),
-            (jobs_sql.in_flight(), {}, "job_leased"),
-            (jobs_sql.ended(), {"period": timedelta(minutes=10)}, "job_terminal"),
-            (jobs_sql.latest_dead(), {"limit": 1_000}, "job_terminal"),
+        for statement, index in (
+            (select_page(JobQuery()), "job_pkey"),
+            (select_page(JobQuery(), UUID(int=1 << 127)), "job_pkey"),
+            (select_page(JobQuery(states=frozenset({JobState.PROCESSING}))), "job_leased"),
+            (select_page(JobQuery(("email.send",), key="key-10")), "job_idempotency"),
+            (select_page(JobQuery(key="key-10")), "job_idempotency"),
+            (select_page(JobQuery(ended_since=timedelta(minutes=5)), limit=5_000), "job_terminal"),
+            (jobs_sql.matching(JobQuery(states=CANCELABLE).conditions()), "job_leased"),
+            (jobs_sql.job_statuses().params(job_id=[UUID(int=5)]), "job_pkey"),
+            (jobs_sql.job_details(UUID(int=5), ["payload"]), "job_pkey"),
+            (stats_sql.waiting(), "job_ready"),
+            (stats_sql.in_flight(), "job_leased"),
+            (stats_sql.finished((), timedelta(minutes=10)), "job_terminal"),
+            (stats_sql.latest_dead(1_000), "job_terminal"),
         ):
-            plan = planned(connection, statement, parameters)
+            plan = planned(connection, statement)
             assert f" {index}" in plan, plan
             assert "Seq Scan on job" not in plan, plan
 
 
-def planned(connection: Connection, statement: AnySelect, parameters: dict[str, Any]) -> str:
+def planned(connection: Connection, statement: AnySelect) -> str:
     """Return the plan with the parameters known: these statements are never prepared."""
-    compiled = statement.compile(dialect=connection.dialect)
-    explained = connection.exec_driver_sql(f"EXPLAIN {compiled}", compiled.construct_params(parameters))
+    compiled = statement.compile(dialect=connection.dialect, compile_kwargs={"render_postcompile": True})
+    explained = connection.exec_driver_sql(f"EXPLAIN {compiled}", compiled.params)
     return "\n".join(explained.scalars())

@@ -25,7 +25,7 @@ SECONDS = timedelta(seconds=30)
 
 
 def page(engine: Engine, query: JobQuery, limit: int = 1_000, **options: Any) -> jobs.JobPage:
-    return jobs.get_page(transactions_on(engine), query, limit=limit, budget=SECONDS, **options)
+    return jobs.get_page(transactions_on(engine), query, limit=limit, timeout=SECONDS, **options)
 
 
 def topics(engine: Engine, query: JobQuery) -> str:
@@ -102,13 +102,13 @@ def test_durations_count_from_the_first_page(engine: Engine) -> None:
     ],
 )
 def test_what_is_no_cursor_is_refused_before_any_sql(cursor: str) -> None:
-    with pytest.raises(InvalidQuery, match="this is no cursor: take the one"):
-        jobs.get_page(lambda: pytest.fail("asked"), JobQuery(), after=cursor, limit=1, budget=SECONDS)
+    with pytest.raises(InvalidQuery, match="Invalid cursor"):
+        jobs.get_page(lambda: pytest.fail("asked"), JobQuery(), after=cursor, limit=1, timeout=SECONDS)
 
 
 @pytest.mark.parametrize("end", ["9999-99-99T00:00:00+00:00", "now", "x'; --", "1" * 30])
 def test_a_forged_end_in_a_cursor_is_refused(engine: Engine, end: str) -> None:
-    with pytest.raises(InvalidQuery, match="this is no cursor"):
+    with pytest.raises(InvalidQuery, match="Invalid cursor"):
         page(engine, JobQuery(states=TERMINAL), after=forged(engine, end))
 
 
@@ -130,7 +130,7 @@ def test_a_cursor_of_another_question_is_refused(engine: Engine) -> None:
     cursor = page(engine, JobQuery(), limit=1).next
 
     for other in (JobQuery(topics=("t",)), JobQuery(key="k"), JobQuery(states=frozenset({JobState.PENDING}))):
-        with pytest.raises(InvalidQuery, match="leads on from another question"):
+        with pytest.raises(InvalidQuery, match="belongs to a different query"):
             page(engine, other, after=cursor)
 
 
@@ -184,8 +184,8 @@ def test_a_question_finds_what_it_says(engine: Engine, query: JobQuery, found: s
     )
 
     assert topics(engine, query) == found
-    assert jobs.count_jobs(transactions_on(engine), query, limit=100, budget=SECONDS).total == len(found)
-    assert len(jobs.find_ids(transactions_on(engine), query, limit=100, budget=SECONDS)) == len(found)
+    assert jobs.count_jobs(transactions_on(engine), query, limit=100, timeout=SECONDS).total == len(found)
+    assert len(jobs.find_ids(transactions_on(engine), query, limit=100, timeout=SECONDS)) == len(found)
 
 
 def test_a_page_says_how_far_back_it_looked(engine: Engine) -> None:
@@ -206,11 +206,11 @@ def test_a_page_says_how_far_back_it_looked(engine: Engine) -> None:
         ({"key": "\ud800"}, "not UTF-8"),
         ({"payload": (("a", "\x00"),)}, "NUL"),
         ({"payload": (("\ud800", ""),)}, "not UTF-8"),
-        ({"payload": (("a..b", ""),)}, "names with dots between them"),
-        ({"payload": (("", ""),)}, "names with dots between them"),
+        ({"payload": (("a..b", ""),)}, "names separated by dots"),
+        ({"payload": (("", ""),)}, "names separated by dots"),
         ({"payload": ((".".join("a" * 33), ""),)}, "at most 16 paths of 32 names"),
         ({"payload": (("a", ""),) * 17}, "at most 16 paths of 32 names"),
-        ({"states": {JobState.PENDING}, "ended_since": HOUR}, "jobs that are over: pending is not"),
+        ({"states": {JobState.PENDING}, "ended_since": HOUR}, "finished jobs, got state pending"),
     ],
 )
 def test_a_question_that_nothing_could_answer_is_refused(fields: dict[str, Any], reason: str) -> None:
@@ -222,8 +222,8 @@ def test_no_more_are_counted_than_is_said(engine: Engine) -> None:
     insert_jobs(engine, "pending", count=20)
     insert_jobs(engine, "dead", count=20)
 
-    assert jobs.count_jobs(transactions_on(engine), JobQuery(), limit=30, budget=SECONDS).total == 31
-    assert len(jobs.find_ids(transactions_on(engine), JobQuery(), limit=30, budget=SECONDS)) == 31
+    assert jobs.count_jobs(transactions_on(engine), JobQuery(), limit=30, timeout=SECONDS).total == 31
+    assert len(jobs.find_ids(transactions_on(engine), JobQuery(), limit=30, timeout=SECONDS)) == 31
 
 
 def test_what_takes_too_long_is_given_up(engine: Engine) -> None:
@@ -231,12 +231,12 @@ def test_what_takes_too_long_is_given_up(engine: Engine) -> None:
     with engine.begin() as other:
         other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
 
-        with pytest.raises(QueryTimeout, match="finding these jobs took longer than 50ms, and was given up"):
-            jobs.get_page(transactions_on(engine), JobQuery(), limit=1, budget=soon)
-        with pytest.raises(QueryTimeout, match="counting these jobs took longer"):
-            jobs.count_jobs(transactions_on(engine), JobQuery(), limit=1, budget=soon)
-        with pytest.raises(QueryTimeout, match="finding what died"):
-            jobs.list_dead(transactions_on(engine), limit=1, budget=soon)
+        with pytest.raises(QueryTimeout, match="the query took longer than 50ms and was canceled"):
+            jobs.get_page(transactions_on(engine), JobQuery(), limit=1, timeout=soon)
+        with pytest.raises(QueryTimeout, match="the query took longer"):
+            jobs.count_jobs(transactions_on(engine), JobQuery(), limit=1, timeout=soon)
+        with pytest.raises(QueryTimeout, match="took longer"):
+            jobs.list_dead(transactions_on(engine), limit=1, timeout=soon)
 
 
 def test_what_runs_for_longest_and_what_died_last_come_first(engine: Engine) -> None:
@@ -249,9 +249,9 @@ def test_what_runs_for_longest_and_what_died_last_come_first(engine: Engine) -> 
         run_sql(engine, f"UPDATE job SET claimed_at = {since} WHERE id = '{job_id}'")
     insert_jobs(engine, "dead", topic="long ago", updated_at="now() - interval '2 days'")
 
-    in_flight = jobs.list_running(transactions_on(engine), limit=4, budget=SECONDS)
-    died = jobs.list_dead(transactions_on(engine), limit=4, budget=SECONDS)
+    in_flight = jobs.list_running(transactions_on(engine), limit=4, timeout=SECONDS)
+    died = jobs.list_dead(transactions_on(engine), limit=4, timeout=SECONDS)
 
     assert "".join(job.topic for job in in_flight) == "abcd"
     assert "".join(job.topic for job in died) == "edcb"
-    assert len(jobs.list_dead(transactions_on(engine), limit=10, budget=SECONDS)) == 5
+    assert len(jobs.list_dead(transactions_on(engine), limit=10, timeout=SECONDS)) == 5

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from sqlalchemy import URL, Engine, create_engine, text
 
 from sqlalchemy_brooq.admin import stats
-from sqlalchemy_brooq.db.sql import stats as statements
+from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.states import JobState
 from tests.support.catalogs import run_sql
 from tests.support.queues import transactions_on
@@ -33,8 +33,8 @@ def test_what_ended_is_counted_by_periods_whatever_the_time_zone_of_the_session(
 
     with elsewhere.begin() as connection:
         connection.execute(text("INSERT INTO job (topic, state, updated_at) VALUES ('u', 'canceled', now())"))
-        found = connection.execute(statements.throughput(None), {"begin": begin, "width": QUARTER}).all()
-        today = connection.scalar(statements.bucket_of_now(), {"width": timedelta(days=1)})
+        found = connection.execute(stats_sql.throughput((), begin, QUARTER)).all()
+        today = connection.scalar(stats_sql.current_bucket(timedelta(days=1)))
 
     elsewhere.dispose()
     first, second = begin.timestamp(), (begin + QUARTER).timestamp()
@@ -57,7 +57,7 @@ def test_a_worker_is_shown_by_its_first_claim_and_the_lease_that_ends_next(engin
         " FROM (SELECT id, 5 - row_number() OVER (ORDER BY id) AS n FROM job) AS numbered WHERE job.id = numbered.id",
     )
 
-    one, two = stats.lease_holders(transactions_on(engine), budget=SECONDS)
+    one, two = stats.lease_holders(transactions_on(engine), timeout=SECONDS)
 
     assert (one.worker, one.leases, one.expired) == ("w0", 2, 0)
     assert (two.worker, two.leases, two.expired) == ("w1", 2, 2)
@@ -72,7 +72,7 @@ def test_a_lease_that_ends_now_is_not_expired(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET locked_until = now()"))
 
-        assert connection.execute(statements.holders()).one().expired == 0
+        assert connection.execute(stats_sql.lease_holders()).one().expired == 0
 
 
 def test_no_more_due_rows_are_counted_than_is_said(engine: Engine) -> None:
@@ -81,5 +81,5 @@ def test_no_more_due_rows_are_counted_than_is_said(engine: Engine) -> None:
 
     with engine.connect() as connection:
         for limit, count in ((3, 3), (9, 5)):
-            due = statements.due({JobState.DONE})
-            assert connection.scalar(due, {"ttl": timedelta(hours=1), "limit": limit}) == count
+            due = stats_sql.due_for_deletion(JobState.DONE, timedelta(hours=1), limit)
+            assert connection.scalar(due) == count

@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 from sqlalchemy import Engine, event, func, select, text
 
-from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.web import backend, create_app
 from tests.support.catalogs import run_sql
@@ -190,7 +190,7 @@ def test_what_takes_too_long_is_not_known_and_the_answer_says_why(engine: Engine
         other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
 
         for path in ("jobs", f"jobs/{job_id}", "topics", "holders", "throughput", "retention"):
-            assert "took longer than 50ms, and was given up" in api.refused(path, 503)
+            assert "took longer than 50ms and was canceled" in api.refused(path, 503)
         assert api.post("jobs/cancel", {"filter": {}, "dry_run": True}, 503)["title"] == "Service Unavailable"
     assert Program(engine).get("jobs")["jobs"][0]["id"] == str(job_id)
 
@@ -199,13 +199,13 @@ def test_an_expensive_search_of_payloads_is_given_up(engine: Engine) -> None:
     insert_jobs(engine, "pending", count=20_000, payload="jsonb_build_object('text', repeat('x', 1000))")
     api = Program(engine, budget=timedelta(milliseconds=1))
 
-    assert "finding these jobs took longer than 1ms" in api.refused("jobs?payload.a.b=1", 503)
+    assert "the query took longer than 1ms" in api.refused("jobs?payload.a.b=1", 503)
 
 
 @pytest.mark.slow
 def test_a_count_that_takes_too_long_leaves_the_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     insert_jobs(engine, "pending")
-    monkeypatch.setattr(jobs_sql, "ended", lambda *_: select(func.pg_sleep(60)))
+    monkeypatch.setattr(stats_sql, "finished", lambda *_: select(func.pg_sleep(60)))
 
     (topic,) = Program(engine, budget=timedelta(seconds=2)).get("topics")["topics"]
 

@@ -212,7 +212,7 @@ def test_a_form_repeats_what_was_filled_in_and_nothing_else() -> None:
         ("path=a", "which value is looked for"),
         ("value=1", "needs the path"),
         ("clock=eaten&within=1h", "eaten is unknown"),
-        ("after=nonsense", "this is no cursor"),
+        ("after=nonsense", "Invalid cursor"),
         ("state=pending&clock=ended&within=1h", "pending is not"),
         ("within=1h&since=2026-01-01T00:00", "give one of the two"),
         ("since=0001-01-01T00:00%2B14:00", "is not a time"),

@@ -237,3 +237,23 @@ def vacuum() -> TextClause:
 def clock() -> AnySelect:
     """Select the server's current time as a Unix time."""
     return select(cast(extract("epoch", func.clock_timestamp()), Float))
+
+
+def row_estimates(table_oid: int) -> TextClause:
+    """Select the planner's row estimate for each state: (state, rows). Empty if the table was never analyzed."""
+    return text("""
+        SELECT state, (reltuples * frequency)::bigint AS rows
+        FROM pg_catalog.pg_class
+        JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace
+        JOIN pg_catalog.pg_stats ON schemaname = nspname AND tablename = relname AND attname = 'state' AND NOT inherited
+        CROSS JOIN unnest(most_common_vals::text::text[], most_common_freqs) AS common (state, frequency)
+        WHERE pg_class.oid = :table AND reltuples > 0
+    """).bindparams(table=table_oid)
+
+
+def foreign_keys(table_oid: int) -> TextClause:
+    """Select (table, constraint) of the foreign keys that reference the table, without the copies on partitions."""
+    return text("""
+        SELECT conrelid::regclass::text AS table, conname AS constraint FROM pg_catalog.pg_constraint
+        WHERE contype = 'f' AND confrelid = :table AND conparentid = 0 ORDER BY 1, 2
+    """).bindparams(table=table_oid)

@@ -36,20 +36,20 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
-    IDS,
-    MOMENTS,
-    NUMBERS,
+    INTEGER_ARRAY,
     PROCESSING,
     TEXT_ARRAY,
     TIMESTAMP,
+    TIMESTAMP_ARRAY,
+    UUID_ARRAY,
     AnySelect,
-    among,
-    at_any_level,
+    any_priority,
+    clamp_timestamp,
     held,
+    in_array,
     leaving,
-    literal,
-    readable,
-    rows_of,
+    state_literal,
+    unnest_params,
 )
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event, JobState
@@ -67,16 +67,16 @@ OUTCOME: Final[dict[str, Any]] = {
 #: The columns of a branch. A claim consists of branches: each takes up to ``limit`` jobs of one topic and priority. It
 #: begins at the job (``after_at``, ``after_id``), and leaves out the first ``skip`` jobs from there.
 BRANCH: Final[dict[str, Any]] = {
-    "priority": NUMBERS,
+    "priority": INTEGER_ARRAY,
     "topic": TEXT_ARRAY,
-    "limit": NUMBERS,
-    "skip": NUMBERS,
-    "after_at": MOMENTS,
-    "after_id": IDS,
+    "limit": INTEGER_ARRAY,
+    "skip": INTEGER_ARRAY,
+    "after_at": TIMESTAMP_ARRAY,
+    "after_id": UUID_ARRAY,
 }
 
 #: The columns of a level: a priority, and whether to search it without a test if any job is ready there.
-LEVEL: Final[dict[str, Any]] = {"priority": NUMBERS, "sure": Boolean()}
+LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "sure": Boolean()}
 
 ZERO, ONE = literal_column("0", Integer()), literal_column("1", Integer())
 NIL: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
@@ -91,8 +91,8 @@ CLAIMED: Final = (
     JOB.c.attempts,
     JOB.c.requeues,
     JOB.c.priority,
-    readable(JOB.c.created_at).label("created_at"),
-    readable(JOB.c.available_at).label("available_at"),
+    clamp_timestamp(JOB.c.created_at).label("created_at"),
+    clamp_timestamp(JOB.c.available_at).label("available_at"),
     JOB.c.claimed_at,
     JOB.c.locked_until,
     cast(JOB.c.meta, Text).label("meta"),
@@ -158,7 +158,7 @@ def claim_statuses() -> AnySelect:
     Claims whose job was claimed again are left out. They are recognized by ``claimed_at``, which only a claim changes.
     Parameters: ``worker``, and the arrays ``claim_id`` and ``claim_claimed_at``.
     """
-    claim = rows_of("claim", CLAIM_KEY, numbered=True)
+    claim = unnest_params("claim", CLAIM_KEY, numbered=True)
     is_held = held(claim.c.id, bind("worker", type_=Text), claim.c.claimed_at).label("held")
     same = and_(JOB.c.id == claim.c.id, JOB.c.claimed_at == claim.c.claimed_at)
     return select(claim.c.n, is_held, JOB.c.state).select_from(claim.join(JOB, same))
@@ -166,7 +166,7 @@ def claim_statuses() -> AnySelect:
 
 def _settling() -> tuple[ColumnElement[Any], CTE]:
     """Return the numbers of the outcomes that were not written, and the CTE that writes the others."""
-    outcome = select(rows_of("outcome", OUTCOME, numbered=True)).cte("outcome")
+    outcome = select(unnest_params("outcome", OUTCOME, numbered=True)).cte("outcome")
     row = (
         select(JOB.c.id.label("row_id"))
         .where(held(outcome.c.id, bind("worker", type_=Text), outcome.c.claimed_at))
@@ -176,7 +176,7 @@ def _settling() -> tuple[ColumnElement[Any], CTE]:
     locked = select(outcome, row.c.row_id).join(row, true()).cte("locked").prefix_with("MATERIALIZED")
     settled = (
         update(JOB)
-        .where(JOB.c.id == locked.c.row_id, among(JOB.c.id, select(locked.c.row_id)))
+        .where(JOB.c.id == locked.c.row_id, in_array(JOB.c.id, select(locked.c.row_id)))
         .values(_written(locked.c))
         .returning(locked.c.n)
         .cte("settled")
@@ -189,10 +189,10 @@ def _written(outcome: Any) -> dict[str, Any]:
     """Return the values that *outcome* writes. ``failed`` and ``pending`` clear the lease; terminal rows keep it as
     a trace.
     """
-    fails = outcome["state"] == literal(JobState.FAILED)
-    goes_on = or_(fails, outcome["state"] == literal(JobState.PENDING))
+    fails = outcome["state"] == state_literal(JobState.FAILED)
+    goes_on = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
     return {
-        "state": func.coalesce(outcome["state"], literal(JobState.DONE)),
+        "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], ZERO), ZERO),
         "available_at": case((fails, func.now() + outcome["delay"]), else_=JOB.c.available_at),
         "locked_by": case((goes_on, null()), else_=JOB.c.locked_by),
@@ -211,7 +211,7 @@ def _claiming(ids: AnySelect) -> CTE:
     picked = ids.cte("picked").prefix_with("MATERIALIZED")
     return (
         update(JOB)
-        .where(among(JOB.c.id, select(picked.c.id)))
+        .where(in_array(JOB.c.id, select(picked.c.id)))
         .values(
             state=PROCESSING,
             attempts=func.least(JOB.c.attempts, literal_column(str(MAX_INTEGER - 1), Integer())) + ONE,
@@ -235,7 +235,7 @@ def candidates() -> AnySelect:
 
     Priorities at which no job of any topic is ready are left out first: with many topics they have many branches.
     """
-    branch = rows_of("branch", BRANCH)
+    branch = unnest_params("branch", BRANCH)
     after = tuple_(func.coalesce(branch.c.after_at, EVER), func.coalesce(branch.c.after_id, NIL))
     candidate = (
         select(JOB.c.id)
@@ -255,21 +255,21 @@ def candidates() -> AnySelect:
     return (
         select(candidate.c.id)
         .select_from(branch.join(candidate, true()))
-        .where(among(branch.c.priority, ready_priorities()))
+        .where(in_array(branch.c.priority, ready_priorities()))
         .limit(bind("want", type_=Integer))
     )
 
 
 def ready_priorities() -> AnySelect:
     """Select the priorities to search: those that are ``sure``, and those at which a job of any topic is ready."""
-    level = rows_of("level", LEVEL)
+    level = unnest_params("level", LEVEL)
     # Not EXISTS, which ignores ORDER BY: without that the planner may read the table instead of the index.
     first = (
         select(JOB.c.id)
         .where(
             leaving(Event.CLAIMED),
             JOB.c.priority == level.c.priority,
-            at_any_level(),
+            any_priority(),
             JOB.c.available_at <= func.now(),
             ~level.c.sure,
         )

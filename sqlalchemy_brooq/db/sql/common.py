@@ -47,7 +47,7 @@ AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 TIMESTAMP: Final = DateTime(timezone=True)
 
 
-class Packed(TypeDecorator[Sequence[Any]]):
+class PackedArray(TypeDecorator[Sequence[Any]]):
     """An array parameter that is sent as text, such as ``{"1","2"}``. Drivers need several times as long for a list.
 
     Args:
@@ -74,18 +74,18 @@ class Packed(TypeDecorator[Sequence[Any]]):
         return cast(bindparam, ARRAY(self.item))
 
 
-IDS: Final = Packed(Uuid(), attrgetter("hex"))  # without the hyphens, which take longer to make
-MOMENTS: Final = Packed(TIMESTAMP, str)
-NUMBERS: Final = Packed(Integer(), str)
-TEXT_ARRAY: Final = Packed(Text(), str)
+UUID_ARRAY: Final = PackedArray(Uuid(), attrgetter("hex"))  # without the hyphens, which take longer to make
+TIMESTAMP_ARRAY: Final = PackedArray(TIMESTAMP, str)
+INTEGER_ARRAY: Final = PackedArray(Integer(), str)
+TEXT_ARRAY: Final = PackedArray(Text(), str)
 """For topics only: other text may have characters that would have to be escaped."""
 
 
 #: The columns that identify a claim, together with its worker.
-CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": IDS, "claimed_at": MOMENTS}
+CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": TIMESTAMP_ARRAY}
 
 
-def rows_of(
+def unnest_params(
     name: str,
     columns: Mapping[str, TypeEngine[Any]],
     *,
@@ -98,20 +98,20 @@ def rows_of(
 
     Args:
         name: The table's name in the statement. The parameters are called ``<name>_<column>``.
-        columns: The names and types of the columns. Use `Packed` for columns with many values.
+        columns: The names and types of the columns. Use `PackedArray` for columns with many values.
         numbered: Whether to add a column ``n`` that numbers the rows from 1.
     """
     arrays: list[Any] = []
     typed: list[Any] = []
     for key, kind in columns.items():
-        arrays.append(bind(f"{name}_{key}", type_=kind if isinstance(kind, Packed) else ARRAY(kind)))
-        typed.append(column(key, kind.item if isinstance(kind, Packed) else kind))
+        arrays.append(bind(f"{name}_{key}", type_=kind if isinstance(kind, PackedArray) else ARRAY(kind)))
+        typed.append(column(key, kind.item if isinstance(kind, PackedArray) else kind))
     if numbered:
         return func.unnest(*arrays).table_valued(*typed, with_ordinality="n", name=name).render_derived()
     return func.unnest(*arrays).table_valued(*typed, name=name).render_derived()
 
 
-def among(target: ColumnElement[Any], ids: AnySelect) -> ColumnElement[bool]:
+def in_array(target: ColumnElement[Any], ids: AnySelect) -> ColumnElement[bool]:
     """Match rows whose *target* is among the values that *ids* selects.
 
     The values are made one array. With a join the planner may read a whole table without statistics for a hash join.
@@ -119,7 +119,7 @@ def among(target: ColumnElement[Any], ids: AnySelect) -> ColumnElement[bool]:
     return target == func.any(func.array(ids.scalar_subquery()))
 
 
-def readable(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
+def clamp_timestamp(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
     """Return *moment*, which must not be NULL, limited to the years that Python's ``datetime`` has.
 
     Plain SQL may have written others, such as ``-infinity``.
@@ -128,15 +128,15 @@ def readable(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
     return func.greatest(func.least(moment, last, type_=TIMESTAMP), first, type_=TIMESTAMP)
 
 
-def known(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
-    """`readable` for a *moment* that may be NULL."""
-    return case((moment.is_(None), null()), else_=readable(moment))
+def clamp_nullable(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
+    """`clamp_timestamp` for a *moment* that may be NULL."""
+    return case((moment.is_(None), null()), else_=clamp_timestamp(moment))
 
 
 # The condition that guards every write about a claim, and states as SQL literals.
 
 
-def literal(state: JobState) -> ColumnClause[str]:
+def state_literal(state: JobState) -> ColumnClause[str]:
     """Return *state* as a SQL literal. With a bound parameter a generic plan can't use the partial indexes."""
     return literal_column(f"'{state}'")
 
@@ -144,7 +144,7 @@ def literal(state: JobState) -> ColumnClause[str]:
 def in_states(states: Iterable[JobState]) -> ColumnElement[bool]:
     """Match rows in one of *states*, written in the same order as in the conditions of the indexes."""
     wanted = frozenset(states)
-    return JOB.c.state.in_([literal(state) for state in JobState if state in wanted])
+    return JOB.c.state.in_([state_literal(state) for state in JobState if state in wanted])
 
 
 def leaving(event: Event) -> ColumnElement[bool]:
@@ -156,10 +156,10 @@ def leaving(event: Event) -> ColumnElement[bool]:
 def entering(event: Event) -> ColumnClause[str]:
     """Return the state that *event* leads to."""
     _, enters = TRANSITIONS[event]
-    return literal(enters)
+    return state_literal(enters)
 
 
-def at_any_level() -> ColumnElement[bool]:
+def any_priority() -> ColumnElement[bool]:
     """Match every row. A query without this condition can't use the index ``job_ready``: see
     `model.LEVEL_PREDICATE`.
     """
@@ -171,7 +171,7 @@ def leased() -> ColumnElement[bool]:
     return and_(JOB.c.state == PROCESSING, JOB.c.locked_until.is_not(None))
 
 
-PROCESSING: Final = literal(JobState.PROCESSING)
+PROCESSING: Final = state_literal(JobState.PROCESSING)
 
 
 def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:

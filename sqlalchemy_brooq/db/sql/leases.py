@@ -25,7 +25,7 @@ from sqlalchemy import (
 from sqlalchemy import bindparam as bind
 
 from sqlalchemy_brooq.config import MAX_INTEGER
-from sqlalchemy_brooq.db.sql.common import CLAIM_KEY, AnySelect, among, entering, held, leased, rows_of
+from sqlalchemy_brooq.db.sql.common import CLAIM_KEY, AnySelect, entering, held, in_array, leased, unnest_params
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
 
@@ -45,7 +45,7 @@ def renew() -> Executable:
     Rows that another transaction has locked are skipped. Parameters: ``worker``, ``lease``, and the arrays ``claim_id``
     and ``claim_claimed_at``, sorted by id.
     """
-    claim = rows_of("claim", CLAIM_KEY, numbered=True)
+    claim = unnest_params("claim", CLAIM_KEY, numbered=True)
     row = (
         select(JOB.c.id.label("row_id"))
         .where(held(claim.c.id, bind("worker", type_=Text), claim.c.claimed_at), _live())
@@ -55,7 +55,7 @@ def renew() -> Executable:
     locked = select(claim.c.n, row.c.row_id).select_from(claim.join(row, true())).cte("locked")
     return (
         update(JOB)
-        .where(JOB.c.id == locked.c.row_id, among(JOB.c.id, select(locked.c.row_id)))
+        .where(JOB.c.id == locked.c.row_id, in_array(JOB.c.id, select(locked.c.row_id)))
         .values(locked_until=func.now() + bind("lease", type_=Interval), updated_at=func.now())
         .returning(locked.c.n, JOB.c.locked_until)
     )
@@ -67,7 +67,7 @@ def still_held() -> AnySelect:
     After `renew` it tells rows that were skipped from leases that are lost. Parameters as for `renew`, but no
     ``lease``.
     """
-    claim = rows_of("claim", CLAIM_KEY, numbered=True)
+    claim = unnest_params("claim", CLAIM_KEY, numbered=True)
     return (
         select(claim.c.n)
         .select_from(claim)
@@ -82,7 +82,7 @@ def release() -> Executable:
     left to the reaper, which counts it: the job may have run, and blocked this process. Parameters: ``worker``, and the
     arrays ``claim_id`` and ``claim_claimed_at`` of the claims that the worker knows.
     """
-    known = rows_of("claim", CLAIM_KEY)
+    known = unnest_params("claim", CLAIM_KEY)
     is_known = exists().where(known.c.id == JOB.c.id, known.c.claimed_at == JOB.c.claimed_at)
     unknown = (
         select(JOB.c.id)
@@ -92,7 +92,7 @@ def release() -> Executable:
     )
     return (
         update(JOB)
-        .where(among(JOB.c.id, select(unknown.c.id)))
+        .where(in_array(JOB.c.id, select(unknown.c.id)))
         .values(
             state=entering(Event.REQUEUED),
             attempts=func.greatest(JOB.c.attempts - 1, 0),
@@ -115,7 +115,7 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
     found = expired(*conditions).cte("expired")
     return (
         update(JOB)
-        .where(JOB.c.id == found.c.id, among(JOB.c.id, select(found.c.id)))
+        .where(JOB.c.id == found.c.id, in_array(JOB.c.id, select(found.c.id)))
         .values(_ended(found.c.poisoned))
         .returning(*REAPED, found.c.held_by)
     )
@@ -131,7 +131,7 @@ def expired(*conditions: ColumnElement[bool]) -> AnySelect:
 
     ``poisoned`` is true if the job is to be dead, and ``held_by`` is its worker.
     """
-    guard = rows_of("guard", {"topic": Text(), "limit": Integer()})
+    guard = unnest_params("guard", {"topic": Text(), "limit": Integer()})
     limit = select(func.min(guard.c.limit)).where(guard.c.topic == JOB.c.topic).scalar_subquery()
     return (
         select(JOB.c.id, (JOB.c.requeues >= limit).is_(true()).label("poisoned"), JOB.c.locked_by.label("held_by"))

@@ -23,7 +23,7 @@ from sqlalchemy import (
 )
 from sqlalchemy import bindparam as bind
 
-from sqlalchemy_brooq.db.sql.common import TIMESTAMP, AnySelect, among, in_states, readable
+from sqlalchemy_brooq.db.sql.common import TIMESTAMP, AnySelect, clamp_timestamp, in_array, in_states
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import TERMINAL, JobState
 
@@ -31,7 +31,7 @@ START_CURSOR: Final[Mapping[str, Any]] = MappingProxyType(
     {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": UUID(int=0)}
 )
 """The parameters for the first batch of a round: it begins before any row."""
-_ENDED: Final = readable(JOB.c.updated_at).label("updated_at")
+_ENDED: Final = clamp_timestamp(JOB.c.updated_at).label("updated_at")
 """When the row ended. Plain SQL may have written a time that Python does not have."""
 _ID: Final = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 
@@ -88,4 +88,4 @@ def _replays_nothing_that_is_kept() -> ColumnElement[bool]:
 def _delete(chosen: AnySelect) -> Executable:
     # A CTE runs once. A subquery with LIMIT may run again for each row, and select more rows.
     old = chosen.cte("old").prefix_with("MATERIALIZED")
-    return delete(JOB).where(among(JOB.c.id, select(old.c.id))).returning(JOB.c.topic, _ENDED, JOB.c.id)
+    return delete(JOB).where(in_array(JOB.c.id, select(old.c.id))).returning(JOB.c.topic, _ENDED, JOB.c.id)

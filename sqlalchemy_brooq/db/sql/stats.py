@@ -1,215 +1,166 @@
-"""Statements for the metrics: the number of jobs by topic and state, and the age of the oldest ready job.
+"""Aggregate queries for metrics, the dashboard and the checks. None of them locks a row.
 
-States and priorities are SQL literals, so that PostgreSQL can use the partial indexes with a generic plan too. No
-statement here locks a row.
+A *topics* argument restricts a count to these topics; if it is empty, all are counted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from datetime import UTC, datetime
+from collections.abc import Collection
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from sqlalchemy import (
-    CTE,
     ColumnElement,
     CompoundSelect,
-    DateTime,
     Float,
     Integer,
-    Interval,
     Text,
-    TextClause,
     bindparam,
     cast,
-    extract,
     func,
     literal_column,
     select,
-    text,
-    true,
-    union_all,
 )
-from sqlalchemy import bindparam as bind
-from sqlalchemy.dialects.postgresql import OID
 
 from sqlalchemy_brooq.db.sql.catalog import oid
-from sqlalchemy_brooq.db.sql.common import AnySelect, in_states, known, leased, readable
+from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_nullable, clamp_timestamp, in_states, leased, state_literal
+from sqlalchemy_brooq.db.sql.jobs import match_topics
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, JobState
 
-# Statements for the figures of the dashboard: throughput, lease holders, and what retention keeps and deletes.
-#
-# They use the partial indexes or the planner's statistics; none reads the whole table.
-
-
-ORIGIN: Final = datetime(2000, 1, 1, tzinfo=UTC)
-"""The first bucket of every chart begins here, so that the edges of buckets don't move as time passes."""
-_TOPIC_AND_STATE: Final = (JOB.c.topic, JOB.c.state)
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
-"""The terminal states, in the order in which they are shown."""
-
-#: The planner's estimate of the rows in each state; no row if the table was never analyzed.
-_ESTIMATES: Final = """
-    SELECT state, (reltuples * share)::bigint AS rows
-    FROM pg_catalog.pg_class
-    JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace
-    JOIN pg_catalog.pg_stats ON schemaname = nspname AND tablename = relname AND attname = 'state' AND NOT inherited
-    CROSS JOIN unnest(most_common_vals::text::text[], most_common_freqs) AS known (state, share)
-    WHERE pg_class.oid = :table AND reltuples > 0
-"""
-_REFERENCES: Final = """
-    SELECT conrelid::regclass::text AS table, conname AS constraint
-    FROM pg_catalog.pg_constraint
-    WHERE contype = 'f' AND confrelid = :table
-    AND conparentid = 0 -- of a partitioned table, its own and not that of each partition
-    ORDER BY 1, 2
-"""
+"""The terminal states in display order."""
 
 
-def bucket_of_now() -> AnySelect:
-    """Select the beginning of the current bucket. Parameter: ``width``, a ``timedelta``."""
-    return select(_bucket(func.now()))
+def waiting(topics: Collection[str] = ()) -> AnySelect:
+    """Count claimable jobs: (topic, ready, scheduled, failed). Failed jobs also count as ready or scheduled."""
+    is_ready = JOB.c.available_at <= func.now()
+    ready, scheduled = func.count().filter(is_ready).label("ready"), func.count().filter(~is_ready).label("scheduled")
+    return _by_topic(topics, ready, scheduled, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
 
 
-def throughput(topic: str | None) -> AnySelect:
-    """Count the jobs that ended, by bucket: (topic, state, bucket, jobs). ``bucket`` is its beginning as a Unix
-    time.
-
-    Parameters: ``begin``, the time from which on jobs are counted, and ``width``, the length of a bucket.
-
-    Args:
-        topic: Count only this topic; ``None`` means all.
-    """
-    since = JOB.c.updated_at >= bindparam("begin", type_=DateTime(timezone=True))
-    past = JOB.c.updated_at <= func.now()  # plain SQL may write any moment
-    only = [] if topic is None else [JOB.c.topic == topic]
-    bucket = _bucket(JOB.c.updated_at).label("bucket")
-    found = (
-        select(*_TOPIC_AND_STATE, bucket, func.count().label("jobs"))
-        .where(in_states(TERMINAL), since, past, *only)
-        .group_by(*_TOPIC_AND_STATE, bucket)
-        .subquery()
-    )
-    # Drivers need several times as long to read a timestamp as to read a number, and there may be thousands.
-    seconds = cast(extract("epoch", found.c.bucket), Float).label("bucket")
-    return select(found.c.topic, found.c.state, seconds, found.c.jobs)
+def in_flight(topics: Collection[str] = ()) -> AnySelect:
+    """Count running jobs: (topic, in_flight)."""
+    return _by_topic(topics, func.count().label("in_flight")).where(leased())
 
 
-def holders() -> AnySelect:
-    """Select the workers that hold leases: (worker, leases, oldest, until, expired, asked_at).
-
-    ``leases`` and ``expired`` are counts, ``oldest`` is the time of the earliest claim, ``until`` the earliest end of a
-    lease, and ``asked_at`` the time of the query.
-    """
-    expired = func.count().filter(JOB.c.locked_until < func.now())
-    return (
-        select(
-            JOB.c.locked_by.label("worker"),
-            func.count().label("leases"),
-            known(func.min(JOB.c.claimed_at)).label("oldest"),
-            readable(func.min(JOB.c.locked_until)).label("until"),
-            expired.label("expired"),
-            func.now().label("asked_at"),
-        )
-        .where(leased())
-        .group_by(JOB.c.locked_by)
-        .order_by(JOB.c.locked_by)
-    )
+def finished(topics: Collection[str], period: timedelta) -> AnySelect:
+    """Count jobs that finished within the last *period*: (topic, done, dead, canceled)."""
+    counts = _by_topic(topics, *map(_count_state, FINISHED_STATES))
+    return counts.where(in_states(TERMINAL), JOB.c.updated_at > func.now() - period)
 
 
-def oldest_end() -> AnySelect:
-    """Select (end, asked_at): when the oldest terminal job ended, ``NULL`` if there is none, and the time of the
-    query.
-    """
-    columns: list[ColumnElement[Any]] = [known(func.min(JOB.c.updated_at)).label("end"), func.now().label("asked_at")]
-    return select(*columns).where(in_states(TERMINAL))
+def dead(topics: Collection[str] = ()) -> AnySelect:
+    """Count dead jobs: (topic, dead). Slow if there are many finished jobs."""
+    return _by_topic(topics, func.count().label("dead")).where(in_states({JobState.DEAD}))
 
 
-def due(states: Iterable[JobState]) -> AnySelect:
-    """Count the rows in *states* that are older than ``ttl``, which retention would delete. Counting stops at
-    ``limit``.
-    """
-    since = JOB.c.updated_at < func.now() - bindparam("ttl", type_=Interval)
-    some = select(JOB.c.id).where(in_states(states), since).limit(bindparam("limit", type_=Integer)).subquery()
-    return select(func.count()).select_from(some)
-
-
-def estimates() -> TextClause:
-    """Select the planner's estimate of the rows in each state: (state, rows). Parameter: ``table``, the table's OID."""
-    return text(_ESTIMATES).bindparams(bindparam("table", type_=OID))
-
-
-def references() -> TextClause:
-    """Select the foreign keys that reference the table: (table, constraint). Parameter: ``table``, the table's OID."""
-    return text(_REFERENCES).bindparams(bindparam("table", type_=OID))
-
-
-def _bucket(moment: ColumnElement[datetime]) -> ColumnElement[datetime]:
-    width = bindparam("width", type_=Interval)
-    origin: ColumnElement[datetime] = literal_column(f"'{ORIGIN.isoformat()}'::timestamptz")
-    return func.date_bin(width, moment, origin)
-
-
-def set_statement_timeout() -> AnySelect:
-    """Set ``statement_timeout`` for the current transaction. Parameter: ``milliseconds``; 0 means no limit."""
-    milliseconds = cast(bind("milliseconds", type_=Integer), Text)
-    return select(func.set_config("statement_timeout", milliseconds, true()))
+def latest_dead(limit: int) -> AnySelect:
+    """Count dead jobs among the *limit* most recently finished: (topic, dead_at_least)."""
+    jobs = select(JOB.c.topic, JOB.c.state).where(in_states(TERMINAL))
+    latest = jobs.order_by(JOB.c.updated_at.desc()).limit(limit).subquery()
+    count = func.count().label("dead_at_least")
+    return select(latest.c.topic, count).where(latest.c.state == state_literal(JobState.DEAD)).group_by(latest.c.topic)
 
 
 def active_counts() -> CompoundSelect[*tuple[Any, ...]]:
-    """Count the jobs that are not terminal: (topic, state, count)."""
-    return union_all(_counts(in_states(CLAIMABLE)), _counts(leased()))
+    """Count unfinished jobs: (topic, state, jobs)."""
+    return _by_state(in_states(CLAIMABLE)).union_all(_by_state(leased()))
 
 
 def terminal_counts() -> AnySelect:
-    """Count the terminal jobs: (topic, state, count). Slow on a large table."""
-    return _counts(in_states(TERMINAL))
+    """Count finished jobs: (topic, state, jobs). Slow on a large table."""
+    return _by_state(in_states(TERMINAL))
 
 
 def ready_ages() -> AnySelect:
-    """Select the age of the oldest ready job of each topic: (topic, seconds).
+    """Select the age of each topic's oldest ready job: (topic, seconds), with NULL if all its jobs are scheduled.
 
-    ``seconds`` is NULL if all claimable jobs of the topic are scheduled for later. Each topic and its oldest jobs are
-    found by lookups in an index, so the time doesn't depend on the number of jobs.
+    This takes one index lookup per topic and priority, however many jobs there are.
     """
-    topics = _claimable_topics()
-    oldest = func.least(*(_ready_since(topics, priority) for priority in PRIORITIES))
-    # extract() before the subtraction: PostgreSQL before 17 can't subtract -infinity, which plain SQL may have written.
-    seconds = extract("epoch", func.now()) - extract("epoch", oldest)
-    return select(topics.c.topic, cast(seconds, Float).label("seconds")).where(topics.c.topic.is_not(None))
+    first = select(func.min(JOB.c.topic)).where(in_states(CLAIMABLE))
+    topics = select(first.scalar_subquery().label("topic")).cte("topics", recursive=True)
+    following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
+    topics = topics.union_all(select(following).where(topics.c.topic.is_not(None)))
+
+    ready = in_states(CLAIMABLE), JOB.c.topic == topics.c.topic, JOB.c.available_at <= func.now()
+    oldest = select(func.min(JOB.c.available_at)).where(*ready)
+    by_priority = (oldest.where(JOB.c.priority == literal_column(str(n))).scalar_subquery() for n in PRIORITIES)
+    return select(topics.c.topic, _age(func.least(*by_priority))).where(topics.c.topic.is_not(None))
+
+
+def current_bucket(width: timedelta) -> AnySelect:
+    """Select the start of the current time bucket."""
+    return select(_bucket(func.now(), width))
+
+
+def throughput(topics: Collection[str], start: datetime, width: timedelta) -> AnySelect:
+    """Count jobs finished since *start*: (topic, state, bucket, jobs). ``bucket`` is its start as a Unix time."""
+    bucket = _bucket(JOB.c.updated_at, width).label("bucket")
+    recent = terminal_counts().where(JOB.c.updated_at.between(start, func.now()), *match_topics(topics))
+    counts = recent.add_columns(bucket).group_by(bucket).subquery()
+    # There may be thousands of rows, and drivers parse numbers several times faster than timestamps.
+    seconds = cast(func.extract("epoch", counts.c.bucket), Float).label("bucket")
+    return select(counts.c.topic, counts.c.state, seconds, counts.c.jobs)
+
+
+def lease_holders() -> AnySelect:
+    """Summarize the leases of each worker: (worker, leases, oldest, until, expired, asked_at)."""
+    summary = select(
+        JOB.c.locked_by.label("worker"),
+        func.count().label("leases"),
+        clamp_nullable(func.min(JOB.c.claimed_at)).label("oldest"),
+        clamp_timestamp(func.min(JOB.c.locked_until)).label("until"),
+        func.count().filter(JOB.c.locked_until < func.now()).label("expired"),
+        func.now().label("asked_at"),
+    )
+    return summary.where(leased()).group_by(JOB.c.locked_by).order_by(JOB.c.locked_by)
+
+
+def expired_leases(grace: timedelta) -> AnySelect:
+    """Count leases that expired more than *grace* ago: (topic, jobs, seconds since the earliest expiry)."""
+    counts = _by_topic((), func.count().label("jobs"), _age(func.min(JOB.c.locked_until)))
+    return counts.where(leased(), JOB.c.locked_until < func.now() - grace).order_by(JOB.c.topic)
+
+
+def oldest_finished() -> AnySelect:
+    """Select the earliest finish time (NULL if no job has finished) and the current time."""
+    return select(clamp_nullable(func.min(JOB.c.updated_at)), func.now()).where(in_states(TERMINAL))
+
+
+def due_for_deletion(state: JobState, ttl: timedelta, limit: int) -> AnySelect:
+    """Count up to *limit* jobs that have been in *state* for longer than *ttl*."""
+    due = select(JOB.c.id).where(in_states({state}), JOB.c.updated_at < func.now() - ttl).limit(limit)
+    return select(func.count()).select_from(due.subquery())
 
 
 def table_identity(schema: str | None) -> AnySelect:
-    """Select a row that identifies the table ``job`` among those of all servers, databases and schemas.
-
-    Args:
-        schema: The table's schema; ``None`` means that the connection's ``search_path`` finds it.
-    """
+    """Select a row that identifies the ``job`` table across servers, databases and schemas."""
     return select(func.pg_postmaster_start_time(), func.current_database(), oid(schema))
 
 
-def _counts(condition: ColumnElement[bool]) -> AnySelect:
-    return select(JOB.c.topic, JOB.c.state, func.count()).where(condition).group_by(JOB.c.topic, JOB.c.state)
+def set_statement_timeout() -> AnySelect:
+    """Set ``statement_timeout`` for the current transaction. Parameter: ``milliseconds``; 0 disables it."""
+    return select(func.set_config("statement_timeout", cast(bindparam("milliseconds", type_=Integer), Text), True))
 
 
-def _claimable_topics() -> CTE:
-    """Return a CTE with the topics of claimable jobs, and a NULL at the end. Each is one lookup in an index."""
-    least = select(func.min(JOB.c.topic)).where(in_states(CLAIMABLE))
-    topics = select(least.scalar_subquery().label("topic")).cte("topics", recursive=True)
-    following = least.where(JOB.c.topic > topics.c.topic).scalar_subquery()
-    return topics.union_all(select(following).where(topics.c.topic.is_not(None)))
+def _by_topic(topics: Collection[str], *columns: ColumnElement[Any]) -> AnySelect:
+    return select(JOB.c.topic, *columns).where(*match_topics(topics)).group_by(JOB.c.topic)
 
 
-def _ready_since(topics: CTE, priority: int) -> ColumnElement[Any]:
-    """Return the least ``available_at`` of the ready jobs of a topic and *priority*; NULL if there are none."""
-    return (
-        select(func.min(JOB.c.available_at))
-        .where(
-            in_states(CLAIMABLE),
-            JOB.c.topic == topics.c.topic,
-            JOB.c.priority == literal_column(str(priority)),
-            JOB.c.available_at <= func.now(),
-        )
-        .scalar_subquery()
-    )
+def _by_state(condition: ColumnElement[bool]) -> AnySelect:
+    return _by_topic((), JOB.c.state, func.count().label("jobs")).where(condition).group_by(JOB.c.state)
+
+
+def _count_state(state: JobState) -> ColumnElement[int]:
+    return func.count().filter(JOB.c.state == state_literal(state)).label(state.value)
+
+
+def _age(timestamp: ColumnElement[Any]) -> ColumnElement[Any]:
+    # Extract first: before version 17, PostgreSQL cannot subtract infinite timestamps.
+    return cast(func.extract("epoch", func.now()) - func.extract("epoch", timestamp), Float).label("seconds")
+
+
+def _bucket(timestamp: ColumnElement[datetime], width: timedelta) -> ColumnElement[datetime]:
+    # A fixed origin keeps the bucket boundaries from moving as time passes.
+    return func.date_bin(width, timestamp, literal_column("'2000-01-01T00:00:00Z'::timestamptz"))
