@@ -1,6 +1,10 @@
-"""Checks that PostgreSQL's ``jsonb`` can store a payload, before any SQL is sent, and copies payloads.
+"""Encoding of payloads for ``jsonb``, and conversion between payloads and models.
 
-The content of a payload is otherwise not interpreted.
+A payload that PostgreSQL would reject is detected before any SQL is sent, so the application's transaction stays
+usable. A *model* is a dataclass, a ``TypedDict``, a pydantic model or a msgspec ``Struct``. pydantic is imported only
+when a model is first used, and msgspec only by the application.
+
+Payloads may contain secrets, so their values never appear in error messages or chained exceptions.
 """
 
 from __future__ import annotations
@@ -9,215 +13,343 @@ import copy
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import fields, is_dataclass
+from functools import cache
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
 
-from sqlalchemy_brooq.errors import PayloadError
-from sqlalchemy_brooq.typed.writing import written
+from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
 
 MAX_DEPTH: Final = 500
-"""The most levels of nesting. Python's decoder, which workers use, fails below a thousand."""
+"""The maximum nesting depth. Python's JSON decoder, which workers use, fails just below 1,000 levels."""
 MAX_SIZE: Final = 2**28 - 1
-"""The most bytes that ``jsonb`` can store."""
+"""The maximum size of a ``jsonb`` value, in bytes."""
+EMPTY: Final = object()
+"""The default of a ``payload`` argument, as ``None`` is a valid payload."""
 
 _NUL_ESCAPE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
-_ESCAPED_SURROGATE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u[dD][89a-fA-F]")
-
-_PAYLOAD: Final = "the payload"
-"""What error messages call the value by default."""
-EMPTY: Final = object()
-"""The default of the argument ``payload``: no payload was given."""
+_SURROGATE_ESCAPE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u[dD][89a-fA-F]")
+_STRING_OR_BRACKET: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|([\[\]{}])')
+_MAX_PROBLEMS: Final = 20
+_REDACTED_KEY: Final = "[…]"
+_INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
+"""The placeholders with which pydantic's messages quote a part of the input."""
 
 Serializer = Callable[[Any], str]
+Loader = Callable[[Any], Any]
+
+# json.dumps() with these options would create an encoder for each job.
+_dumps: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
+
+
+# Encoding
 
 
 def copy_payload(payload: Any) -> Any:
-    """Return a copy of *payload*, as ``jsonb`` would return it.
+    """Return a copy of *payload* as ``jsonb`` would return it, with models converted to JSON values.
 
-    Objects of dataclasses, and of classes of pydantic and msgspec, are converted to JSON values. Other objects, such as
-    a ``datetime``, are copied as they are, since the engine's serializer may support them: `encode_payload` checks when
-    the job is written.
+    Other objects, such as a ``datetime``, are copied unchanged, because the engine's serializer may support them.
+    `encode_payload` checks that when the job is inserted.
 
     Raises:
-        PayloadError: ``jsonb`` can't store the payload, whatever the serializer does.
+        PayloadError: ``jsonb`` cannot store the payload, whichever serializer is used.
     """
     try:
-        return json.loads(_encoded(payload))
-    except _ForeignType:
-        plain = _without_models(payload)
-        if plain is not payload:
-            return copy_payload(plain)
-        _refuse_what_no_serializer_mends(payload)
-        return _deep_copy(payload)
+        return json.loads(_encode(payload, None, "the payload"))
+    except TypeError:
+        leaves = list(_iter_leaves(payload, "the payload"))
+    if any(_is_model(type(leaf)) for leaf in leaves):
+        return copy_payload(_dump_models(payload, "the payload"))
+    for leaf in leaves:
+        if isinstance(leaf, str) or type(leaf) is float:  # a serializer may handle subclasses of float itself
+            encode_payload(leaf)
+    try:
+        return copy.deepcopy(payload)
+    except Exception as error:
+        raise PayloadError(f"the payload is not JSON and cannot be copied: {error}") from error
 
 
-def encode_payload(payload: Any, serializer: Serializer | None = None, what: str = _PAYLOAD) -> str:
-    """Return *payload* as JSON text that ``jsonb`` accepts.
+def encode_payload(payload: Any, serializer: Serializer | None = None, what: str = "the payload") -> str:
+    """Return *payload* as a JSON string that ``jsonb`` accepts.
 
     Args:
-        payload: Any JSON value.
-        serializer: The engine's ``json_serializer``; ``None`` means the standard library's.
-        what: What error messages call the value.
+        payload: Any JSON value, which may contain models.
+        serializer: The engine's ``json_serializer``; by default the standard library's.
+        what: The name of the value in error messages.
 
     Raises:
-        PayloadError: ``jsonb`` can't store it, or the serializer refuses it.
+        PayloadError: ``jsonb`` cannot store the value, or the serializer rejects it.
     """
     try:
-        return _encoded(payload, serializer, what)
-    except _ForeignType as error:
-        plain = _without_models(payload, what)
-        if plain is not payload:
-            return encode_payload(plain, serializer, what)
-        place = _place_of_foreign(payload, serializer or _dumps)
-        found = f"the value at {place!r}" if place else "it"
-        raise PayloadError(f"{error}: convert {found} first") from error.__cause__
+        return _encode(payload, serializer, what)
+    except TypeError as error:
+        if any(_is_model(type(leaf)) for leaf in _iter_leaves(payload, what)):
+            return encode_payload(_dump_models(payload, what), serializer, what)
+        path = ".".join(_find_unserializable(payload, serializer or _dumps))
+        culprit = f"the value at {path!r}" if path else "it"
+        raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
 
 
-def _place_of_foreign(payload: Any, serializer: Serializer) -> str:
-    """Return the keys, with dots between them, that lead to the first object which *serializer* can't encode."""
-    path: list[str] = []
-    while found := next(filter(lambda pair: _is_foreign(pair[1], serializer), _parts(payload)), None):
-        key, payload = found
-        path.append(str(key))
-    return ".".join(path)
+def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:
+    """Serialize and check *payload*. An unsupported type raises ``TypeError``, anything else `PayloadError`."""
+    try:
+        text = (serializer or _dumps)(payload)
+        if serializer:
+            _check_serializer_output(text)
+    except TypeError:
+        raise
+    except RecursionError as error:
+        raise _too_deep(what) from error
+    except Exception as error:
+        raise PayloadError(f"{what} is not JSON: {error}") from error
+    return _check_jsonb(text, what)
 
 
-def _parts(value: Any) -> Iterable[tuple[Any, Any]]:
+def _check_serializer_output(text: object) -> None:
+    if not isinstance(text, str):
+        raise ValueError(f"json_serializer must return a string, got {type(text).__name__}")  # noqa: TRY004
+    json.loads(text, parse_constant=_check_finite, parse_float=_check_finite)
+
+
+def _check_finite(number: str) -> None:
+    if not math.isfinite(float(number)):
+        raise ValueError("json_serializer returned a number that is not a finite double")
+
+
+def _check_jsonb(text: str, what: str) -> str:
+    if text.count("[") + text.count("{") > MAX_DEPTH:
+        depth = 0
+        for bracket in filter(None, _STRING_OR_BRACKET.findall(text)):
+            depth += 1 if bracket in "[{" else -1
+            if depth > MAX_DEPTH:
+                raise _too_deep(what)
+    if "\\u" in text:
+        if _NUL_ESCAPE.search(text):
+            raise PayloadError(rf"{what} contains a NUL character (\u0000), which jsonb cannot store")
+        if _SURROGATE_ESCAPE.search(text):
+            text = _dumps(json.loads(text))  # joins the valid pairs, so that only lone surrogates fail below
+    try:
+        size = len(text) if text.isascii() else len(text.encode())
+    except UnicodeEncodeError as error:
+        surrogate = text[error.start]
+        raise PayloadError(f"{what} contains a lone surrogate ({surrogate!a}), which jsonb cannot store") from None
+    if size > MAX_SIZE:
+        raise PayloadError(f"{what} must be at most {MAX_SIZE} bytes, got {size}")
+    return text
+
+
+def _too_deep(what: str) -> PayloadError:
+    return PayloadError(f"{what} is nested too deeply or contains itself: the limit is {MAX_DEPTH} levels")
+
+
+def _items(value: Any) -> Iterable[tuple[Any, Any]]:
     if isinstance(value, dict):
         return value.items()
     return enumerate(value if isinstance(value, list | tuple) else ())
 
 
-def _is_foreign(value: Any, serializer: Serializer) -> bool:
-    try:
-        serializer(value)
-    except TypeError:
-        return True
-    except Exception:  # noqa: BLE001 - another error, which is not the one that is being located
-        return False
-    return False
-
-
-def _without_models(payload: Any, what: str = _PAYLOAD) -> Any:
-    try:
-        return written(payload)
-    except RecursionError as error:
-        raise _too_deep(what) from error
-
-
-def _encoded(payload: Any, serializer: Serializer | None = None, what: str = _PAYLOAD) -> str:
-    try:
-        text = serializer(payload) if serializer else _dumps(payload)
-    except RecursionError as error:
-        raise _too_deep(what) from error
-    except TypeError as error:
-        raise _ForeignType(f"{what} is not JSON: {error}") from error
-    except ValueError as error:
-        raise PayloadError(f"{what} is not JSON: {error}") from error
-    except Exception as error:
-        raise PayloadError(f"the engine's json_serializer refused {what}: {error}") from error
-    if serializer:
-        _check_json(text, what)
-    return _accepted(text, what)
-
-
-def _deep_copy(payload: Any) -> Any:
-    try:
-        return copy.deepcopy(payload)
-    except Exception as error:
-        raise PayloadError(f"the payload is not JSON, and can't be copied: {error}") from error
-
-
-class _ForeignType(PayloadError):  # noqa: N818 - names what was found
-    """The payload has an object that the standard library can't encode. The engine's serializer may be able to."""
-
-
-#: Made once: ``json.dumps`` with these options would make one for each job.
-_dumps: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
-
-
-def _check_json(text: Any, what: str) -> None:
-    """Raise `PayloadError` if *text*, which the consumer's serializer has returned, is not JSON."""
-    if not isinstance(text, str):
-        raise PayloadError(f"the engine's json_serializer returned {type(text).__name__}, where SQLAlchemy takes text")
-    try:
-        json.loads(text, parse_constant=_refuse_constant, parse_float=_finite)
-    except RecursionError as error:
-        raise _too_deep(what) from error
-    except ValueError as error:
-        raise PayloadError(f"the engine's json_serializer didn't write JSON: {error}") from error
-
-
-def _refuse_constant(constant: str) -> None:
-    raise ValueError(f"{constant} is no JSON value")
-
-
-def _finite(number: str) -> float:
-    value = float(number)
-    if math.isinf(value):
-        raise ValueError(f"the number {number} is beyond a double's range")
-    return value
-
-
-def _accepted(text: str, what: str) -> str:
-    """Return *text*; raise `PayloadError` if ``jsonb`` can't store something in it."""
-    if text.count("[") + text.count("{") > MAX_DEPTH and _depth(text) > MAX_DEPTH:
-        raise _too_deep(what)
-    if "\\u" in text:
-        if _NUL_ESCAPE.search(text):
-            raise PayloadError(rf"{what} has a string with a NUL character (\u0000), which jsonb can't hold")
-        if _ESCAPED_SURROGATE.search(text):
-            text = _dumps(json.loads(text))
-    try:
-        size = len(text) if text.isascii() else len(text.encode())
-    except UnicodeEncodeError as error:
-        found = error.object[error.start : error.start + 1]
-        raise PayloadError(f"{what} has a string with a lone surrogate ({found!a}), which jsonb can't hold") from error
-    if size > MAX_SIZE:
-        raise PayloadError(f"{what} has {size} bytes: jsonb takes at most {MAX_SIZE}")
-    return text
-
-
-def _depth(text: str) -> int:
-    """Return the number of levels to which arrays and objects are nested in the JSON *text*."""
-    deepest = depth = 0
-    quoted = escaped = False
-    for character in text:
-        if quoted:
-            quoted = escaped or character != '"'
-            escaped = character == "\\" and not escaped
-        elif character == '"':
-            quoted = True
-        elif character in "[{":
-            depth += 1
-            deepest = max(deepest, depth)
-        elif character in "]}":
-            depth -= 1
-    return deepest
-
-
-def _too_deep(what: str = _PAYLOAD) -> PayloadError:
-    return PayloadError(f"{what} is nested too deeply or contains itself: at most {MAX_DEPTH} levels are taken")
-
-
-def _refuse_what_no_serializer_mends(payload: Any) -> None:
-    """Raise `PayloadError` for strings and numbers that ``jsonb`` can't store, in a payload that we can't encode
-    ourselves.
-    """
-    for leaf in _leaves(payload):
-        if isinstance(leaf, str) or type(leaf) is float:  # what derives from float, a serializer may write otherwise
-            encode_payload(leaf)
-
-
-def _leaves(payload: Any) -> Iterator[Any]:
-    stack: list[tuple[Any, int]] = [(payload, 0)]
+def _iter_leaves(payload: Any, what: str) -> Iterator[Any]:
+    """Yield the string keys of *payload*, and the values that are not containers."""
+    stack = [(payload, 0)]
     while stack:
         value, depth = stack.pop()
         if depth > MAX_DEPTH:
-            raise _too_deep()
-        if isinstance(value, dict):
-            stack.extend((item, depth + 1) for pair in value.items() for item in pair)
-        elif isinstance(value, list | tuple):
-            stack.extend((item, depth + 1) for item in value)
-        else:
+            raise _too_deep(what)
+        if not isinstance(value, dict | list | tuple):
             yield value
+        for key, item in _items(value):
+            stack.append((item, depth + 1))
+            if isinstance(key, str):
+                yield key
+
+
+def _find_unserializable(value: Any, serializer: Serializer) -> list[str]:
+    """Return the path to the first item that *serializer* rejects."""
+    for key, item in _items(value):
+        try:
+            serializer(item)
+        except Exception:  # noqa: BLE001 - the serializer is application code
+            return [str(key), *_find_unserializable(item, serializer)]
+    return []
+
+
+# Recognizing models
+
+
+def is_payload_type(annotation: Any) -> bool:
+    """Return whether *annotation* is a model or a union of models, optionally with ``None``."""
+    classes = _union_classes(annotation)
+    return bool(classes) and all(map(_is_model, classes))
+
+
+def _union_classes(annotation: Any) -> list[Any]:
+    """Return the classes other than ``None`` that *annotation* allows, looking through ``Annotated`` and aliases."""
+    origin = get_origin(annotation) or annotation
+    if origin in (Union, UnionType):
+        return [cls for member in get_args(annotation) for cls in _union_classes(member)]
+    if origin is Annotated:
+        return _union_classes(annotation.__origin__)
+    if isinstance(origin, NewType):
+        return _union_classes(origin.__supertype__)
+    if type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions
+        return _union_classes(origin.__value__)
+    return [] if origin is NoneType else [origin]
+
+
+def _is_model(cls: Any) -> bool:
+    # typing.is_typeddict() does not recognize the TypedDict of typing_extensions.
+    return is_dataclass(cls) or hasattr(cls, "__required_keys__") or _is_pydantic(cls) or _is_struct(cls)
+
+
+def _is_pydantic(cls: Any) -> bool:
+    return hasattr(cls, "__pydantic_validator__")
+
+
+def _is_struct(cls: Any) -> bool:
+    return hasattr(cls, "__struct_fields__")
+
+
+def _is_sqlmodel_table(cls: Any) -> bool:
+    """Such a model skips validation, and serializes as empty once a commit has expired it."""
+    return _is_pydantic(cls) and hasattr(cls, "__mapper__")
+
+
+# Converting models to JSON
+
+
+def _dump_models(payload: Any, what: str) -> Any:
+    try:
+        return _dump(payload)
+    except RecursionError:
+        raise _too_deep(what) from None
+
+
+def _dump(value: Any) -> Any:
+    cls: Any = type(value)
+    if isinstance(value, dict):
+        return {key: _dump(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_dump(item) for item in value]
+    if not _is_model(cls):
+        return value
+    if _is_sqlmodel_table(cls):
+        raise PayloadError(f"{cls.__name__} is a table model: enqueue its primary key instead")
+    if is_dataclass(value) and not _is_pydantic(cls):
+        value = {field.name: _dump(getattr(value, field.name)) for field in fields(value) if field.init}
+    try:
+        if _is_struct(cls):
+            return sys.modules["msgspec"].to_builtins(value, str_keys=True)
+        return _any_adapter().dump_python(value, mode="json", by_alias=True, round_trip=True, warnings=False)
+    except (TypeError, ValueError) as error:
+        reason = type(error).__name__  # its message, like pydantic's warnings, may quote a value
+    raise PayloadError(f"{cls.__name__} cannot be converted to JSON: {reason}")
+
+
+@cache
+def _any_adapter() -> Any:
+    import pydantic
+
+    # NaN is kept so that it is rejected; by default it would silently become null.
+    return pydantic.TypeAdapter(Any, config={"ser_json_inf_nan": "constants"})
+
+
+# Converting JSON to models
+
+
+def make_loader(annotation: Any) -> Loader:
+    """Return a function that converts a JSON value to *annotation*, or raises `InvalidPayload`.
+
+    Raises:
+        TypeError: The annotation is unsupported, or refers to an undefined name.
+    """
+    classes = _union_classes(annotation)
+    if table := next(filter(_is_sqlmodel_table, classes), None):
+        raise TypeError(f"{table.__name__} is a table model: enqueue its primary key and load the row in the handler")
+    try:
+        return _msgspec_loader(annotation) if all(map(_is_struct, classes)) else _pydantic_loader(annotation)
+    except Exception as error:
+        # Only the first sentence: pydantic goes on to recommend settings that do not help with JSON.
+        reason = re.split(r"\.\s|\n", str(error))[0]
+        raise TypeError(f"unsupported payload type: {reason}") from error
+
+
+def _pydantic_loader(annotation: Any) -> Loader:
+    import pydantic
+
+    # TypeAdapter accepts no config for a dataclass or TypedDict, but they inherit that of an enclosing list.
+    # pydantic's own models keep their config.
+    adapter = pydantic.TypeAdapter(list[annotation], config={"strict": True})
+    if not getattr(adapter, "pydantic_complete", True):
+        adapter.rebuild()  # raises for the undefined name, which pydantic 2.10+ would report only on first use
+    declared = frozenset(_iter_declared_names(adapter.core_schema))
+
+    def validate(values: list[Any]) -> list[Any]:
+        try:
+            text = json.dumps(values)
+        except TypeError:  # the engine's json_deserializer has produced other types
+            return adapter.validate_python(values, strict=False)
+        return adapter.validate_json(text)  # strict mode accepts a string for a date only in JSON
+
+    def load(value: Any) -> Any:
+        try:
+            return validate([value])[0]
+        except RecursionError:
+            problems = ["payload: nested too deeply"]
+        except pydantic.ValidationError as error:
+            problems = [_format_error(details, declared) for details in error.errors()[:_MAX_PROBLEMS]]
+            if omitted := error.error_count() - len(problems):
+                problems.append(f"and {omitted} more")
+        raise InvalidPayload(*problems)  # outside the except block, so that the original is not chained
+
+    return load
+
+
+def _iter_declared_names(schema: Any) -> Iterator[str]:
+    """Yield the strings in a pydantic schema, which include all field names, aliases, class names and union tags."""
+    for leaf in _iter_leaves(schema, "the payload type"):
+        if isinstance(leaf, str | type):
+            yield leaf if isinstance(leaf, str) else leaf.__name__
+
+
+def _format_error(error: Mapping[str, Any], declared: frozenset[str]) -> str:
+    """Format a pydantic error as ``path: message``. A key that the model does not declare is data, and is redacted."""
+    path = ""
+    for step in error["loc"][1:]:
+        if isinstance(step, int):
+            path += f"[{step}]"
+        elif step == "[key]":
+            path += step
+        else:
+            path += f".{step}" if step in declared else _REDACTED_KEY
+
+    message, context = error["msg"], error.get("ctx", {})
+    if error["type"] == "union_tag_invalid":
+        message = f"Input tag should be one of {context['expected_tags']}"
+    elif error["type"] not in ("value_error", "assertion_error") and not _INPUT_CONTEXT.isdisjoint(context):
+        message = re.split("[,:]", message)[0]
+    return f"{path.removeprefix('.') or 'payload'}: {message}"
+
+
+def _msgspec_loader(annotation: Any) -> Loader:
+    msgspec = sys.modules["msgspec"]
+    msgspec.json.Decoder(annotation)  # raises if the type is unsupported
+
+    def load(value: Any) -> Any:
+        try:
+            return msgspec.convert(value, annotation, str_keys=True)
+        except msgspec.ValidationError as error:
+            problem = _format_msgspec_error(str(error))
+        raise InvalidPayload(problem)
+
+    return load
+
+
+def _format_msgspec_error(text: str) -> str:
+    """Reformat a message such as "Expected `int`, got `str` - at `$.items[0].price`" as ``path: message``."""
+    path = ""
+    if match := re.fullmatch(r"(.*) - at (`key` in )?`\$\.?(.*)`", text, re.DOTALL):
+        text, path = match[1], match[3].replace("[...]", _REDACTED_KEY) + ("[key]" if match[2] else "")
+    quoting_input = re.match("Invalid (enum )?value|Object contains unknown field", text)
+    return f"{path or 'payload'}: {quoting_input[0] if quoting_input else text}"

@@ -1,7 +1,6 @@
-"""All private names of SQLAlchemy, alembic and Python that we use, since there is no public way.
+"""The private names of SQLAlchemy, alembic and Python that we use for lack of a public API.
 
-No other module uses such names. A test checks that they exist in the installed versions, so that a release which
-renames one is noticed here.
+No other module uses such names. Tests check that they exist in the installed versions.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ INSTANCE_STATE: Final = "_sa_instance_state"
 """The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
 
 DRIVER_CONNECTION: Final = "_connection"
-"""The attribute of an async dialect's DBAPI connection that has the driver's connection."""
+"""The attribute of an async dialect's DBAPI adapter that holds the driver's connection."""
 
 OBJECT_FILTERS: Final = "_object_filters"
 """The attribute of alembic's `AutogenContext` with the filters that exclude objects from a comparison."""
 
 
 def is_flushing(session: Session) -> bool:
-    """Return whether a flush of *session* is running. Then another flush can't be started."""
-    return session._flushing  # noqa: SLF001 - see above
+    """Return whether *session* is flushing, in which case it cannot start another flush."""
+    return session._flushing  # noqa: SLF001
 
 
 def add_quietly(session: Session, instance: object) -> None:
@@ -44,5 +43,5 @@ def json_deserializer(dialect: Dialect) -> Callable[[Any], Any] | None:
 
 
 def run_exit_functions() -> None:
-    """Call the functions that are registered with `atexit`, as Python does at its end."""
-    atexit._run_exitfuncs()  # noqa: SLF001 - see above
+    """Call the functions registered with `atexit`, as the interpreter does on exit."""
+    atexit._run_exitfuncs()  # noqa: SLF001

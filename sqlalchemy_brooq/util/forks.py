@@ -1,7 +1,7 @@
-"""Handles forks: a forked child process has the queues of its parent, but not the threads of their workers.
+"""Fork safety. A forked child inherits its parent's queues and connections, but not the worker threads.
 
-Two processes on the same connection would read each other's answers. So the child drops its parent's worker, detaches
-from the worker's connections, and lets engines make new ones. A child that a handler has forked ends with the handler.
+Two processes that share a connection would read each other's responses, so the child discards the parent's worker and
+detaches from its connections. A child that is forked by a handler exits when the handler returns.
 """
 
 from __future__ import annotations
@@ -15,77 +15,31 @@ from collections.abc import Callable
 from typing import Any, Final, NoReturn
 from weakref import WeakMethod
 
-# Makes the locks that a module shares between all threads.
-
-
-def fork_safe_lock() -> threading.Lock:
-    """Return a lock that is free in every forked child process, whichever thread has used it at the fork.
-
-    A fork waits until the lock is free, so it must be held only for moments, and never by the thread that forks. It is
-    kept for as long as the process runs: for locks of modules, not of objects.
-    """
-    lock = threading.Lock()
-    os.register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
-    return lock
-
-
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-"""The signals that ask a process to stop."""
 
-_kept: Final[list[object]] = []
-"""Objects of the parent that must not be deleted here: SQLAlchemy would then roll back the parent's transactions."""
-_told: Final[set[WeakMethod[Callable[[], None]]]] = set()
-
-
-def register_after_fork(method: Callable[[], None]) -> None:
-    """Call *method* first in each forked child process, if its object still exists. Only a weak reference is kept."""
-    _told.add(WeakMethod(method, _told.discard))
-
-
-_before: Final = threading.local()
-"""The signals that the forking thread had blocked."""
-
-
-def _hold_signals() -> None:
-    """Let a signal wait that the child gets before `register_after_fork` has restored its signal handlers."""
-    _before.blocked = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-
-
-def _release_signals() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _before.blocked)
-
-
-def _in_child() -> None:
-    for reference in list(_told):
-        if (method := reference()) is not None:
-            method()
-    _release_signals()
-
-
-os.register_at_fork(before=_hold_signals, after_in_parent=_release_signals, after_in_child=_in_child)
+_inherited: Final[list[object]] = []
+_after_fork_callbacks: Final[set[WeakMethod[Callable[[], None]]]] = set()
+_forking_thread: Final = threading.local()
 
 
 class ExitIfForked:
-    """A context manager for the consumer's code: a child process that is forked in the block ends at the end of the
-    block.
+    """A context manager for application code: a child process forked inside the block exits at its end.
 
-    Otherwise the child would go on with the worker's code, and run the jobs that wait in its parent a second time.
+    Otherwise the child would return into the worker and run its parent's prefetched jobs a second time.
     """
 
-    __slots__ = ("_process",)
+    __slots__ = ("_pid",)
 
     def __enter__(self) -> None:
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
-    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        if os.getpid() != self._process:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if os.getpid() != self._pid:
             exit_process(error)
 
 
 def exit_process(error: BaseException | None) -> NoReturn:
-    """End this process with the exit code and the output of a program that ends with *error*, whatever its threads
-    do.
-    """
+    """Exit without waiting for threads, with the exit code and output that Python gives an uncaught *error*."""
     code = 1
     try:
         if error is None:
@@ -95,25 +49,57 @@ def exit_process(error: BaseException | None) -> NoReturn:
         elif error.code is None or isinstance(error.code, int):
             code = (error.code or 0) & 0xFF
         else:
-            print(error.code, file=sys.stderr)  # noqa: T201 - as Python does
+            print(error.code, file=sys.stderr)  # noqa: T201
         sys.stdout.flush()
         sys.stderr.flush()
     finally:
-        os._exit(code)  # without the functions of `atexit`: in a child, they are the parent's
+        os._exit(code)  # skips the atexit functions, which in a child belong to the parent
 
 
-def keep_alive(parents: object) -> None:
-    """Keep *parents*, an object of the parent process, until this process ends."""
-    _kept.append(parents)
+def fork_safe_lock() -> threading.Lock:
+    """Return a lock that is always unlocked in a forked child.
+
+    A fork waits for the lock, so hold it only briefly and never while forking. It is never garbage collected, so use it
+    only at module level.
+    """
+    lock = threading.Lock()
+    os.register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
+    return lock
+
+
+def register_after_fork(method: Callable[[], None]) -> None:
+    """Call the bound *method* in each forked child. Only a weak reference is kept."""
+    _after_fork_callbacks.add(WeakMethod(method, _after_fork_callbacks.discard))
+
+
+def keep_alive(inherited: object) -> None:
+    """Protect an inherited object from garbage collection, which would roll back the parent's transactions."""
+    _inherited.append(inherited)
 
 
 def detach_socket(driver_connection: Any) -> None:
-    """Detach this process from a connection of its parent, which the parent goes on using.
-
-    The file descriptor is replaced by one of ``/dev/null``, so that nothing written here reaches the server.
-    """
-    nowhere = os.open(os.devnull, os.O_RDWR)
+    """Point an inherited connection's file descriptor at ``/dev/null``, so that only the parent can use it."""
+    devnull = os.open(os.devnull, os.O_RDWR)
     try:
-        os.dup2(nowhere, driver_connection.fileno(), inheritable=False)
+        os.dup2(devnull, driver_connection.fileno(), inheritable=False)
     finally:
-        os.close(nowhere)
+        os.close(devnull)
+
+
+def _block_signals() -> None:
+    """Defer stop signals until the after-fork callbacks have restored the child's signal handlers."""
+    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+
+def _restore_signals() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
+
+
+def _after_fork_in_child() -> None:
+    for reference in list(_after_fork_callbacks):
+        if (method := reference()) is not None:
+            method()
+    _restore_signals()
+
+
+os.register_at_fork(before=_block_signals, after_in_parent=_restore_signals, after_in_child=_after_fork_in_child)

@@ -1,6 +1,6 @@
-"""The engine's logger. It never raises, even if a log handler or filter of the program does.
+"""The worker's logger, which never raises, even if one of the application's log handlers or filters does.
 
-Otherwise an error while logging could lose a job that was just claimed, or an outcome that was just written.
+Otherwise a logging error could lose a job that was just claimed, or an outcome that was just written.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
             return
         try:
             self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
-        except Exception:  # noqa: BLE001 - the program's, and no reason to drop a job
+        except Exception:  # noqa: BLE001 - application code
             if logging.raiseExceptions:
-                with contextlib.suppress(Exception):  # what was raised may not let itself be printed either
+                with contextlib.suppress(Exception):  # stderr may be what is broken
                     traceback.print_exc()
 
 

@@ -1,4 +1,4 @@
-"""Makes the ids of jobs: UUIDs that increase with time."""
+"""Time-ordered UUIDs for job ids."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _VERSION: Final = 0x7 << 76
 _VARIANT: Final = 0b10 << 62
 _TAIL_BITS: Final = 74
 _TAIL_MASK: Final = (1 << _TAIL_BITS) - 1
-_HIGH: Final = (1 << 12) - 1
-_LOW: Final = (1 << 62) - 1
+_RAND_A_MASK: Final = (1 << 12) - 1
+_RAND_B_MASK: Final = (1 << 62) - 1
 
 
-class IdSource:
-    """Makes UUIDs of version 7 (RFC 9562), each greater than the one before, even if the clock is set back.
+class UUID7Generator:
+    """Generates version 7 UUIDs (RFC 9562), each greater than the one before, even if the clock is set back.
 
     Ids of the same millisecond differ by a random step in their 74 random bits (method 2 in section 6.2 of the RFC).
     """
@@ -35,7 +35,7 @@ class IdSource:
         with self._lock:
             if now > self._millisecond:
                 self._millisecond = now
-                # The top bit stays free, so that counting up has room.
+                # Clear the top bit to leave room for increments.
                 self._tail = int.from_bytes(os.urandom(10)) & (_TAIL_MASK >> 1)
             else:
                 self._tail += 1 + int.from_bytes(os.urandom(4))
@@ -43,12 +43,14 @@ class IdSource:
                     self._millisecond += 1
                     self._tail &= _TAIL_MASK >> 1
             millisecond, tail = self._millisecond, self._tail
-        return UUID(int=millisecond << 80 | _VERSION | (tail >> 62 & _HIGH) << 64 | _VARIANT | tail & _LOW)
+        return UUID(
+            int=millisecond << 80 | _VERSION | (tail >> 62 & _RAND_A_MASK) << 64 | _VARIANT | tail & _RAND_B_MASK
+        )
 
     def renew_lock(self) -> None:
         """Replace the lock in a forked child process, since another thread may have held it at the fork."""
         self._lock = threading.Lock()
 
 
-new_id = IdSource()
+new_id = UUID7Generator()
 os.register_at_fork(after_in_child=new_id.renew_lock)

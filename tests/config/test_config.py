@@ -1,4 +1,4 @@
-"""`Config` in code: its defaults, those that derive from another setting, and its copies."""
+"""`Config`: defaults, derived defaults and copies."""
 
 from __future__ import annotations
 
@@ -6,39 +6,39 @@ import copy
 import dataclasses
 import pickle
 from datetime import timedelta
-from typing import assert_type
+from typing import Any, assert_type
 
 import pytest
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.errors import ConfigError
-from tests.support.invalid_settings import SECOND, config
+from tests.support.invalid_settings import SECOND
 
-TOKEN = "s3cr3t-t0k3n"  # noqa: S105 - a secret to look for
-
-
-# -- what it holds
+TOKEN = "s3cr3t-t0k3n"  # noqa: S105
 
 
-def test_a_config_of_nothing_holds_the_defaults() -> None:
-    plain = Config()
-
-    assert (plain.workers, plain.max_attempts, plain.max_requeues, plain.api_token) == (2, 5, None, None)
-    assert (plain.lease, plain.reaper_period, plain.watchdog_grace) == (120 * SECOND, 30 * SECOND, 120 * SECOND)
-    assert plain.retention_ttl_dead == plain.retention_ttl == timedelta(days=30)
-    assert plain.retention_period == timedelta(hours=1)
+# -- values
 
 
-def test_durations_are_given_as_text_or_timedelta_and_read_as_timedelta() -> None:
-    given_both_ways = Config(lease="30s", shutdown_grace=timedelta(seconds=3), retention_ttl=0)
+def test_defaults() -> None:
+    config = Config()
 
-    assert_type(given_both_ways.lease, timedelta)
-    assert given_both_ways.lease == 30 * SECOND
-    assert given_both_ways.shutdown_grace == 3 * SECOND
-    assert given_both_ways.retention_ttl == timedelta(0)
+    assert (config.workers, config.max_attempts, config.max_requeues, config.api_token) == (2, 5, None, None)
+    assert (config.lease, config.reaper_period, config.watchdog_grace) == (120 * SECOND, 30 * SECOND, 120 * SECOND)
+    assert config.retention_ttl_dead == config.retention_ttl == timedelta(days=30)
+    assert config.retention_period == timedelta(hours=1)
 
 
-def test_a_setting_can_not_be_assigned() -> None:
+def test_durations_are_stored_as_timedelta() -> None:
+    config = Config(lease="30s", shutdown_grace=timedelta(seconds=3), retention_ttl=0)
+
+    assert_type(config.lease, timedelta)
+    assert config.lease == 30 * SECOND
+    assert config.shutdown_grace == 3 * SECOND
+    assert config.retention_ttl == timedelta(0)
+
+
+def test_config_is_frozen() -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         Config().workers = 3  # type: ignore[misc]
 
@@ -53,11 +53,11 @@ def test_a_setting_can_not_be_assigned() -> None:
         ("off", None),
     ],
 )
-def test_a_loopback_address_is_listened_on(address: str, listen: tuple[str, int] | None) -> None:
+def test_listen_returns_host_and_port(address: str, listen: tuple[str, int] | None) -> None:
     assert Config(listen_address=address).listen == listen
 
 
-def test_the_token_is_not_shown() -> None:
+def test_repr_masks_token() -> None:
     shown = repr(Config(api_token=TOKEN, lease="90s", workers=3))
 
     assert TOKEN not in shown
@@ -66,18 +66,18 @@ def test_the_token_is_not_shown() -> None:
     assert shown.endswith("allow_public=False, api_token='***')")
 
 
-def test_an_empty_token_is_none() -> None:
+def test_empty_token_is_none() -> None:
     assert Config(api_token="").api_token is None
 
 
-def test_equal_settings_are_equal_and_hash_alike() -> None:
+def test_equality_and_hash() -> None:
     assert {Config(lease="60s"), Config(lease="1m"), Config(lease="1m", reaper_period="15s")} == {Config(lease="1m")}
 
 
 # -- derived defaults
 
 
-def test_the_reaper_goes_by_the_lease() -> None:
+def test_reaper_period_derives_from_lease() -> None:
     assert Config(lease="30s").reaper_period == timedelta(seconds=7.5)
     assert Config(lease="4s").reaper_period == timedelta(seconds=5)
 
@@ -96,22 +96,22 @@ def test_the_reaper_goes_by_the_lease() -> None:
         ({"retention_period": "3s"}, 3 * SECOND),
     ],
 )
-def test_retention_goes_by_the_shortest_ttl_in_force(settings: dict[str, object], period: timedelta) -> None:
-    assert config(**settings).retention_period == period
+def test_retention_period_derives_from_shortest_ttl(settings: dict[str, Any], period: timedelta) -> None:
+    assert Config(**settings).retention_period == period
 
 
-def test_a_state_may_have_a_ttl_of_its_own() -> None:
-    own = Config(retention_ttl="1d", retention_ttl_done="0", retention_ttl_dead="90d")
+def test_ttl_per_state() -> None:
+    config = Config(retention_ttl="1d", retention_ttl_done="0", retention_ttl_dead="90d")
 
-    assert own.retention_ttl_done == timedelta(0)
-    assert own.retention_ttl_dead == timedelta(days=90)
-    assert own.retention_ttl_canceled == timedelta(days=1)
+    assert config.retention_ttl_done == timedelta(0)
+    assert config.retention_ttl_dead == timedelta(days=90)
+    assert config.retention_ttl_canceled == timedelta(days=1)
 
 
 # -- copies
 
 
-def test_replace_keeps_what_it_is_not_told_to_change() -> None:
+def test_replace_keeps_other_settings() -> None:
     before = Config(lease="30s", api_token=TOKEN, retention_ttl_done="1d")
 
     after = dataclasses.replace(before, workers=3)
@@ -119,7 +119,7 @@ def test_replace_keeps_what_it_is_not_told_to_change() -> None:
     assert after == Config(workers=3, lease="30s", api_token=TOKEN, retention_ttl_done="1d")
 
 
-def test_replace_derives_anew_what_was_never_given() -> None:
+def test_replace_recomputes_derived_defaults() -> None:
     after = dataclasses.replace(
         dataclasses.replace(Config(watchdog_grace="9s"), workers=3),
         lease=timedelta(minutes=1),
@@ -130,7 +130,7 @@ def test_replace_derives_anew_what_was_never_given() -> None:
     assert after.reaper_period == timedelta(seconds=15)
 
 
-def test_replace_can_pin_a_value_that_was_derived() -> None:
+def test_replace_can_pin_derived_value() -> None:
     before = Config(lease="2m")
 
     after = dataclasses.replace(before, lease=timedelta(hours=1), watchdog_grace=before.watchdog_grace)
@@ -140,18 +140,18 @@ def test_replace_can_pin_a_value_that_was_derived() -> None:
     assert later.reaper_period == timedelta(seconds=45)
 
 
-def test_replace_can_let_a_pinned_value_go() -> None:
+def test_replace_can_restore_derived_default() -> None:
     after = dataclasses.replace(Config(lease="1m", retention_period="9s"), retention_period=timedelta(0))
 
     assert after == Config(lease="1m")
 
 
 def test_replace_validates() -> None:
-    with pytest.raises(ConfigError, match="workers: 0 is refused"):
+    with pytest.raises(ConfigError, match="workers: must be at least 1, got 0"):
         dataclasses.replace(Config(), workers=0)
 
 
-def test_a_copy_still_knows_what_was_derived() -> None:
-    for twin in (copy.deepcopy(Config(lease="1m")), pickle.loads(pickle.dumps(Config(lease="1m")))):  # noqa: S301 - our own
-        assert twin == Config(lease="1m")
-        assert dataclasses.replace(twin, lease=timedelta(minutes=4)).reaper_period == timedelta(minutes=1)
+def test_copy_and_pickle_keep_derived_defaults() -> None:
+    for clone in (copy.deepcopy(Config(lease="1m")), pickle.loads(pickle.dumps(Config(lease="1m")))):  # noqa: S301 - our config
+        assert clone == Config(lease="1m")
+        assert dataclasses.replace(clone, lease=timedelta(minutes=4)).reaper_period == timedelta(minutes=1)

@@ -1,4 +1,4 @@
-"""`HandlerOptions`: what a handler sets for itself, and how that goes with the queue's settings."""
+"""`HandlerOptions`, and how they combine with the queue's settings."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from sqlalchemy_brooq.config import OPTIONS, SETTINGS, Config, HandlerKeywords, HandlerOptions, ResolvedOptions
 from sqlalchemy_brooq.errors import ConfigError
-from tests.support.invalid_settings import BAD, SECOND, config, problems_of
+from tests.support.invalid_settings import INVALID_VALUES, SECOND, config_problems
 
 
 def options(**settings: object) -> HandlerOptions:
     return HandlerOptions(**cast("HandlerKeywords", settings))
 
 
-def test_options_of_nothing_are_those_of_the_queue() -> None:
+def test_options_default_to_queue_settings() -> None:
     queue = Config(max_attempts=9, attempt_timeout="3s", max_requeues=4)
 
     assert HandlerOptions().resolve(queue) == ResolvedOptions(
@@ -35,7 +35,7 @@ def test_options_of_nothing_are_those_of_the_queue() -> None:
     )
 
 
-def test_options_go_before_the_settings_of_the_queue() -> None:
+def test_options_override_queue_settings() -> None:
     own = HandlerOptions(
         max_attempts=1, backoff_max="2m", max_requeues=8, transactional=True, keep_result=True, interrupt="raise"
     )
@@ -47,28 +47,28 @@ def test_options_go_before_the_settings_of_the_queue() -> None:
     assert (resolved.transactional, resolved.keep_result, resolved.interrupt) == (True, True, "raise")
 
 
-def test_all_bad_options_are_reported_at_once() -> None:
-    with pytest.raises(ConfigError) as refusal:
+def test_all_invalid_options_are_reported() -> None:
+    with pytest.raises(ConfigError) as excinfo:
         options(lease="1s", max_attempt=3, max_attempts=True, attempt_timeout=5, keep_result=1, interrupt="kill")
 
-    assert [problem.partition(" it")[0] for problem in refusal.value.problems] == [
+    assert [problem.partition(": use")[0] for problem in excinfo.value.problems] == [
         "lease: unknown option",
         "max_attempt: unknown option, did you mean max_attempts?",
-        "max_attempts: True is not an int: write a whole number, such as 4",
-        "attempt_timeout: 5 has no unit: write",
-        "keep_result: 1 is neither True nor False",
-        "interrupt: 'kill' is refused:",
+        "keep_result: must be True or False, got 1",
+        "interrupt: must be 'cooperative' or 'raise', got 'kill'",
+        "max_attempts: must be an integer, got True",
+        "attempt_timeout: 5 has no unit",
     ]
 
 
 @given(st.sampled_from([name for name in OPTIONS if name in SETTINGS]), st.data())
-def test_an_option_is_refused_in_the_words_of_its_setting(name: str, data: st.DataObject) -> None:
-    value = data.draw(st.sampled_from(BAD[name]))
+def test_option_is_validated_like_its_setting(name: str, data: st.DataObject) -> None:
+    value = data.draw(st.sampled_from(INVALID_VALUES[name]))
 
-    with pytest.raises(ConfigError) as refusal:
+    with pytest.raises(ConfigError) as excinfo:
         options(**{name: value})
 
-    assert refusal.value.problems == problems_of(**{name: value})
+    assert excinfo.value.problems == config_problems(**{name: value})
 
 
 @pytest.mark.parametrize(
@@ -77,31 +77,29 @@ def test_an_option_is_refused_in_the_words_of_its_setting(name: str, data: st.Da
         (
             {"attempt_timeout": "10m"},
             {},
-            "attempt_timeout: 10m is longer than max_execution_timeout, 5m (the queue's)",
+            "attempt_timeout: 10m must not exceed max_execution_timeout, which is 5m (queue setting)",
         ),
         (
             {"max_execution_timeout": "2s"},
             {"attempt_timeout": "3s"},
-            "attempt_timeout: 3s (the queue's) is longer than max_execution_timeout, 2s",
+            "attempt_timeout: 3s (queue setting) must not exceed max_execution_timeout, which is 2s",
         ),
-        ({"backoff_base": "2m"}, {}, "backoff_base: 2m is longer than backoff_max, 1m (the queue's)"),
+        ({"backoff_base": "2m"}, {}, "backoff_base: 2m must not exceed backoff_max, which is 1m (queue setting)"),
     ],
 )
-def test_an_option_that_contradicts_the_queue_is_refused_and_says_whose_value_is_whose(
-    own: dict[str, Any], queue: dict[str, Any], problem: str
-) -> None:
-    with pytest.raises(ConfigError) as refusal:
-        options(**own).resolve(config(**queue))
+def test_conflict_with_queue_setting(own: dict[str, Any], queue: dict[str, Any], problem: str) -> None:
+    with pytest.raises(ConfigError) as excinfo:
+        options(**own).resolve(Config(**queue))
 
-    assert refusal.value.problems == (f"{problem}: lower the one or raise the other",)
+    assert excinfo.value.problems == (problem,)
 
 
-def test_options_that_contradict_each_other_are_refused_at_once() -> None:
-    with pytest.raises(ConfigError, match="attempt_timeout: 3s is longer than max_execution_timeout, 2s:"):
+def test_conflict_between_options() -> None:
+    with pytest.raises(ConfigError, match="attempt_timeout: 3s must not exceed max_execution_timeout, which is 2s"):
         HandlerOptions(attempt_timeout="3s", max_execution_timeout="2s")
 
 
-def test_options_can_be_replaced_and_not_assigned() -> None:
+def test_options_are_frozen_and_replaceable() -> None:
     own = HandlerOptions(attempt_timeout="3s")
 
     assert dataclasses.replace(own, max_attempts=2) == HandlerOptions(attempt_timeout="3s", max_attempts=2)

@@ -1,13 +1,14 @@
-"""Which functions a queue takes as handlers, and when."""
+"""Registration of handlers."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, TypedDict
+from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine
 from sqlalchemy.ext.asyncio import create_async_engine
+from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from tests.support.queues import MakeQueue
@@ -20,18 +21,18 @@ class Address(TypedDict):
 def takes_address(claim: brooq.Claim, address: Address) -> None: ...
 
 
-def test_handlers_are_registered_once_and_before_start(engine: Engine, make_queue: MakeQueue) -> None:
+def test_topic_is_registered_once_and_before_start(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", takes_address)
 
-    with pytest.raises(brooq.RegistrationError, match="'t' has a handler already: <function takes_address at"):
+    with pytest.raises(brooq.RegistrationError, match="'t' already has a handler: <function takes_address at"):
         queue.register("t", takes_address)
     queue.start()
     with pytest.raises(brooq.RegistrationError, match="before start"):
         queue.register("u", lambda claim: None)
 
 
-def test_a_decorator_without_its_topic_is_refused(engine: Engine) -> None:
+def test_decorator_requires_topic(engine: Engine) -> None:
     queue: Any = brooq.Queue(engine)
 
     def send(claim: brooq.Claim) -> None: ...
@@ -45,16 +46,14 @@ def test_a_decorator_without_its_topic_is_refused(engine: Engine) -> None:
 @pytest.mark.parametrize(
     "function",
     [None, "text", lambda: None, lambda claim, session: None],
-    ids=["None", "text", "takes nothing", "takes two"],
+    ids=["None", "string", "no parameters", "two parameters"],
 )
-def test_a_function_that_can_not_take_a_claim_is_refused(
-    engine: Engine, make_queue: MakeQueue, function: object
-) -> None:
-    with pytest.raises(brooq.RegistrationError, match="'t' refused"):
+def test_handler_must_accept_claim(engine: Engine, make_queue: MakeQueue, function: object) -> None:
+    with pytest.raises(brooq.RegistrationError, match="invalid handler for 't'"):
         make_queue(engine).register("t", function)  # type: ignore[arg-type]
 
 
-def test_a_function_that_yields_is_refused(engine: Engine, make_queue: MakeQueue) -> None:
+def test_generator_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
     def generator(claim: brooq.Claim) -> Iterator[None]:
         yield
 
@@ -66,13 +65,13 @@ def test_a_function_that_yields_is_refused(engine: Engine, make_queue: MakeQueue
             make_queue(engine).register("t", function)
 
 
-def test_a_transactional_handler_must_fit_its_engine(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
+def test_transactional_handler_must_match_engine(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
     async def coroutine(claim: brooq.Claim, session: object) -> None: ...
 
-    def plain(claim: brooq.Claim, session: object) -> None: ...
+    def sync_handler(claim: brooq.Claim, session: object) -> None: ...
 
     transactional = brooq.HandlerOptions(transactional=True)
     with pytest.raises(brooq.RegistrationError, match="needs a queue with an AsyncEngine"):
         make_queue(engine).register("t", coroutine, transactional)
     with pytest.raises(brooq.RegistrationError, match="needs a queue with an Engine"):
-        make_queue(create_async_engine(database_url)).register("t", plain, transactional)
+        make_queue(create_async_engine(database_url)).register("t", sync_handler, transactional)

@@ -1,4 +1,4 @@
-"""Which signatures make a handler: what type checkers accept is registered, and the rest refused with a reason."""
+"""Handler signatures: registration accepts and rejects the same functions as the type checkers."""
 
 from __future__ import annotations
 
@@ -13,96 +13,94 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import HandlerOptions, RegistrationError
 from tests.support.queues import MakeQueue
-from tests.typing import accepted, refused
+from tests.typing import accepted, rejected
 
 if TYPE_CHECKING:
-    from tests.typing.accepted import Order as Elsewhere
+    from tests.typing.accepted import Order as Unresolved
 
 
-def test_what_type_checkers_accept_is_registered() -> None:
+def test_valid_signatures_are_registered() -> None:
     accepted.other_callables(accepted.queue)
 
-    assert {"plain", "dataclass", "union", "transactional.typed", "method"} <= accepted.queue.topics
+    assert {"untyped", "dataclass", "union", "transactional.typed", "method"} <= accepted.queue.topics
     assert len(accepted.async_queue.topics) == 5
     assert len(accepted.jobs()) == 5
 
 
-WRONG: dict[Callable[..., Any], tuple[bool, str]] = {
-    refused.nothing_asked_for: (False, "it is called with the claim: too many positional arguments"),
-    refused.three_things: (False, "called with the claim and its payload: missing a required argument: 'more'"),
-    refused.forgot_transactional: (False, "'session'; a handler gets a session with transactional=True"),
-    refused.whole_number: (False, "missing a required argument: 'number'; annotated with a dataclass, a TypedDict, "),
-    refused.plain_dict: (False, "missing a required argument: 'payload'; annotated with a dataclass, a TypedDict, "),
-    refused.no_session: (True, "it is called with the claim and a session: too many positional arguments"),
-    refused.order_for_session: (True, "it is called with the claim, its payload and a session: too many"),
-    refused.async_session: (
+INVALID_HANDLERS: dict[Callable[..., Any], tuple[bool, str]] = {
+    rejected.no_parameters: (False, "it must accept (claim): too many positional arguments"),
+    rejected.extra_parameter: (False, "it must accept (claim, payload): missing a required argument: 'more'"),
+    rejected.forgot_transactional: (False, "'session'; set transactional=True to receive a session"),
+    rejected.int_payload: (False, "missing a required argument: 'number'; to receive the payload, use a dataclass"),
+    rejected.dict_payload: (False, "missing a required argument: 'payload'; to receive the payload, use a dataclass"),
+    rejected.no_session: (True, "it must accept (claim, session): too many positional arguments"),
+    rejected.order_for_session: (True, "it must accept (claim, payload, session): too many"),
+    rejected.async_session: (
         True,
-        "its parameter 'session' is annotated with AsyncSession: a plain handler gets a Session",
+        "'session' of a sync handler must be Session, got AsyncSession",
     ),
-    refused.typed_async_session: (
+    rejected.typed_async_session: (
         True,
-        "its parameter 'session' is annotated with AsyncSession: a plain handler gets a Session",
+        "'session' of a sync handler must be Session, got AsyncSession",
     ),
 }
 
 
-@pytest.mark.parametrize("function", WRONG)
-def test_what_type_checkers_refuse_is_refused(
-    engine: Engine, make_queue: MakeQueue, function: Callable[..., Any]
-) -> None:
-    is_transactional, said = WRONG[function]
+@pytest.mark.parametrize("function", INVALID_HANDLERS)
+def test_invalid_signature_is_rejected(engine: Engine, make_queue: MakeQueue, function: Callable[..., Any]) -> None:
+    is_transactional, message = INVALID_HANDLERS[function]
     queue = make_queue(engine)
 
-    with pytest.raises(RegistrationError) as refusal:
+    with pytest.raises(RegistrationError) as excinfo:
         queue.register("t", function, HandlerOptions(transactional=is_transactional))
 
-    assert str(refusal.value).startswith("handler for 't' refused: ")
-    assert said in str(refusal.value)
+    assert str(excinfo.value).startswith("invalid handler for 't': ")
+    assert message in str(excinfo.value)
     assert queue.topics == frozenset()
 
 
-def test_a_handler_without_parameters_is_told_nothing_of_payloads(engine: Engine, make_queue: MakeQueue) -> None:
+def test_no_payload_hint_without_parameters(engine: Engine, make_queue: MakeQueue) -> None:
     with pytest.raises(RegistrationError, match=r"too many positional arguments$"):
-        make_queue(engine).register("t", refused.nothing_asked_for)
+        make_queue(engine).register("t", rejected.no_parameters)
 
 
-def test_an_async_handler_that_wants_a_plain_session_is_refused(make_queue: MakeQueue, engine: Engine) -> None:
+def test_async_handler_with_sync_session_is_rejected(make_queue: MakeQueue, engine: Engine) -> None:
     async def handle(claim: brooq.Claim, session: Session) -> None: ...
 
-    with pytest.raises(RegistrationError, match="is annotated with Session: an async handler gets an AsyncSession"):
+    with pytest.raises(RegistrationError, match="of an async handler must be AsyncSession, got Session"):
         make_queue(engine).register("t", handle, HandlerOptions(transactional=True))
 
 
 @dataclass
-class Unreadable:
-    blob: bytes
+class Unsupported:
+    engine: Engine
 
 
-def needs_elsewhere(claim: brooq.Claim, order: Elsewhere) -> None: ...
+def unresolved(claim: brooq.Claim, order: Unresolved) -> None: ...
 
 
-def needs_elsewhere_and_session(claim: brooq.Claim, order: Elsewhere, session: Session) -> None: ...
+def unresolved_with_session(claim: brooq.Claim, order: Unresolved, session: Session) -> None: ...
 
 
-def takes_two(claim: brooq.Claim, order: accepted.Order, address: accepted.Address) -> None: ...
+def two_payloads(claim: brooq.Claim, order: accepted.Order, address: accepted.Address) -> None: ...
 
 
-def takes_bytes(claim: brooq.Claim, blob: Unreadable) -> None: ...
+def unsupported_field(claim: brooq.Claim, payload: Unsupported) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("function", "is_transactional", "said"),
+    ("function", "is_transactional", "message"),
     [
-        (needs_elsewhere, False, "parameter 'order', its annotation can't be resolved (NameError: name 'Elsewhere' is"),
-        (needs_elsewhere_and_session, True, "parameter 'order', its annotation can't be resolved (NameError: name"),
-        (takes_two, True, "two of its parameters are annotated with a dataclass, "),
-        (takes_bytes, False, "its parameter 'blob': Unreadable.blob: no JSON value can be read into bytes"),
+        (unresolved, False, "cannot resolve the annotation of 'order' (name 'Unresolved' is"),
+        (unresolved_with_session, True, "cannot resolve the annotation of 'order' (name 'Unresolved' is"),
+        (two_payloads, True, "two parameters have a payload type"),
+        (unsupported_field, False, "unsupported payload type: "),
     ],
 )
-def test_an_annotation_that_can_not_be_followed_is_refused(
-    engine: Engine, make_queue: MakeQueue, function: Callable[..., Any], is_transactional: bool, said: str
+def test_invalid_annotation_is_rejected(
+    engine: Engine, make_queue: MakeQueue, function: Callable[..., Any], is_transactional: bool, message: str
 ) -> None:
-    with pytest.raises(RegistrationError) as refusal:
+    with pytest.raises(RegistrationError) as excinfo:
         make_queue(engine).register("t", function, HandlerOptions(transactional=is_transactional))
 
-    assert said in str(refusal.value)
+    assert message in str(excinfo.value)

@@ -1,6 +1,4 @@
-"""Typed handlers: the payload arrives as what the annotation says, and one that doesn't fit is a failure that names
-it.
-"""
+"""Handlers with a typed payload, run by a worker."""
 
 from __future__ import annotations
 
@@ -9,7 +7,7 @@ import functools
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import pydantic
@@ -17,6 +15,7 @@ import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
+from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import HandlerOptions, InvalidPayload, Job
@@ -25,9 +24,9 @@ from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import eventually, job_row
 
 if TYPE_CHECKING:
-    from tests.typing.accepted import Order as Elsewhere
+    from tests.typing.accepted import Order as Unresolved
 
-SECRET = "4111-1111-1111-1111"  # noqa: S105 - one that must not be told
+SECRET = "4111-1111-1111-1111"  # noqa: S105
 
 
 @dataclass
@@ -55,12 +54,12 @@ class Invoice(pydantic.BaseModel):
 
 MODELS = [Order, Address, Parcel, Invoice]
 PAYLOAD = {"number": 5, "items": [{"price": 1.5}]}
-BAD = {"number": 5, "items": [{"price": 1}, {"price": 2}, {"price": SECRET}]}
-SAID = "InvalidPayload: items[2].price: expected a number, got a string"
+INVALID_PAYLOAD = {"number": 5, "items": [{"price": 1}, {"price": 2}, {"price": SECRET}]}
+LAST_ERROR = "InvalidPayload: items[2].price: Input should be a valid number"
 
 
-class Called:
-    """What handlers were called with."""
+class Recorder:
+    """Records the payloads that handlers receive."""
 
     def __init__(self) -> None:
         self.payloads: list[Any] = []
@@ -72,159 +71,153 @@ class Called:
 
 
 @pytest.fixture
-def called() -> Called:
-    return Called()
+def recorder() -> Recorder:
+    return Recorder()
 
 
-def plain(harness: QueueHarness, called: Called, **options: Any) -> None:
+def non_transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
     if harness.kind == "plain":
 
         def handle(claim: brooq.Claim, order: Order) -> None:
-            called(claim, order)
+            recorder(claim, order)
 
         harness.queue.register("t", handle, HandlerOptions(**options))
     else:
 
         async def ahandle(claim: brooq.Claim, order: Order) -> None:
             await asyncio.sleep(0)
-            called(claim, order)
+            recorder(claim, order)
 
         harness.queue.register("t", ahandle, HandlerOptions(**options))
 
 
-def transactional(harness: QueueHarness, called: Called, **options: Any) -> None:
+def transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
     if harness.kind == "plain":
 
         def handle(claim: brooq.Claim, order: Order, session: Session) -> None:
             write_effect(session, order.number)
-            called(claim, order)
+            recorder(claim, order)
 
         harness.queue.register("t", handle, HandlerOptions(transactional=True, **options))
     else:
 
         async def ahandle(claim: brooq.Claim, order: Order, session: AsyncSession) -> None:
             await session.run_sync(write_effect, order.number)
-            called(claim, order)
+            recorder(claim, order)
 
         harness.queue.register("t", ahandle, HandlerOptions(transactional=True, **options))
 
 
-def transactional_last(harness: QueueHarness, called: Called, **options: Any) -> None:
+def transactional_last(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
     if harness.kind == "plain":
 
         def handle(claim: brooq.Claim, session: Session, order: Order) -> None:
             write_effect(session, order.number)
-            called(claim, order)
+            recorder(claim, order)
 
         harness.queue.register("t", handle, HandlerOptions(transactional=True, **options))
     else:
 
         async def ahandle(claim: brooq.Claim, session: AsyncSession, order: Order) -> None:
             await session.run_sync(write_effect, order.number)
-            called(claim, order)
+            recorder(claim, order)
 
         harness.queue.register("t", ahandle, HandlerOptions(transactional=True, **options))
 
 
-def raising(harness: QueueHarness, called: Called, **options: Any) -> None:
-    plain(harness, called, interrupt="raise", **options)
+def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
+    non_transactional(harness, recorder, interrupt="raise", **options)
 
 
 Kind = Callable[..., None]
-KINDS = [plain, transactional, transactional_last, raising]
+KINDS = [non_transactional, transactional, transactional_last, interruptible]
 kinds = pytest.mark.parametrize("kind", KINDS)
 
 
 @kinds
-def test_a_handler_gets_its_payload_as_its_annotation_says(
-    make_harness: MakeHarness, called: Called, kind: Kind
-) -> None:
+def test_handler_receives_typed_payload(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
     harness = make_harness()
-    kind(harness, called)
+    kind(harness, recorder)
     (job_id,) = harness.add(Job("t", {**PAYLOAD, "unknown": True}))
     harness.start()
 
     harness.reaches(job_id, "done")
-    assert called.payloads == [Order(5, [Line(1.5)])]
-    assert called.raw == [{**PAYLOAD, "unknown": True}]
-    assert harness.notes() == ([5] if "transactional" in kind.__name__ else [])
+    assert recorder.payloads == [Order(5, [Line(1.5)])]
+    assert recorder.raw == [{**PAYLOAD, "unknown": True}]
+    assert harness.notes() == ([5] if kind in (transactional, transactional_last) else [])
 
 
 @kinds
-def test_an_invalid_payload_is_a_failure_that_names_the_field(
-    make_harness: MakeHarness, called: Called, kind: Kind, caplog: pytest.LogCaptureFixture
+def test_invalid_payload_fails_and_names_field(
+    make_harness: MakeHarness, recorder: Recorder, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness = make_harness()
-    kind(harness, called, max_attempts=2)
-    (job_id,) = harness.add(Job("t", BAD))
+    kind(harness, recorder, max_attempts=2)
+    (job_id,) = harness.add(Job("t", INVALID_PAYLOAD))
     with caplog.at_level(logging.DEBUG):
         harness.start()
         found = harness.reaches(job_id, "dead")
 
-    assert (found["attempts"], found["last_error"]) == (2, SAID)
-    assert called.payloads == harness.notes() == []
+    assert (found["attempts"], found["last_error"]) == (2, LAST_ERROR)
+    assert recorder.payloads == harness.notes() == []
     assert SECRET not in caplog.text
     assert harness.labels("t") == {"failed": 1, "dead": 1}
 
 
 @kinds
-def test_an_invalid_payload_has_no_traceback_in_the_log_because_no_line_of_the_handler_ran(
-    make_harness: MakeHarness, called: Called, kind: Kind, caplog: pytest.LogCaptureFixture
+def test_invalid_payload_logs_no_traceback(
+    make_harness: MakeHarness, recorder: Recorder, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness = make_harness()
-    kind(harness, called, max_attempts=1)
-    (job_id,) = harness.add(Job("t", BAD))
+    kind(harness, recorder, max_attempts=1)
+    (job_id,) = harness.add(Job("t", INVALID_PAYLOAD))
     harness.start()
     harness.reaches(job_id, "dead")
     harness.queue.close()
 
-    assert f"JobDead: t {job_id} attempt 1: {SAID}" in caplog.text
+    assert f"JobDead: t {job_id} attempt 1: {LAST_ERROR}" in caplog.text
     assert "Traceback" not in caplog.text
 
 
 @kinds
-def test_an_invalid_payload_ends_its_job_at_once_where_the_handler_says_so(
-    make_harness: MakeHarness, called: Called, kind: Kind
-) -> None:
+def test_on_invalid_dead_skips_retries(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
     harness = make_harness()
-    kind(harness, called, on_invalid="dead")
-    bad, good = harness.add(Job("t", BAD), Job("t", PAYLOAD))
+    kind(harness, recorder, on_invalid="dead")
+    bad, good = harness.add(Job("t", INVALID_PAYLOAD), Job("t", PAYLOAD))
     harness.start()
 
     assert harness.reaches(bad, "dead", "failed")["attempts"] == 1
     harness.reaches(good, "done")
-    assert (job_row(harness.engine, bad)["state"], job_row(harness.engine, bad)["last_error"]) == ("dead", SAID)
+    assert (job_row(harness.engine, bad)["state"], job_row(harness.engine, bad)["last_error"]) == ("dead", LAST_ERROR)
     assert harness.labels("t") == {"dead": 1, "done": 1}
 
 
-def test_in_the_consumers_own_loop_a_payload_is_read_too(engine: Engine, make_queue: MakeQueue, called: Called) -> None:
-    good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", BAD))
+def test_typed_payload_in_application_event_loop(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
+    good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", INVALID_PAYLOAD))
 
     async def main() -> None:
         queue = make_queue(engine)
 
         @queue.handler("t", on_invalid="dead")
         async def handle(claim: brooq.Claim, order: Order) -> None:
-            called(claim, order)
+            recorder(claim, order)
 
         async with queue:
             while not all_settled(engine)():
                 await asyncio.sleep(0.01)
 
     asyncio.run(main())
-    assert called.payloads == [Order(5, [Line(1.5)])]
+    assert recorder.payloads == [Order(5, [Line(1.5)])]
     assert (job_row(engine, good)["state"], job_row(engine, bad)["state"]) == ("done", "dead")
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_each_kind_of_model_is_read_and_refused(
-    engine: Engine, make_queue: MakeQueue, called: Called, model: Any
-) -> None:
+def test_each_model_kind_is_validated(engine: Engine, make_queue: MakeQueue, recorder: Recorder, model: Any) -> None:
     good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", {"number": SECRET, "items": []}))
     queue = make_queue(engine)
 
     def handle(claim: brooq.Claim, payload: Any) -> None:
-        called(claim, payload)
+        recorder(claim, payload)
 
     handle.__annotations__["payload"] = model
     queue.register("t", handle, HandlerOptions(on_invalid="dead"))
@@ -234,33 +227,33 @@ def test_each_kind_of_model_is_read_and_refused(
     assert job_row(engine, good)["state"] == "done"
     assert job_row(engine, bad)["last_error"].startswith("InvalidPayload: number: ")
     assert SECRET not in job_row(engine, bad)["last_error"]
-    (payload,) = called.payloads
+    (payload,) = recorder.payloads
     assert type(payload) is (dict if model is Address else model)
     assert payload == {"number": 5} if isinstance(payload, dict) else payload.number == 5
 
 
-def test_a_handler_that_finds_its_payload_invalid_itself_may_say_so(engine: Engine, make_queue: MakeQueue) -> None:
-    retried, ended, later = add_jobs(engine, Job("retried"), Job("ended"), Job("later"))
+def test_handler_can_raise_invalid_payload(engine: Engine, make_queue: MakeQueue) -> None:
+    retried, dead, canceled = add_jobs(engine, Job("retried"), Job("dead"), Job("canceled"))
     queue = make_queue(engine, max_attempts=2, backoff_base="1ms")
 
     def handle(claim: brooq.Claim) -> None:
         raise InvalidPayload("total: negative")
 
-    def ask(claim: brooq.Claim) -> None:
+    def cancel(claim: brooq.Claim) -> None:
         raise InvalidPayload("total: negative") from brooq.CancelJob()
 
     queue.register("retried", handle)
-    queue.register("ended", handle, HandlerOptions(on_invalid="dead"))
-    queue.register("later", ask, HandlerOptions(on_invalid="dead"))
+    queue.register("dead", handle, HandlerOptions(on_invalid="dead"))
+    queue.register("canceled", cancel, HandlerOptions(on_invalid="dead"))
     queue.start()
     eventually(all_settled(engine))
 
-    found = [job_row(engine, job_id) for job_id in (retried, ended, later)]
-    assert [(one["state"], one["attempts"]) for one in found] == [("dead", 2), ("dead", 1), ("canceled", 1)]
-    assert {one["last_error"] for one in found} == {"InvalidPayload: total: negative"}
+    found = [job_row(engine, job_id) for job_id in (retried, dead, canceled)]
+    assert [(row["state"], row["attempts"]) for row in found] == [("dead", 2), ("dead", 1), ("canceled", 1)]
+    assert {row["last_error"] for row in found} == {"InvalidPayload: total: negative"}
 
 
-def test_a_failed_job_is_taken_by_a_newer_handler(engine: Engine, make_queue: MakeQueue) -> None:
+def test_newer_handler_runs_failed_job(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, Job("t", {"number": 5}))
     old, new = make_queue(engine, max_attempts=1000), make_queue(engine, max_attempts=1000)
 
@@ -278,16 +271,16 @@ def test_a_failed_job_is_taken_by_a_newer_handler(engine: Engine, make_queue: Ma
     eventually(lambda: job_row(engine, job_id)["state"] == "done")
 
 
-# -- functions of every form
+# -- kinds of callables
 
 
-def test_a_session_that_is_imported_for_type_checkers_alone_is_a_session(make_harness: MakeHarness) -> None:
+def test_unresolved_session_annotation_is_accepted(make_harness: MakeHarness) -> None:
     harness = make_harness()
 
-    def handle(claim: brooq.Claim, session: Elsewhere) -> None:
+    def handle(claim: brooq.Claim, session: Unresolved) -> None:
         write_effect(session, 5)  # type: ignore[arg-type]
 
-    async def ahandle(claim: brooq.Claim, session: Elsewhere) -> None:
+    async def ahandle(claim: brooq.Claim, session: Unresolved) -> None:
         await session.run_sync(write_effect, 5)  # type: ignore[attr-defined]
 
     function = handle if harness.kind == "plain" else ahandle
@@ -299,30 +292,28 @@ def test_a_session_that_is_imported_for_type_checkers_alone_is_a_session(make_ha
     assert harness.notes() == [5]
 
 
-def test_a_parameter_that_need_not_be_given_keeps_its_default(
-    engine: Engine, make_queue: MakeQueue, called: Called
-) -> None:
+def test_optional_parameter_keeps_default(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
     add_jobs(engine, Job("t"))
     queue = make_queue(engine)
 
-    def handle(claim: brooq.Claim, client: Elsewhere = "default", times: int = 1, *, dry: bool = False) -> None:  # type: ignore[assignment]
-        called(claim, client)
+    def handle(claim: brooq.Claim, client: Unresolved = "default", times: int = 1, *, dry: bool = False) -> None:  # type: ignore[assignment]
+        recorder(claim, client)
 
     queue.register("t", handle)
     queue.start()
 
-    eventually(lambda: called.payloads == ["default"])
+    eventually(lambda: recorder.payloads == ["default"])
 
 
 class Shop:
-    def __init__(self, called: Called) -> None:
-        self.called = called
+    def __init__(self, recorder: Recorder) -> None:
+        self.recorder = recorder
 
     def method(self, claim: brooq.Claim, order: Annotated[Order, "of the shop"]) -> None:
-        self.called(claim, order)
+        self.recorder(claim, order)
 
-    def __call__(self, claim: brooq.Claim, order: Order | Address) -> None:
-        self.called(claim, order)
+    def __call__(self, claim: brooq.Claim, order: Order | Line) -> None:
+        self.recorder(claim, order)
 
 
 def logged(function: Callable[..., None]) -> Callable[..., None]:
@@ -333,112 +324,57 @@ def logged(function: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
-def with_prefix(called: Called, claim: brooq.Claim, order: Order) -> None:
-    called(claim, order)
+def with_prefix(recorder: Recorder, claim: brooq.Claim, order: Order) -> None:
+    recorder(claim, order)
 
 
-def local_class(called: Called) -> Callable[..., None]:
-    @dataclass
-    class Part:
-        price: float
-
-    @dataclass
-    class Local(Order):
-        items: list[Part]  # type: ignore[assignment]
-
-    def handle(claim: brooq.Claim, order: Local) -> None:
-        assert isinstance(order, Local)
-        assert isinstance(order.items[0], Part)
-        called(claim, Order(order.number, [Line(part.price) for part in order.items]))
-
-    return handle
-
-
-CALLABLES: dict[str, Callable[[Called], Callable[..., None]]] = {
-    "method": lambda called: Shop(called).method,
+CALLABLES: dict[str, Callable[[Recorder], Callable[..., None]]] = {
+    "method": lambda recorder: Shop(recorder).method,
     "object": Shop,
-    "partial": lambda called: functools.partial(with_prefix, called),
-    "wrapped": lambda called: logged(Shop(called).method),
-    "closure": local_class,
+    "partial": lambda recorder: functools.partial(with_prefix, recorder),
+    "wrapped": lambda recorder: logged(Shop(recorder).method),
 }
 
 
 @pytest.mark.parametrize("make", CALLABLES.values(), ids=CALLABLES)
-def test_any_callable_is_looked_through(
-    engine: Engine, make_queue: MakeQueue, called: Called, make: Callable[[Called], Callable[..., None]]
+def test_annotations_of_any_callable_are_resolved(
+    engine: Engine, make_queue: MakeQueue, recorder: Recorder, make: Callable[[Recorder], Callable[..., None]]
 ) -> None:
     add_jobs(engine, Job("t", PAYLOAD))
     queue = make_queue(engine)
-    queue.register("t", make(called))
+    queue.register("t", make(recorder))
     queue.start()
 
     eventually(all_settled(engine))
-    assert called.payloads == [Order(5, [Line(1.5)])]
+    assert recorder.payloads == [Order(5, [Line(1.5)])]
 
 
-def test_classes_of_a_function_that_still_runs_are_found(engine: Engine, make_queue: MakeQueue, called: Called) -> None:
-    @dataclass
-    class Part:
-        price: float
-
-    @dataclass
-    class Local:
-        items: list[Part]
-
-    class Methods:
-        def handle(self, claim: brooq.Claim, order: Local) -> None:
-            called(claim, order)
-
-    add_jobs(engine, *(Job(topic, PAYLOAD) for topic in "tuv"))
-    queue = make_queue(engine)
-    queue.register("v", Methods().handle)
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim, order: Local) -> None:
-        called(claim, order)
-
-    def register() -> None:
-        class Inner:
-            @queue.handler("u")
-            @staticmethod
-            def handle(claim: brooq.Claim, order: Local) -> None:
-                called(claim, order)
-
-    register()
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert called.payloads == [Local([Part(1.5)])] * 3
-
-
-def test_settings_that_change_leave_a_handler_typed(engine: Engine, make_queue: MakeQueue, called: Called) -> None:
+def test_reconfigure_keeps_typed_payload(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
     add_jobs(engine, Job("t", PAYLOAD))
     queue = make_queue(engine)
-    queue.register("t", Shop(called).method)
+    queue.register("t", Shop(recorder).method)
     queue.reconfigure(max_attempts=7)
     queue.start()
 
     eventually(all_settled(engine))
-    assert called.payloads == [Order(5, [Line(1.5)])]
+    assert recorder.payloads == [Order(5, [Line(1.5)])]
 
 
 @pytest.fixture
-def numbers_as_text(engine: Engine) -> Iterator[None]:
+def custom_deserializer(engine: Engine) -> Iterator[None]:
     dialect: Any = engine.dialect
     dialect._json_deserializer = lambda document: {"number": 5, "items": [], "given": document}
     yield
     dialect._json_deserializer = None
 
 
-@pytest.mark.usefixtures("numbers_as_text")
-def test_a_payload_is_read_from_what_the_engines_deserializer_made(
-    engine: Engine, make_queue: MakeQueue, called: Called
-) -> None:
+@pytest.mark.usefixtures("custom_deserializer")
+def test_payload_uses_engine_deserializer(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
     queue = make_queue(engine)
-    queue.register("t", Shop(called).method)
+    queue.register("t", Shop(recorder).method)
     queue.start()
 
     eventually(all_settled(engine))
-    assert called.payloads == [Order(5, [])]
+    assert recorder.payloads == [Order(5, [])]

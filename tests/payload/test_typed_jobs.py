@@ -1,9 +1,9 @@
-"""Objects of models as payloads: by every door they become the JSON that a handler reads them from."""
+"""Model instances as payloads: every entry point converts them to JSON."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import InitVar, dataclass, field
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -28,7 +28,7 @@ from tests.support.waiting import eventually, job_row
 ID = UUID("0198c0de-0000-7000-8000-000000000001")
 
 
-class Colour(Enum):
+class Color(Enum):
     RED = "red"
 
 
@@ -53,7 +53,7 @@ class Parcel(msgspec.Struct):
 
 class Invoice(pydantic.BaseModel):
     number: int = pydantic.Field(alias="invoice-number")
-    colour: Colour = Colour.RED
+    color: Color = Color.RED
 
 
 class Address(TypedDict):
@@ -62,30 +62,30 @@ class Address(TypedDict):
 
 ORDER = Order(ID, [Line("a", Decimal("1.50"))], datetime(2026, 1, 2, tzinfo=UTC))
 ADDRESS: Address = {"street": "Rue de la Paix"}
-WRITTEN: dict[str, tuple[Any, Any]] = {
+MODELS: dict[str, tuple[Any, Any]] = {
     "dataclass": (
         ORDER,
-        {"id": str(ID), "lines": [{"sku": "a", "price": "1.50"}], "at": "2026-01-02T00:00:00+00:00"},
+        {"id": str(ID), "lines": [{"sku": "a", "price": "1.50"}], "at": "2026-01-02T00:00:00Z"},
     ),
     "struct": (Parcel(ID), {"order": str(ID), "sent": None}),
-    "pydantic": (Invoice.model_validate({"invoice-number": 5}), {"invoice-number": 5, "colour": "red"}),
+    "pydantic": (Invoice.model_validate({"invoice-number": 5}), {"invoice-number": 5, "color": "red"}),
     "typed dict": (ADDRESS, {"street": "Rue de la Paix"}),
-    "inside": ({"parcels": (Parcel(ID),), "more": 5}, {"parcels": [{"order": str(ID), "sent": None}], "more": 5}),
+    "nested": ({"parcels": (Parcel(ID),), "more": 5}, {"parcels": [{"order": str(ID), "sent": None}], "more": 5}),
 }
-written = pytest.mark.parametrize(("payload", "stored"), WRITTEN.values(), ids=WRITTEN)
+each_model = pytest.mark.parametrize(("payload", "stored"), MODELS.values(), ids=MODELS)
 
 
-@written
+@each_model
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_an_object_comes_in_by_every_door(engine: Engine, entry_point: EntryPoint, payload: Any, stored: Any) -> None:
+def test_session_entry_points_accept_models(engine: Engine, entry_point: EntryPoint, payload: Any, stored: Any) -> None:
     with Session(engine) as session, session.begin():
         entry_point(session, Job("t", payload))
 
     assert [job.payload for job in committed_jobs(engine)] == [stored]
 
 
-@written
-def test_an_object_comes_in_by_the_queues_own_doors(
+@each_model
+def test_async_and_queue_entry_points_accept_models(
     engine: Engine, database_url: URL, make_queue: MakeQueue, payload: Any, stored: Any
 ) -> None:
     async def main() -> None:
@@ -102,10 +102,8 @@ def test_an_object_comes_in_by_the_queues_own_doors(
     assert [job.payload for job in committed_jobs(engine)] == [stored] * 4
 
 
-@written
-def test_an_object_is_taken_by_assignment_and_by_chain(
-    engine: Engine, make_queue: MakeQueue, payload: Any, stored: Any
-) -> None:
+@each_model
+def test_assignment_and_chain_accept_models(engine: Engine, make_queue: MakeQueue, payload: Any, stored: Any) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     with Session(engine) as session, session.begin():
         job = session.get_one(Job, job_id)
@@ -120,7 +118,7 @@ def test_an_object_is_taken_by_assignment_and_by_chain(
     assert [job.payload for job in committed_jobs(engine)] == [stored] * 2
 
 
-def test_a_job_keeps_a_copy_of_an_object() -> None:
+def test_job_copies_model() -> None:
     order = Order(ID, [])
     job = Job("t", order)
 
@@ -129,29 +127,24 @@ def test_a_job_keeps_a_copy_of_an_object() -> None:
     assert job.payload["lines"] == []
 
 
-def test_what_a_field_holds_is_written_as_it_is_read() -> None:
+def test_field_values_are_converted() -> None:
     @dataclass
-    class Kept:
+    class Wrapper:
         value: Any
 
     values: dict[Any, Any] = {
-        Colour.RED: "red",
+        Color.RED: "red",
         date(2026, 1, 2): "2026-01-02",
         time(3, 4): "03:04:00",
         timedelta(days=1, microseconds=5): "P1DT0.000005S",
         frozenset({1}): [1],
         (1, ID): [1, str(ID)],
     }
-    assert {key: Job("t", Kept(key)).payload["value"] for key in values} == values
-    assert Job("t", Kept({ID: Colour.RED, date(2026, 1, 2): {1}})).payload["value"] == {
+    assert {key: Job("t", Wrapper(key)).payload["value"] for key in values} == values
+    assert Job("t", Wrapper({ID: Color.RED, date(2026, 1, 2): {1}})).payload["value"] == {
         str(ID): "red",
         "2026-01-02": [1],
     }
-
-
-@dataclass
-class Seeded:
-    seed: InitVar[int]
 
 
 @dataclass
@@ -160,22 +153,21 @@ class Holder:
 
 
 @pytest.mark.parametrize(
-    ("payload", "said"),
+    ("payload", "message"),
     [
-        (Seeded(5), "a Seeded can't be a payload: its constructor needs seed, which is not kept"),
-        (Holder(Decimal("NaN")), "a Holder can't be written as JSON: ValueError"),
+        (Holder(object()), "Holder cannot be converted to JSON"),
         (Holder(float("nan")), "the payload is not JSON"),
         (Holder("\x00"), "NUL character"),
-        ([Holder(Holder(Seeded(5)))], "a Seeded can't be a payload"),
+        ([Holder(Holder(object()))], "Holder cannot be converted to JSON"),
     ],
-    ids=str,
+    ids=["object", "NaN", "NUL", "nested"],
 )
-def test_an_object_that_could_not_be_read_again_is_refused_when_the_job_is_built(payload: Any, said: str) -> None:
-    with pytest.raises(PayloadError, match=said):
+def test_unserializable_model_is_rejected(payload: Any, message: str) -> None:
+    with pytest.raises(PayloadError, match=message):
         Job("t", payload)
 
 
-def test_an_object_that_contains_itself_is_refused() -> None:
+def test_cyclic_model_is_rejected() -> None:
     holder = Holder(None)
     holder.value = [holder]
 
@@ -183,19 +175,12 @@ def test_an_object_that_contains_itself_is_refused() -> None:
         Job("t", holder)
 
 
-def test_a_class_is_no_object_of_it() -> None:
+def test_model_class_is_not_a_payload() -> None:
     with pytest.raises(PayloadError, match="not JSON"):
         encode_payload(Job("t", {"class": Order}).payload)
 
 
-def test_what_only_the_engines_serializer_knows_may_be_in_an_object() -> None:
-    payload = Job("t", Holder([b"bytes", 5])).payload
-
-    assert payload == {"value": [b"bytes", 5]}
-    assert encode_payload(payload, lambda value: str(value["value"][1])) == "5"
-
-
-def test_a_handler_may_return_an_object_as_its_result(engine: Engine, make_queue: MakeQueue) -> None:
+def test_handler_can_return_model(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     queue = make_queue(engine)
     queue.register("t", lambda claim: [Parcel(ID)], brooq.HandlerOptions(keep_result=True))

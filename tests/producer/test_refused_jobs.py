@@ -98,14 +98,14 @@ def test_the_engines_serializer_decides_about_foreign_types(database_url: URL) -
 @pytest.mark.parametrize(
     ("dumps", "fault"),
     [
-        (lambda value: json.dumps(value).encode(), "returned bytes"),
-        (lambda _: "{", "didn't write JSON"),
-        (lambda _: "NaN", "NaN is no JSON value"),
-        (lambda _: "1e999", "beyond a double"),
+        (lambda value: json.dumps(value).encode(), "got bytes"),
+        (lambda _: "{", "the payload is not JSON"),
+        (lambda _: "NaN", "not a finite double"),
+        (lambda _: "1e999", "not a finite double"),
         (lambda _: "[" * 100_000, "nested too deeply"),
         (lambda _: '"\\u0000"', "NUL"),
         (lambda _: '"\\ud83d"', "lone surrogate"),
-        (lambda value: value["missing"], "refused the payload: 'missing'"),
+        (lambda value: value["missing"], "is not JSON: 'missing'"),
     ],
 )
 def test_a_serializer_that_writes_what_jsonb_refuses_is_found_out(

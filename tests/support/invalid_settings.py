@@ -1,8 +1,9 @@
-"""Values that settings refuse, and what is said about them."""
+"""Invalid values for each setting, and helpers that collect the resulting problems."""
 
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
@@ -10,11 +11,11 @@ from sqlalchemy_brooq.config import DURATION, INTEGER, MAX_DURATION, MAX_INTEGER
 from sqlalchemy_brooq.errors import ConfigError
 
 SECOND = timedelta(seconds=1)
-DURATIONS = [name for name, row in SETTINGS.items() if row.kind is DURATION]
-INTEGERS = [name for name, row in SETTINGS.items() if row.kind is INTEGER]
+DURATIONS = [name for name, setting in SETTINGS.items() if setting.kind is DURATION]
+INTEGERS = [name for name, setting in SETTINGS.items() if setting.kind is INTEGER]
 
-#: name of a setting -> values that are refused in code
-BAD: dict[str, list[object]] = {
+#: The values that the constructor rejects, by setting.
+INVALID_VALUES: dict[str, list[object]] = {
     **{name: [True, "4", 2.0, -1, MAX_INTEGER + 1] for name in INTEGERS},
     **{name: [30, 1.5, True, "30", "-1s", "", "1h1h", -SECOND, MAX_DURATION + SECOND] for name in DURATIONS},
     "wakeup": ["notify", "LISTEN", "", 1, None],
@@ -24,13 +25,8 @@ BAD: dict[str, list[object]] = {
 }
 
 
-def config(**settings: object) -> Config:
-    """Build a `Config` of what type checkers would refuse."""
-    return Config(**settings)
-
-
-def problems_of(**settings: object) -> tuple[str, ...]:
+def config_problems(**settings: Any) -> tuple[str, ...]:
     """Return the problems with *settings*; fail if there are none."""
-    with pytest.raises(ConfigError) as refusal:
-        config(**settings)
-    return refusal.value.problems
+    with pytest.raises(ConfigError) as excinfo:
+        Config(**settings)
+    return excinfo.value.problems

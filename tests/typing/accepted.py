@@ -1,11 +1,12 @@
-"""What a consumer writes, and type checkers accept: mypy and pyright check it, and a test registers all of it."""
+"""Application code that mypy and pyright must accept. A test also registers all of these handlers."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, TypedDict, TypeVar, assert_type
+from typing import Any, Generic, TypeVar, assert_type
 
 import msgspec
 import pydantic
@@ -14,6 +15,7 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 
@@ -47,11 +49,11 @@ class Page(Generic[T]):
     items: list[T]
 
 
-class OurSession(Session):
+class CustomSession(Session):
     pass
 
 
-class OurAsyncSession(AsyncSession):
+class CustomAsyncSession(AsyncSession):
     pass
 
 
@@ -61,13 +63,13 @@ queue = brooq.Queue(create_engine(URL), registry=CollectorRegistry())
 async_queue = brooq.Queue(create_async_engine(URL), registry=CollectorRegistry())
 
 
-@queue.handler("plain")
-def plain(claim: brooq.Claim) -> int:
+@queue.handler("untyped")
+def untyped(claim: brooq.Claim) -> int:
     return claim.attempt
 
 
-@queue.handler("plain.async", max_attempts=3, attempt_timeout="1m")
-async def plain_async(claim: brooq.Claim) -> str:
+@queue.handler("untyped.async", max_attempts=3, attempt_timeout="1m")
+async def untyped_async(claim: brooq.Claim) -> str:
     return claim.topic
 
 
@@ -106,7 +108,7 @@ def refund(claim: brooq.Claim, refund: Refund) -> None: ...
 
 
 @queue.handler("union")
-def union(claim: brooq.Claim, either: Order | Parcel | None) -> None: ...
+def union(claim: brooq.Claim, either: Order | Invoice | None) -> None: ...
 
 
 @queue.handler("transactional", transactional=True)
@@ -124,11 +126,11 @@ def typed_last(claim: brooq.Claim, session: Session, order: Order) -> None: ...
 
 
 @queue.handler("transactional.own", transactional=True)
-def own_session(claim: brooq.Claim, session: OurSession) -> None: ...
+def own_session(claim: brooq.Claim, session: CustomSession) -> None: ...
 
 
 @queue.handler("transactional.own.typed", transactional=True)
-def own_session_typed(claim: brooq.Claim, invoice: Invoice, session: OurSession) -> None: ...
+def own_session_typed(claim: brooq.Claim, invoice: Invoice, session: CustomSession) -> None: ...
 
 
 @async_queue.handler("transactional", transactional=True)
@@ -146,23 +148,23 @@ async def async_typed_last(claim: brooq.Claim, session: AsyncSession, order: Ord
 
 
 @async_queue.handler("transactional.own", transactional=True)
-async def async_own_session(claim: brooq.Claim, session: OurAsyncSession) -> None: ...
+async def async_own_session(claim: brooq.Claim, session: CustomAsyncSession) -> None: ...
 
 
 @async_queue.handler("transactional.own.typed", transactional=True)
-async def async_own_session_typed(claim: brooq.Claim, parcel: Parcel, session: OurAsyncSession) -> None: ...
+async def async_own_session_typed(claim: brooq.Claim, parcel: Parcel, session: CustomAsyncSession) -> None: ...
 
 
-def what_the_decorators_keep() -> None:
-    assert_type(plain(claim()), int)
+def decorators_preserve_types() -> None:
+    assert_type(untyped(claim()), int)
     assert_type(default(claim(), dry=True), None)
     assert_type(dataclass_(claim(), Order(1)), int)
     assert_type(transactional(claim(), session=Session()), bool)
     assert_type(transactional_typed(claim(), Order(1), Session()), int)
 
 
-def plain_callback() -> Callable[[brooq.Claim], Awaitable[str]]:
-    return plain_async
+def untyped_callback() -> Callable[[brooq.Claim], Awaitable[str]]:
+    return untyped_async
 
 
 def typed_callback() -> Callable[[brooq.Claim, Order], Awaitable[str]]:
@@ -185,7 +187,7 @@ def other_callables(queue: brooq.Queue) -> None:
 
     def with_url(url: str, claim: brooq.Claim) -> None: ...
 
-    def perhaps_transactional(claim: brooq.Claim, session: Session | None = None) -> None: ...
+    def optional_session(claim: brooq.Claim, session: Session | None = None) -> None: ...
 
     options: dict[str, Any] = {"max_attempts": 2}
     queue.handler("object")(Callables())
@@ -193,7 +195,7 @@ def other_callables(queue: brooq.Queue) -> None:
     queue.handler("partial")(partial(with_url, "https://mail.example"))
     queue.register("registered", Callables().method, brooq.HandlerOptions(**options, on_invalid="dead"))
     for flag in (True, False):
-        queue.handler(f"flag.{int(flag)}", transactional=flag)(perhaps_transactional)
+        queue.handler(f"flag.{int(flag)}", transactional=flag)(optional_session)
 
 
 def claim() -> brooq.Claim:
@@ -203,3 +205,11 @@ def claim() -> brooq.Claim:
 def jobs() -> list[brooq.Job]:
     address: Address = {"street": "Rue de la Paix"}
     return [brooq.Job("t", payload) for payload in (Order(1), address, Parcel(1), Invoice(total=1), {"any": ["JSON"]})]
+
+
+def settings() -> None:
+    config = brooq.Config(lease="30s", reaper_period=None, workers=4)
+    assert_type(config.lease, timedelta)
+    assert_type(config.reaper_period, timedelta)
+    assert_type(config.max_requeues, int | None)
+    assert_type(brooq.HandlerOptions(backoff_max="1m", keep_result=True).backoff_max, timedelta | None)

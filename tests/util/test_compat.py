@@ -1,7 +1,4 @@
-"""The names of SQLAlchemy and alembic that they don't publish: all in one module, and all in what is installed.
-
-A release that renames one fails here, with the name, before it fails anywhere with something stranger.
-"""
+"""The private names of SQLAlchemy and alembic that we rely on exist, and are used in only one module."""
 
 from __future__ import annotations
 
@@ -25,8 +22,8 @@ from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
 
 PACKAGE: Final = ROOT / "sqlalchemy_brooq"
-PUBLISHED: Final = frozenset({"_asdict", "_exit", "_fields", "_getframe", "_mapping", "_replace"})
-"""Public in spite of their first letter: of named tuples, ``os`` and ``sys``, and of SQLAlchemy's rows."""
+PUBLIC_NAMES: Final = frozenset({"_asdict", "_exit", "_fields", "_getframe", "_mapping", "_replace"})
+"""Public despite the underscore: attributes of named tuples, ``os``, ``sys`` and SQLAlchemy rows."""
 
 
 def private_names(tree: ast.AST) -> Iterator[str]:
@@ -53,44 +50,44 @@ def own_names(tree: ast.AST) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_only_one_module_reads_what_others_keep_to_themselves() -> None:
+def test_private_names_are_confined_to_compat() -> None:
     trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
-    known = PUBLISHED.union(*map(own_names, trees.values()))
+    known = PUBLIC_NAMES.union(*map(own_names, trees.values()))
 
     foreign = {(path.name, name) for path, tree in trees.items() for name in private_names(tree) if name not in known}
 
     used = {"_flushing", "_warn", "_json_serializer", "_json_deserializer", "_run_exitfuncs"}
-    assert foreign == {("private.py", name) for name in used}
+    assert foreign == {("compat.py", name) for name in used}
 
 
-def test_each_such_name_is_in_the_reference() -> None:
+def test_private_names_are_documented() -> None:
     tree = ast.parse(Path(compat.__file__).read_text())
-    texts = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-    names = {*private_names(tree), *(text for text in texts if text.startswith("_"))}
+    strings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    names = {*private_names(tree), *(text for text in strings if text.startswith("_"))}
 
     rows = read_table(ROOT / "docs/reference/compatibility.md", "name")
 
     assert sorted(name for row in rows for name in row[0].split(", ")) == sorted(f"`{name}`" for name in names)
 
 
-def test_a_session_tells_that_it_is_flushing(session: Session) -> None:
-    told = []
+def test_is_flushing(session: Session) -> None:
+    flushing = []
 
-    event.listen(session, "before_flush", lambda session, *_: told.append(compat.is_flushing(session)))
-    session.add(Job("mail"))
+    event.listen(session, "before_flush", lambda session, *_: flushing.append(compat.is_flushing(session)))
+    session.add(Job("email"))
     session.flush()
 
-    assert told == [True]
+    assert flushing == [True]
     assert not compat.is_flushing(session)
 
 
-def test_a_session_warns_of_what_is_added_while_a_flush_executes_unless_told(session: Session) -> None:
+def test_add_quietly_does_not_warn_during_flush(session: Session) -> None:
     def add(_mapper: object, _connection: object, job: Job) -> None:
         compat.add_quietly(session, Job("quiet"))
         with pytest.warns(SAWarning, match="not currently supported within the execution stage"):
             session.add(Job("loud"))
 
-    stored = Job("mail")
+    stored = Job("email")
     session.add(stored)
     session.flush()
     event.listen(Job, "before_delete", add)
@@ -102,23 +99,23 @@ def test_a_session_warns_of_what_is_added_while_a_flush_executes_unless_told(ses
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "psycopg2", "asyncpg"])
-def test_a_dialect_tells_how_its_engine_was_to_write_and_read_json(driver: str) -> None:
+def test_json_serializer_and_deserializer(driver: str) -> None:
     make = create_async_engine if driver in {"psycopg_async", "asyncpg"} else create_engine
-    plain = make(f"postgresql+{driver}://")
-    special = make(f"postgresql+{driver}://", json_serializer=ascii, json_deserializer=len)
+    default = make(f"postgresql+{driver}://")
+    custom = make(f"postgresql+{driver}://", json_serializer=ascii, json_deserializer=len)
 
-    assert (compat.json_serializer(special.dialect), compat.json_deserializer(special.dialect)) == (ascii, len)
-    assert (compat.json_serializer(plain.dialect), compat.json_deserializer(plain.dialect)) == (None, None)
+    assert (compat.json_serializer(custom.dialect), compat.json_deserializer(custom.dialect)) == (ascii, len)
+    assert (compat.json_serializer(default.dialect), compat.json_deserializer(default.dialect)) == (None, None)
 
 
-def test_an_object_holds_its_values_and_one_thing_of_sqlalchemy_s() -> None:
-    job = Job("mail", {"to": 7})
+def test_instance_state_key() -> None:
+    job = Job("email", {"to": 7})
 
     assert {name for name in vars(job) if name.startswith("_")} == {compat.INSTANCE_STATE}
 
 
-def test_an_async_stand_in_keeps_the_driver_s_own_connection(async_engine_url: URL) -> None:
-    async def look() -> tuple[object, object]:
+def test_driver_connection_attribute(async_engine_url: URL) -> None:
+    async def get_connections() -> tuple[object, object]:
         engine = create_async_engine(async_engine_url)
         async with engine.connect() as connection:
             pooled = await connection.get_raw_connection()
@@ -126,12 +123,12 @@ def test_an_async_stand_in_keeps_the_driver_s_own_connection(async_engine_url: U
         await engine.dispose()
         return found
 
-    kept, own = asyncio.run(look())
+    wrapped, driver_connection = asyncio.run(get_connections())
 
-    assert kept is own
+    assert wrapped is driver_connection
 
 
-def test_alembic_keeps_its_filters_where_we_look(engine: Engine) -> None:
+def test_alembic_object_filters_attribute(engine: Engine) -> None:
     with engine.connect() as connection:
         context = AutogenContext(MigrationContext.configure(connection), MetaData())
 

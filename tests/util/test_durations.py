@@ -1,4 +1,4 @@
-"""Durations as text: what is read, what is refused, and how they are shown."""
+"""Parsing and formatting of durations."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NO_UNIT = st.one_of(st.integers().filter(bool), st.floats(), st.booleans(), st.i
 
 
 class Subclass(timedelta):
-    """As pandas has one."""
+    """Like ``pandas.Timedelta``."""
 
 
 @pytest.mark.parametrize(
@@ -41,16 +41,16 @@ class Subclass(timedelta):
         ("999999999d", timedelta(days=999_999_999)),
     ],
 )
-def test_text_with_units_is_read_exactly(text: str, expected: timedelta) -> None:
+def test_parse_string(text: str, expected: timedelta) -> None:
     assert parse_duration(text) == expected
 
 
-def test_the_number_zero_needs_no_unit() -> None:
+def test_zero_needs_no_unit() -> None:
     assert parse_duration(0) == timedelta(0)
 
 
 @pytest.mark.parametrize(
-    ("value", "fault"),
+    ("value", "message"),
     [
         (30, "30 has no unit"),
         (1.5, "1.5 has no unit"),
@@ -61,7 +61,7 @@ def test_the_number_zero_needs_no_unit() -> None:
         ("30", "'30' has no unit"),
         ("1.5", "'1.5' has no unit"),
         ("00", "'00' has no unit"),
-        ("1h30", "'1h30' has no unit"),
+        ("1h30", "'1h30' is not a duration"),
         (True, "True is not a duration"),
         (False, "False is not a duration"),
         (None, "None is not a duration"),
@@ -75,79 +75,79 @@ def test_the_number_zero_needs_no_unit() -> None:
         ("+5s", "'+5s' is not a duration"),
         ("٣s", "'٣s' is not a duration"),
         ("--5s", "'--5s' is not a duration"),
-        ("1" * 101 + "s", "is not a duration, it has 102 characters"),
+        ("1" * 101 + "s", "is not a duration"),
     ],
 )
-def test_a_value_that_is_no_duration_is_refused_with_an_example(value: object, fault: str) -> None:
-    with pytest.raises(ValueError) as refusal:
+def test_invalid_duration_error_gives_example(value: object, message: str) -> None:
+    with pytest.raises(ValueError) as excinfo:
         parse_duration(cast("Any", value))
 
-    assert fault in str(refusal.value)
-    assert "'30s'" in str(refusal.value)
+    assert message in str(excinfo.value)
+    assert "'30s'" in str(excinfo.value)
 
 
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ("", "an empty text is not a duration"),
-        ("  ", "an empty text is not a duration"),
+        ("", "'' is not a duration"),
+        ("  ", "'' is not a duration"),
         ("-5s", "'-5s' is negative"),
         ("-5", "'-5' is negative"),
         (timedelta(seconds=-90), "-1m30s is negative"),
         (timedelta.min, "-999999999d is negative"),
-        ("5x", "'5x' has the unknown unit 'x': the units are d, h, m, s, ms"),
-        ("5us", "'5us' has the unknown unit 'us'"),
-        ("5S", "'5S' has the unknown unit 'S'"),
-        ("1h1h", "'1h1h' names h twice"),
-        ("1h2m1h", "'1h2m1h' names h twice"),
-        ("30m1h", "'30m1h' names m before h"),
-        ("5ms1s", "'5ms1s' names ms before s"),
-        ("0.0001ms", "'0.0001ms' is finer than a microsecond"),
+        ("5x", "'5x' is not a duration"),
+        ("5us", "'5us' is not a duration"),
+        ("5S", "'5S' is not a duration"),
+        ("1h1h", "'1h1h' is not a duration"),
+        ("1h2m1h", "'1h2m1h' is not a duration"),
+        ("30m1h", "'30m1h' is not a duration"),
+        ("5ms1s", "'5ms1s' is not a duration"),
+        ("0.0001ms", "'0.0001ms' is more precise than a microsecond"),
         ("1000000000d", "'1000000000d' is too long: at most 999999999d"),
         ("9" * 90 + "d", "is too long: at most 999999999d"),
     ],
 )
-def test_every_other_fault_has_a_message_of_its_own(value: timedelta | str, message: str) -> None:
-    with pytest.raises(ValueError) as refusal:
+def test_invalid_duration_messages(value: timedelta | str, message: str) -> None:
+    with pytest.raises(ValueError) as excinfo:
         parse_duration(value)
 
-    assert message in str(refusal.value)
+    assert message in str(excinfo.value)
 
 
 @given(st.timedeltas(min_value=timedelta(0)))
-def test_a_formatted_duration_is_read_back_to_the_microsecond(duration: timedelta) -> None:
+def test_format_round_trips(duration: timedelta) -> None:
     assert parse_duration(format_duration(duration)) == duration
 
 
 @given(st.timedeltas(min_value=timedelta(0)))
-def test_a_timedelta_is_taken_as_it_is(duration: timedelta) -> None:
+def test_timedelta_is_unchanged(duration: timedelta) -> None:
     assert parse_duration(duration) == duration
 
 
 @given(st.lists(st.integers(0, 10**6), min_size=len(UNITS), max_size=len(UNITS)))
-def test_the_parts_of_a_text_add_up(counts: list[int]) -> None:
+def test_parts_add_up(counts: list[int]) -> None:
     text = "".join(f"{count}{unit}" for count, unit in zip(counts, UNITS, strict=True))
 
     assert parse_duration(text) == timedelta(**dict(zip(UNITS.values(), counts, strict=True)))
 
 
 @given(st.text())
-def test_any_text_is_a_duration_or_gets_one_clear_refusal(text: str) -> None:
+def test_arbitrary_string_parses_or_raises_value_error(text: str) -> None:
     try:
         duration = parse_duration(text)
-    except ValueError as refusal:
-        assert text.strip() == "" or short_repr(text.strip()) in str(refusal)  # noqa: PT017 - most texts are refused, not all
+    except ValueError as error:
+        assert text.strip() == "" or short_repr(text.strip()) in str(error)  # noqa: PT017 - some strings are valid
     else:
         assert duration >= timedelta(0)
 
 
 @given(NO_UNIT)
-def test_a_bare_number_is_never_a_duration(value: object) -> None:
-    with pytest.raises(ValueError, match=r"has no unit|with no unit|not a duration"):
+def test_bare_number_is_rejected(value: object) -> None:
+    with pytest.raises(ValueError, match=r"has no unit|not a duration"):
         parse_duration(cast("Any", value))
 
 
-def test_a_subclass_of_timedelta_becomes_a_plain_one() -> None:
+def test_timedelta_subclass_is_converted() -> None:
     assert type(parse_duration(Subclass(seconds=3))) is timedelta
 
 
@@ -163,7 +163,7 @@ def test_a_subclass_of_timedelta_becomes_a_plain_one() -> None:
         (timedelta(seconds=-1), "-1s"),
     ],
 )
-def test_a_duration_is_shown_in_the_units_that_it_has(duration: timedelta, text: str) -> None:
+def test_format_duration(duration: timedelta, text: str) -> None:
     assert format_duration(duration) == text
 
 
@@ -176,7 +176,7 @@ def test_a_duration_is_shown_in_the_units_that_it_has(duration: timedelta, text:
         (timedelta(milliseconds=999), []),
     ],
 )
-def test_the_largest_units_are_next_to_each_other_and_rounded_down(duration: timedelta, units: list[str]) -> None:
+def test_largest_units(duration: timedelta, units: list[str]) -> None:
     assert largest_units(duration) == units
 
 
@@ -190,9 +190,9 @@ def test_the_largest_units_are_next_to_each_other_and_rounded_down(duration: tim
         (timedelta(days=36_500), 2**31 - 1),
     ],
 )
-def test_a_short_time_limit_is_a_limit_for_the_server_too(duration: timedelta, milliseconds: int) -> None:
+def test_server_timeout_rounds_up(duration: timedelta, milliseconds: int) -> None:
     assert server_timeout(duration) == milliseconds
 
 
-def test_a_long_value_is_cut_where_it_is_shown() -> None:
+def test_short_repr_truncates() -> None:
     assert len(short_repr("x" * 1_000)) == 80

@@ -1,4 +1,4 @@
-"""Ids: version 7, rising within a process whatever its clock does, and never shared with another process."""
+"""Job ids are version 7 UUIDs that increase within a process and are unique across processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.util.uuid7 import IdSource, new_id
+from sqlalchemy_brooq.util.uuid7 import UUID7Generator, new_id
 from tests.support.waiting import WAIT_TIMEOUT
 
 MILLISECOND = 1_000_000
@@ -23,50 +23,50 @@ clocks = st.lists(st.integers(0, 2**47 * MILLISECOND), min_size=1, max_size=50)
 
 
 def ids_at(clock: list[int]) -> list[UUID]:
-    moments = iter(clock)
-    source = IdSource(clock_ns=lambda: next(moments))
-    return [source() for _ in clock]
+    timestamps = iter(clock)
+    generate = UUID7Generator(clock_ns=lambda: next(timestamps))
+    return [generate() for _ in clock]
 
 
-def milliseconds(one: UUID) -> int:
-    return one.int >> 80
+def milliseconds(value: UUID) -> int:
+    return value.int >> 80
 
 
 @given(clocks)
-def test_ids_rise_whatever_the_clock_does(clock: list[int]) -> None:
+def test_ids_increase_with_any_clock(clock: list[int]) -> None:
     assert all(earlier < later for earlier, later in pairwise(ids_at(clock)))
 
 
 @given(clocks)
-def test_ids_are_of_version_7(clock: list[int]) -> None:
-    assert all((one.version, one.variant) == (7, RFC_4122) for one in ids_at(clock))
+def test_version_and_variant(clock: list[int]) -> None:
+    assert all((value.version, value.variant) == (7, RFC_4122) for value in ids_at(clock))
 
 
 @given(clocks)
-def test_an_id_tells_the_latest_time_that_its_process_has_seen(clock: list[int]) -> None:
-    for n, one in enumerate(ids_at(clock)):
+def test_id_contains_latest_timestamp(clock: list[int]) -> None:
+    for n, value in enumerate(ids_at(clock)):
         seen = max(clock[: n + 1]) // MILLISECOND
-        assert seen <= milliseconds(one) <= seen + n
+        assert seen <= milliseconds(value) <= seen + n
 
 
-def test_a_full_millisecond_goes_on_in_the_next() -> None:
-    source = IdSource(clock_ns=lambda: 5 * MILLISECOND)
-    first = source()
-    source._tail = 2**74 - 1
+def test_counter_overflows_into_next_millisecond() -> None:
+    generate = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
+    first = generate()
+    generate._tail = 2**74 - 1
 
-    later = [source() for _ in range(3)]
+    later = [generate() for _ in range(3)]
 
-    assert [milliseconds(one) for one in (first, *later)] == [5, 6, 6, 6]
+    assert [milliseconds(value) for value in (first, *later)] == [5, 6, 6, 6]
     assert [first, *later] == sorted({first, *later})
 
 
-def test_ids_carry_the_time_of_now() -> None:
-    made = datetime.fromtimestamp(milliseconds(new_id()) / 1_000, UTC)
+def test_id_contains_current_time() -> None:
+    generated = datetime.fromtimestamp(milliseconds(new_id()) / 1_000, UTC)
 
-    assert abs(datetime.now(UTC) - made) < timedelta(minutes=1)
+    assert abs(datetime.now(UTC) - generated) < timedelta(minutes=1)
 
 
-def test_threads_never_share_an_id() -> None:
+def test_ids_are_unique_across_threads() -> None:
     barrier = threading.Barrier(8)
 
     def make(_: int) -> list[UUID]:
@@ -74,21 +74,21 @@ def test_threads_never_share_an_id() -> None:
         return [new_id() for _ in range(2_000)]
 
     with ThreadPoolExecutor(8) as pool:
-        made = list(pool.map(make, range(8)))
+        generated = list(pool.map(make, range(8)))
 
-    assert all(one == sorted(one) for one in made)
-    assert len({one for thread in made for one in thread}) == 16_000
+    assert all(value == sorted(value) for value in generated)
+    assert len({value for thread in generated for value in thread}) == 16_000
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
-def test_a_forked_child_makes_ids_of_its_own() -> None:
+def test_ids_are_unique_across_forks() -> None:
     new_id()
-    mine = set(_ids_of_a_child()) | {new_id() for _ in range(100)}
+    ids = set(_ids_from_child()) | {new_id() for _ in range(100)}
 
-    assert len(mine | set(_ids_of_a_child())) == 300
+    assert len(ids | set(_ids_from_child())) == 300
 
 
-def _ids_of_a_child() -> Iterator[UUID]:
+def _ids_from_child() -> Iterator[UUID]:
     """Make ids in a child that was forked while another thread held the lock."""
     reader, writer = os.pipe()
     with new_id._lock:
@@ -103,7 +103,7 @@ def _ids_of_a_child() -> Iterator[UUID]:
     return (UUID(bytes=data[at : at + 16]) for at in range(0, len(data), 16))
 
 
-def test_jobs_rise_in_the_order_in_which_they_were_built() -> None:
+def test_job_ids_follow_creation_order() -> None:
     built = [Job("t").id for _ in range(100)]
 
     assert built == sorted(built)

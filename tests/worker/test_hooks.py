@@ -264,9 +264,9 @@ def test_what_nobody_listens_to_is_not_put_into_words(
 @pytest.mark.parametrize(
     ("name", "callback", "fault"),
     [
-        ("JobDaed", print, "there is no event 'JobDaed', did you mean JobDead?: it is one of JobClaimed, "),
-        ("done", print, "there is no event 'done'"),
-        (None, print, "there is no event None"),
+        ("JobDaed", print, "unknown event 'JobDaed', did you mean JobDead? (events: JobClaimed, "),
+        ("done", print, "unknown event 'done'"),
+        (None, print, "unknown event None"),
         ("JobDead", "mail me", "'mail me' is not a function"),
     ],
 )

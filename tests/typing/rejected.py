@@ -1,6 +1,4 @@
-"""What a consumer must not write, and type checkers say so: an ignore that turns out to be unused is an error of
-theirs.
-"""
+"""Application code that mypy and pyright must reject. Both report an unused ignore comment as an error."""
 
 from __future__ import annotations
 
@@ -18,19 +16,19 @@ class Order:
     number: int
 
 
-def nothing_asked_for() -> None: ...
+def no_parameters() -> None: ...
 
 
-def three_things(claim: brooq.Claim, order: Order, more: int) -> None: ...
+def extra_parameter(claim: brooq.Claim, order: Order, more: int) -> None: ...
 
 
 def forgot_transactional(claim: brooq.Claim, session: Session) -> None: ...
 
 
-def whole_number(claim: brooq.Claim, number: int) -> None: ...
+def int_payload(claim: brooq.Claim, number: int) -> None: ...
 
 
-def plain_dict(claim: brooq.Claim, payload: dict[str, Any]) -> None: ...
+def dict_payload(claim: brooq.Claim, payload: dict[str, Any]) -> None: ...
 
 
 def no_claim(order: Order) -> None: ...
@@ -48,12 +46,12 @@ def async_session(claim: brooq.Claim, session: AsyncSession) -> None: ...
 def typed_async_session(claim: brooq.Claim, order: Order, session: AsyncSession) -> None: ...
 
 
-def wrong(queue: brooq.Queue) -> None:
-    queue.handler("t")(nothing_asked_for)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(three_things)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
+def invalid_calls(queue: brooq.Queue) -> None:
+    queue.handler("t")(no_parameters)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
+    queue.handler("t")(extra_parameter)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t")(forgot_transactional)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(whole_number)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(plain_dict)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
+    queue.handler("t")(int_payload)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
+    queue.handler("t")(dict_payload)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t")(no_claim)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", transactional=True)(no_session)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", transactional=True)(order_for_session)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
@@ -63,3 +61,5 @@ def wrong(queue: brooq.Queue) -> None:
     queue.handler("t", max_attempts="3")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", transactional="yes")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
     brooq.HandlerOptions(on_invalid=None)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    brooq.Config(lease=30)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    brooq.Config(worker=4)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]

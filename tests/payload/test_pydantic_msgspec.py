@@ -1,4 +1,4 @@
-"""Classes of pydantic and msgspec: their own rules and words, and nothing of the payload in what is said."""
+"""pydantic models and msgspec Structs: each follows its library's rules, and errors contain no payload data."""
 
 from __future__ import annotations
 
@@ -15,19 +15,17 @@ import msgspec
 import pydantic
 import pydantic.dataclasses
 import pytest
+from sqlalchemy import URL
 
 from sqlalchemy_brooq import InvalidPayload, Job, PayloadError
-from sqlalchemy_brooq.payload import copy_payload
-from sqlalchemy_brooq.typed.annotations import Unreadable
-from sqlalchemy_brooq.typed.reading import reader_of
-from sqlalchemy_brooq.typed.writing import written
+from sqlalchemy_brooq.payload import copy_payload, make_loader
 
 T = TypeVar("T")
-SECRET = "s3cr3t"  # noqa: S105 - one that must not be told
+SECRET = "s3cr3t"  # noqa: S105
 ID = UUID("0198c0de-0000-7000-8000-000000000001")
 
 
-class Colour(Enum):
+class Color(Enum):
     RED = "red"
 
 
@@ -51,10 +49,11 @@ class Invoice(pydantic.BaseModel):
     lines: list[Line] = []
     by_name: dict[str, Line] = {}
     by_number: dict[int, int] = {}
-    colour: Colour = Colour.RED
+    color: Color = Color.RED
     pet: Cat | Dog | None = None
     tagged: Annotated[Cat | Dog, pydantic.Field(discriminator="kind")] | None = None
     day: date | None = None
+    pair: tuple[int, int] = (0, 0)
 
     @pydantic.field_validator("number")
     @classmethod
@@ -71,7 +70,7 @@ class Strict(pydantic.BaseModel):
     day: date
     span: timedelta
     pair: tuple[int, str]
-    colour: Colour
+    color: Color
 
 
 @pydantic.dataclasses.dataclass
@@ -85,7 +84,7 @@ class Parcel(msgspec.Struct, forbid_unknown_fields=True):
     items: list[Item] = []
     by_name: dict[str, Item] = {}
     by_number: dict[int, int] = {}
-    colour: Colour = Colour.RED
+    color: Color = Color.RED
     sent: datetime | None = None
 
     def __post_init__(self) -> None:
@@ -109,11 +108,7 @@ class Renamed(msgspec.Struct, rename="camel"):
 
 @dataclass
 class Mixed:
-    """One of ours that has theirs in it."""
-
     invoice: Invoice
-    parcel: Parcel | None
-    crate: Crate[int]
 
 
 class Root(pydantic.RootModel[list[int]]):
@@ -123,35 +118,34 @@ class Root(pydantic.RootModel[list[int]]):
 OBJECTS = [
     Invoice.model_validate({"invoice-number": 5, "lines": [{"price": 1}], "by_number": {1: 2}, "day": "2026-01-02"}),
     Invoice.model_validate({"invoice-number": 5, "pet": {"kind": "cat", "meows": 1}, "tagged": {"kind": "dog"}}),
-    Strict(id=ID, day=date(2026, 1, 2), span=timedelta(seconds=1.5), pair=(1, "a"), colour=Colour.RED),
+    Strict(id=ID, day=date(2026, 1, 2), span=timedelta(seconds=1.5), pair=(1, "a"), color=Color.RED),
     Refund(Decimal("1.50"), Line(price=1)),
     Root([1, 2]),
-    Parcel(1, [Item(1)], {"a": Item(2)}, {3: 4}, Colour.RED, datetime(2026, 1, 2, tzinfo=UTC)),
+    Parcel(1, [Item(1)], {"a": Item(2)}, {3: 4}, Color.RED, datetime(2026, 1, 2, tzinfo=UTC)),
     Renamed(5, ID, Decimal("1.50")),
-    Mixed(Invoice.model_validate({"invoice-number": 5}), Parcel(1), Crate(5)),
-    Mixed(Invoice.model_validate({"invoice-number": 5}), None, Crate(5)),
+    Mixed(Invoice.model_validate({"invoice-number": 5})),
 ]
 
 
 @pytest.mark.parametrize("value", OBJECTS, ids=lambda value: type(value).__name__)
-def test_what_a_job_was_given_is_what_its_handler_gets(value: Any) -> None:
+def test_model_round_trips(value: Any) -> None:
     payload = Job("t", value).payload
 
     assert copy_payload(payload) == payload
-    assert reader_of(type(value), {})(payload) == value
+    assert make_loader(type(value))(payload) == value
 
 
-SAID: dict[str, tuple[Any, Any, str]] = {
+ERRORS: dict[str, tuple[Any, Any, str]] = {
     "pydantic: missing": (Invoice, {}, "invoice-number: Field required"),
     "pydantic: type": (
         Invoice,
         {"invoice-number": SECRET},
-        "invoice-number: Input should be a valid integer, unable to parse string as an integer, got a string",
+        "invoice-number: Input should be a valid integer, unable to parse string as an integer",
     ),
-    "pydantic: inside": (
+    "pydantic: nested": (
         Invoice,
         {"invoice-number": 1, "lines": [{"price": [SECRET]}]},
-        "lines[0].price: Input should be a valid number, got an array",
+        "lines[0].price: Input should be a valid number",
     ),
     "pydantic: entry": (
         Invoice,
@@ -161,35 +155,35 @@ SAID: dict[str, tuple[Any, Any, str]] = {
     "pydantic: key": (
         Invoice,
         {"invoice-number": 1, "by_number": {SECRET: 1}},
-        "by_number[…][key]: Input should be a valid integer, unable to parse string as an integer, got a string",
+        "by_number[…][key]: Input should be a valid integer, unable to parse string as an integer",
     ),
-    "pydantic: enum": (Invoice, {"invoice-number": 1, "colour": SECRET}, "colour: Input should be 'red', got a string"),
+    "pydantic: enum": (Invoice, {"invoice-number": 1, "color": SECRET}, "color: Input should be 'red'"),
     "pydantic: union": (
         Invoice,
         {"invoice-number": 1, "pet": {"kind": "cat"}},
-        "pet.Cat.meows: Field required; pet.Dog.kind: Input should be 'dog', got a string",
+        "pet.Cat.meows: Field required; pet.Dog.kind: Input should be 'dog'",
     ),
     "pydantic: tag": (
         Invoice,
         {"invoice-number": 1, "tagged": {"kind": SECRET}},
-        "tagged: Input tag is none of the expected ones, 'cat', 'dog', got an object",
+        "tagged: Input tag should be one of 'cat', 'dog'",
     ),
     "pydantic: tagged": (
         Invoice,
         {"invoice-number": 1, "tagged": {"kind": "cat", "meows": SECRET}},
-        "tagged.cat.meows: Input should be a valid integer, unable to parse string as an integer, got a string",
+        "tagged.cat.meows: Input should be a valid integer, unable to parse string as an integer",
     ),
-    "pydantic: extra": (Invoice, {"invoice-number": 1, "extra": SECRET}, "extra: Extra inputs are not permitted"),
+    "pydantic: extra": (Invoice, {"invoice-number": 1, SECRET: 1}, "[…]: Extra inputs are not permitted"),
     "pydantic: validator": (Invoice, {"invoice-number": -1}, "invoice-number: Value error, it is negative"),
-    "pydantic: all": (Invoice, [SECRET], "payload: Input should be an object, got an array"),
+    "pydantic: all": (Invoice, [SECRET], "payload: Input should be an object"),
     "pydantic: dataclass": (
         Refund,
         {"total": "1.50", "line": {"price": SECRET}},
-        "line.price: Input should be a valid number, unable to parse string as a number, got a string",
+        "line.price: Input should be a valid number, unable to parse string as a number",
     ),
     "msgspec: missing": (Parcel, {}, "payload: Object missing required field `weight`"),
     "msgspec: type": (Parcel, {"weight": SECRET}, "weight: Expected `int`, got `str`"),
-    "msgspec: inside": (
+    "msgspec: nested": (
         Parcel,
         {"weight": 1, "items": [{"type": "Item", "price": SECRET}]},
         "items[0].price: Expected `float`, got `str`",
@@ -200,36 +194,32 @@ SAID: dict[str, tuple[Any, Any, str]] = {
         "by_name[…].price: Expected `float`, got `str`",
     ),
     "msgspec: key": (Parcel, {"weight": 1, "by_number": {SECRET: 1}}, "by_number[key]: Expected `int`, got `str`"),
-    "msgspec: enum": (Parcel, {"weight": 1, "colour": f"{SECRET} - at `$.x`"}, "colour: Invalid enum value"),
+    "msgspec: enum": (Parcel, {"weight": 1, "color": f"{SECRET} - at `$.x`"}, "color: Invalid enum value"),
     "msgspec: tag": (Parcel, {"weight": 1, "items": [{"type": SECRET}]}, "items[0].type: Invalid value"),
-    "msgspec: extra": (Parcel, {"weight": 1, "extra": SECRET}, "payload: Object contains unknown field `extra`"),
+    "msgspec: extra": (Parcel, {"weight": 1, SECRET: 1}, "payload: Object contains unknown field"),
     "msgspec: validator": (Parcel, {"weight": -1}, "payload: it is negative"),
     "msgspec: generic": (Crate[int], {"content": SECRET}, "content: Expected `int`, got `str`"),
-    "mixed: pydantic": (
+    "pydantic: in a dataclass": (
         Mixed,
-        {"invoice": {"invoice-number": 1, "lines": SECRET}, "parcel": None, "crate": {"content": 1}},
-        "invoice.lines: Input should be a valid array, got a string",
+        {"invoice": {"invoice-number": 1, "lines": SECRET}},
+        "invoice.lines: Input should be a valid array",
     ),
-    "mixed: msgspec": (
-        Mixed,
-        {"invoice": {"invoice-number": 1}, "parcel": {"weight": SECRET}, "crate": {"content": SECRET}},
-        "parcel.weight: Expected `int`, got `str`; crate.content: Expected `int`, got `str`",
-    ),
+    "pydantic: short tuple": (Invoice, {"invoice-number": 1, "pair": [1]}, "pair[1]: Field required"),
 }
 
 
-@pytest.mark.parametrize(("annotation", "value", "said"), SAID.values(), ids=SAID)
-def test_a_problem_is_told_in_the_librarys_words_without_a_value(annotation: Any, value: Any, said: str) -> None:
-    with pytest.raises(InvalidPayload) as refusal:
-        reader_of(annotation, {})(value)
+@pytest.mark.parametrize(("annotation", "value", "message"), ERRORS.values(), ids=ERRORS)
+def test_error_names_field_without_value(annotation: Any, value: Any, message: str) -> None:
+    with pytest.raises(InvalidPayload) as excinfo:
+        make_loader(annotation)(value)
 
-    assert str(refusal.value).startswith(said)
-    assert SECRET not in str(refusal.value)
-    assert refusal.value.__cause__ is refusal.value.__context__ is None
+    assert str(excinfo.value).startswith(message)
+    assert SECRET not in str(excinfo.value)
+    assert excinfo.value.__cause__ is excinfo.value.__context__ is None
 
 
 class Opaque:
-    """A class that pydantic can't make a schema of, so that nobody can ask for the names of its fields."""
+    """A class that has no JSON schema."""
 
 
 class Unknown(pydantic.BaseModel):
@@ -239,16 +229,16 @@ class Unknown(pydantic.BaseModel):
     opaque: Opaque | None = None
 
 
-def test_where_the_names_of_fields_are_not_known_only_what_looks_like_one_is_told() -> None:
-    with pytest.raises(InvalidPayload) as refusal:
-        reader_of(Unknown, {})({"by_name": {"ada@post.example": "x"}, "opaque": 5})
+def test_mapping_keys_are_redacted_with_arbitrary_types() -> None:
+    with pytest.raises(InvalidPayload) as excinfo:
+        make_loader(Unknown)({"by_name": {"ada@post.example": "x"}, "opaque": 5})
 
-    assert [problem.partition(":")[0] for problem in refusal.value.problems] == ["by_name[…]", "opaque"]
+    assert [problem.partition(":")[0] for problem in excinfo.value.problems] == ["by_name[…]", "opaque"]
 
 
-def test_what_the_engines_deserializer_made_of_a_payload_is_validated_as_it_is() -> None:
-    assert reader_of(Refund, {})({"total": Decimal("1.5"), "line": {"price": Decimal(1)}}) == OBJECTS[3]
-    assert reader_of(Crate[Decimal], {})({"content": Decimal("1.5")}) == Crate(Decimal("1.5"))
+def test_deserialized_python_values_are_accepted() -> None:
+    assert make_loader(Refund)({"total": Decimal("1.5"), "line": {"price": Decimal(1)}}) == OBJECTS[3]
+    assert make_loader(Crate[Decimal])({"content": Decimal("1.5")}) == Crate(Decimal("1.5"))
 
 
 class Unfinished(pydantic.BaseModel):
@@ -260,9 +250,9 @@ class UnfinishedStruct(msgspec.Struct):
 
 
 @pytest.mark.parametrize("model", [Unfinished, UnfinishedStruct])
-def test_a_class_that_is_not_whole_is_refused_before_there_is_a_payload(model: type) -> None:
-    with pytest.raises(Unreadable, match=rf"{model.__name__}: .*NeverDefined"):
-        reader_of(model, {})
+def test_undefined_annotation_is_rejected(model: type) -> None:
+    with pytest.raises(TypeError, match=r"unsupported payload type: .*NeverDefined"):
+        make_loader(model)
 
 
 class Callback(msgspec.Struct):
@@ -274,47 +264,52 @@ class Holder(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("value", [Callback(object()), Holder(call=object())])
-def test_an_object_that_its_library_can_not_write_is_refused_when_the_job_is_built(value: Any) -> None:
-    with pytest.raises(PayloadError, match=f"a {type(value).__name__} can't be written as JSON"):
-        Job("t", {"inside": value})
+def test_unserializable_model_is_rejected(value: Any) -> None:
+    with pytest.raises(PayloadError, match=f"{type(value).__name__} cannot be converted to JSON"):
+        Job("t", {"nested": value})
 
 
 class Hero(pydantic.BaseModel):
-    """Like a table of SQLModel's, which is a model of pydantic's. (SQLModel itself refuses SQLAlchemy 2.1.)"""
+    """Imitates a SQLModel table, as SQLModel does not support SQLAlchemy 2.1."""
 
     __mapper__: ClassVar[Any] = object()
 
     name: str = "Ada"
 
 
-def test_a_table_of_sqlmodels_is_no_payload_because_it_would_be_written_empty_after_a_commit() -> None:
-    with pytest.raises(PayloadError, match="a Hero is a row of a table, and can't be a payload: give its primary key"):
+def test_sqlmodel_table_is_rejected() -> None:
+    with pytest.raises(PayloadError, match="Hero is a table model"):
         Job("t", {"hero": Hero()})
-    with pytest.raises(Unreadable, match="Hero is a table: take the primary key"):
-        reader_of(list[Hero], {})
+    with pytest.raises(TypeError, match="Hero is a table model"):
+        make_loader(Hero | None)
 
 
-@pytest.mark.slow
-def test_neither_library_is_imported_for_those_who_use_neither() -> None:
+def test_pydantic_is_imported_lazily(database_url: URL) -> None:
     code = """
-from dataclasses import dataclass
 import sys
+from dataclasses import make_dataclass
 import sqlalchemy_brooq as brooq
 from sqlalchemy import create_engine
 
-@dataclass
-class Order:
-    number: int
+queue = brooq.Queue(create_engine(sys.argv[1]))
+queue.register("t", lambda claim: None)
+queue.enqueue(brooq.Job("t", {"number": 5}))
+assert not {"pydantic", "pydantic_core"} & sys.modules.keys()
 
-queue = brooq.Queue(create_engine("postgresql+psycopg://localhost/shop"))
-
-@queue.handler("t")
-def handle(claim, order: Order): ...
-
-assert brooq.Job("t", Order(5)).payload == {"number": 5}
-assert not {"pydantic", "msgspec"} & sys.modules.keys()
+assert brooq.Job("t", make_dataclass("Order", ["number"])(5)).payload == {"number": 5}
+assert "msgspec" not in sys.modules
 """
-    subprocess.run([sys.executable, "-c", code], check=True)
+    subprocess.run([sys.executable, "-c", code, database_url.render_as_string(hide_password=False)], check=True)
+
+
+def test_model_in_dataclass_keeps_its_lax_config() -> None:
+    assert make_loader(Mixed)({"invoice": {"invoice-number": "5"}}).invoice.number == 5
+
+
+@pytest.mark.parametrize("annotation", [Parcel | Invoice, Parcel | Renamed], ids=["mixed", "untagged"])
+def test_unsupported_struct_union_is_rejected(annotation: Any) -> None:
+    with pytest.raises(TypeError, match=r"unsupported payload type: .*Parcel"):
+        make_loader(annotation)
 
 
 @dataclass
@@ -337,11 +332,11 @@ class CanceledModel(pydantic.BaseModel):
     reason: str = pydantic.Field("", alias="why")
 
 
-class PlacedStruct(msgspec.Struct):
+class PlacedStruct(msgspec.Struct, tag=True):
     order: int
 
 
-class CanceledStruct(msgspec.Struct):
+class CanceledStruct(msgspec.Struct, tag=True):
     order: int
     reason: str = msgspec.field(default="", name="why")
 
@@ -352,11 +347,10 @@ class CanceledStruct(msgspec.Struct):
         (Placed | Canceled | None, Placed(7), Canceled(7, "late")),
         (PlacedModel | CanceledModel, PlacedModel(order=7), CanceledModel(order=7, why="late")),
         (PlacedStruct | CanceledStruct, PlacedStruct(7), CanceledStruct(7, "late")),
-        (PlacedStruct | int | Canceled, PlacedStruct(7), Canceled(7, "late")),
     ],
 )
-def test_what_was_sent_is_what_a_handler_of_a_union_gets(union: Any, placed: Any, canceled: Any) -> None:
-    read = reader_of(union, {})
+def test_union_selects_best_match(union: Any, placed: Any, canceled: Any) -> None:
+    load = make_loader(union)
 
-    assert [read(written(one)) for one in (placed, canceled)] == [placed, canceled]
-    assert read({**written(canceled), "newer": 1}) == canceled
+    assert [load(copy_payload(one)) for one in (placed, canceled)] == [placed, canceled]
+    assert load({**copy_payload(canceled), "newer": 1}) == canceled

@@ -1,4 +1,4 @@
-"""Payloads: what is taken comes back, and what PostgreSQL would refuse is refused before it is asked."""
+"""A payload either survives a round trip through ``jsonb``, or is rejected before any SQL is sent."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def as_jsonb(connection: Connection, document: str) -> Any:
 @example(["\ud83d\ude00", "\ud83d"])
 @example(1e308)
 @example(float("nan"))
-def test_a_payload_is_either_refused_or_comes_back_from_jsonb(engine: Engine, value: Any) -> None:
+def test_payload_round_trips_or_is_rejected(engine: Engine, value: Any) -> None:
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         try:
             document = encode_payload(value)
@@ -53,9 +53,7 @@ def test_a_payload_is_either_refused_or_comes_back_from_jsonb(engine: Engine, va
 
 
 def approximately(value: Any) -> Any:
-    """Return *value* with its floats as jsonb writes them: without an exponent, so that great ones come back as
-    ints.
-    """
+    """Compare floats approximately: jsonb writes them without an exponent, so large ones come back as ints."""
     if isinstance(value, float):
         return pytest.approx(value, rel=1e-15, abs=0)
     if isinstance(value, list):
@@ -66,7 +64,7 @@ def approximately(value: Any) -> Any:
 
 
 @given(values)
-def test_a_copy_is_what_json_makes_of_a_value(value: Any) -> None:
+def test_copy_equals_json_round_trip(value: Any) -> None:
     try:
         copy = copy_payload(value)
     except PayloadError:
@@ -76,7 +74,7 @@ def test_a_copy_is_what_json_makes_of_a_value(value: Any) -> None:
     assert copy is not value or not isinstance(value, list | dict)
 
 
-def test_a_job_keeps_a_copy_of_its_payload() -> None:
+def test_job_copies_payload() -> None:
     lines = [1, {"sku": "a"}]
     job = Job("t", {"lines": lines, 5: (1, 2)})
 
@@ -86,7 +84,7 @@ def test_a_job_keeps_a_copy_of_its_payload() -> None:
     assert job.payload == {"lines": [1, {"sku": "a"}], "5": [1, 2]}
 
 
-def test_a_payload_that_is_not_given_is_an_empty_object_and_none_is_null() -> None:
+def test_default_payload_is_empty_object() -> None:
     first, second = Job("t"), Job("t")
     first.payload["mine"] = 1
 
@@ -98,14 +96,14 @@ class Size(IntEnum):
     SMALL = 1
 
 
-class Colour(StrEnum):
+class Color(StrEnum):
     RED = "red"
 
 
-def test_what_json_writes_as_a_value_is_one() -> None:
-    assert copy_payload({"size": Size.SMALL, "colour": Colour.RED, Colour.RED: True}) == {
+def test_int_and_str_enums_become_values() -> None:
+    assert copy_payload({"size": Size.SMALL, "color": Color.RED, Color.RED: True}) == {
         "size": 1,
-        "colour": "red",
+        "color": "red",
         "red": True,
     }
 
@@ -123,7 +121,7 @@ def cyclic() -> Any:
 
 
 @pytest.mark.parametrize(
-    ("value", "fault"),
+    ("value", "message"),
     [
         ("a\x00b", "NUL character"),
         ([{"\x00": 1}], "NUL character"),
@@ -141,17 +139,17 @@ def cyclic() -> Any:
         ({"when": datetime.now(UTC), "nul": "\x00"}, "NUL character"),
         ({"when": datetime.now(UTC), "nan": float("nan")}, "not JSON"),
         ({"when": datetime.now(UTC), "\ud800": 1}, "lone surrogate"),
-        ({"lock": threading.Lock()}, "can't be copied"),
+        ({"lock": threading.Lock()}, "cannot be copied"),
     ],
     ids=lambda value: value if isinstance(value, str) and value.isprintable() else "value",
 )
-def test_what_no_serializer_mends_is_refused_when_the_job_is_built(value: Any, fault: str) -> None:
-    with pytest.raises(PayloadError, match=fault):
+def test_unstorable_payload_is_rejected_by_constructor(value: Any, message: str) -> None:
+    with pytest.raises(PayloadError, match=message):
         Job("t", value)
 
 
 @pytest.mark.parametrize("value", [datetime.now(UTC), Decimal("1.5"), {1, 2}, b"bytes", object(), {(1, 2): 3}])
-def test_a_foreign_type_waits_for_the_engines_serializer(value: Any) -> None:
+def test_unknown_type_is_left_to_engine_serializer(value: Any) -> None:
     job = Job("t", {"value": value})
 
     with pytest.raises(PayloadError, match="the payload is not JSON: "):
@@ -160,7 +158,7 @@ def test_a_foreign_type_waits_for_the_engines_serializer(value: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "place"),
+    ("value", "culprit"),
     [
         (datetime.now(UTC), "it"),
         ({"at": datetime.now(UTC)}, "the value at 'at'"),
@@ -168,12 +166,12 @@ def test_a_foreign_type_waits_for_the_engines_serializer(value: Any) -> None:
         ([{"pairs": {(1, 2): 3}}], "the value at '0.pairs'"),
     ],
 )
-def test_the_error_says_what_to_convert(value: Any, place: str) -> None:
-    with pytest.raises(PayloadError, match=rf"^the payload is not JSON: .*: convert {place} first$"):
+def test_error_names_unserializable_path(value: Any, culprit: str) -> None:
+    with pytest.raises(PayloadError, match=rf"^the payload is not JSON: .*: convert {culprit} first$"):
         encode_payload(value)
 
 
-def test_the_deepest_nesting_and_escapes_that_only_look_bad_are_taken(engine: Engine) -> None:
+def test_maximum_depth_and_harmless_escapes_are_accepted(engine: Engine) -> None:
     with engine.connect() as connection:
         for value in (
             nested(MAX_DEPTH),
@@ -186,20 +184,20 @@ def test_the_deepest_nesting_and_escapes_that_only_look_bad_are_taken(engine: En
             assert as_jsonb(connection, encode_payload(value)) == copy_payload(value) == value
 
 
-def test_escaped_pairs_of_a_serializer_are_no_lone_surrogates(engine: Engine) -> None:
+def test_escaped_surrogate_pair_is_accepted(engine: Engine) -> None:
     with engine.connect() as connection:
         assert as_jsonb(connection, encode_payload("\U0001f600", json.dumps)) == "\U0001f600"
 
 
-def test_what_is_larger_than_jsonb_can_hold_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_payload_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payload, "MAX_SIZE", 10)
 
     assert copy_payload("ü" * 4) == "üüüü"
-    with pytest.raises(PayloadError, match="has 12 bytes: jsonb takes at most 10"):
+    with pytest.raises(PayloadError, match="must be at most 10 bytes, got 12"):
         copy_payload("ü" * 5)
 
 
 @pytest.mark.parametrize("number", ["1e308", "1e-400", "-1.5e300", "1E5"])
-def test_numbers_of_a_serializer_within_a_doubles_range_are_taken(engine: Engine, number: str) -> None:
+def test_serializer_numbers_in_double_range_are_accepted(engine: Engine, number: str) -> None:
     with engine.connect() as connection:
         assert as_jsonb(connection, encode_payload(0, lambda _: number)) == pytest.approx(float(number))
