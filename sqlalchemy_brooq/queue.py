@@ -1,7 +1,4 @@
-"""What a `Queue` is made of, for the testing kit, the doctor and the dashboard.
-
-No other module reads a queue's private attributes.
-"""
+"""The `Queue` facade: registers handlers, enqueues jobs and runs the worker of this process."""
 
 from __future__ import annotations
 
@@ -9,9 +6,10 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from prometheus_client import CollectorRegistry
@@ -27,43 +25,39 @@ from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer import api
-from sqlalchemy_brooq.states import Enqueued, JobEvent
+from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
-from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.eventloop import resolve_future, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.runner import Around
-from sqlalchemy_brooq.worker.signals import StopSignals, work
+from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
-# The `Queue`: registers handlers, enqueues jobs in transactions of its own, and runs the worker of this process.
-#
-# It decides which of its methods may be called before, during and after the run of the worker. Other modules do the
-# work:
-# `registry` keeps the handlers, `database` the engines, and `worker` runs the jobs. Creating a queue connects to no
-# database and starts no thread.
-
+HEALTH_CHECK_INTERVAL: Final = 1.0
+"""Seconds between checks by `Queue.run` for hung handlers in all slots."""
+SIGNAL_POLL_INTERVAL: Final = 0.1
+"""Seconds between checks for a second signal during shutdown."""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Queue:
-    """A queue in the database of *engine*: its handlers, and the worker that runs them in this process.
+    """A job queue in the database of *engine*. Creating one opens no connection and starts no thread.
 
     Args:
-        engine: The consumer's ``Engine`` or ``AsyncEngine`` on PostgreSQL.
+        engine: The application's PostgreSQL ``Engine`` or ``AsyncEngine``.
         config: The settings; ``Config()`` by default.
-        session_factory: Makes the sessions of transactional handlers and of `begin`: a ``sessionmaker`` with an
-            ``Engine``, an ``async_sessionmaker`` with an ``AsyncEngine``.
-        around: Called before each handler; returns a context manager that is entered around it, such as Flask's
-            ``app.app_context``.
+        session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
+            ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``.
+        around: Returns a context manager to enter around each handler, such as Flask's ``app.app_context``.
         registry: The prometheus_client registry for the metrics; the global one by default.
-        worker_engine: A psycopg ``Engine`` for the worker's own connections. It is needed only if *engine* is an
-            ``AsyncEngine`` or has another driver, and its URL alone is not enough to connect: by default an engine is
-            made from the URL, without the ``connect_args`` and event listeners of *engine*.
+        worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
+            driver, the default is created from its URL alone, without its ``connect_args`` and event listeners.
 
     Raises:
-        TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``, or not on PostgreSQL.
+        TypeError: *engine* is not a PostgreSQL ``Engine`` or ``AsyncEngine``.
     """
 
     def __init__(
@@ -76,18 +70,19 @@ class Queue:
         registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
     ) -> None:
+        # These three are internal. The test helpers and the commands use them.
         self.database = Database(engine, session_factory, worker_engine)
         self.handler_registry = Registry(has_async_engine=isinstance(engine, AsyncEngine))
         self.around = around
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
         self.metrics.count_enqueued(api.subscribe)
-        self._lifecycle = threading.Lock()
+        self._lock = threading.Lock()
         self._worker: Worker | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
         self._closed = False
-        register_after_fork(self._forked)
+        register_after_fork(self._reset_after_fork)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "running" if self._worker else "idle"
@@ -118,12 +113,12 @@ class Queue:
             options: The options of `HandlerOptions`, as keywords.
 
         Raises:
-            ConfigError: An option is refused.
+            ConfigError: An option is invalid.
             RegistrationError: As for `register`.
         """
         if not isinstance(topic, str):
             name = getattr(topic, "__name__", "function")
-            raise RegistrationError(f'write @queue.handler("topic") above {name}, with the topic that it handles')
+            raise RegistrationError(f'the decorator of {name} needs a topic: use @queue.handler("topic")')
         resolved = HandlerOptions(**options)
 
         def register(function: Function) -> Function:
@@ -133,7 +128,7 @@ class Queue:
         return register
 
     def register(self, topic: str, function: Callable[..., Any], options: HandlerOptions | None = None) -> None:
-        """Make *function* the handler of *topic*.
+        """Register *function* as the handler of *topic*.
 
         The function is called with the `Claim`. With the option ``transactional`` it also gets a session. If a
         parameter after the claim is annotated with a dataclass, a TypedDict, a msgspec Struct or a pydantic model, it
@@ -142,65 +137,62 @@ class Queue:
         Args:
             topic: The topic to handle: 1 to 255 characters of ``a-z 0-9 . - _``, beginning with a letter or digit.
             function: A ``def`` or ``async def`` function. Its return value is stored if ``keep_result`` is set.
-            options: Options for this handler. An option that is not given is taken from the queue's settings.
+            options: Options for this handler. Omitted options default to the queue's settings.
 
         Raises:
-            InvalidJob: The topic is not valid.
-            ConfigError: An option contradicts the queue's settings.
-            RegistrationError: The topic has a handler already, the queue was started, or the function can't be called
-                like that.
+            InvalidJob: The topic is invalid.
+            ConfigError: An option conflicts with the queue's settings.
+            RegistrationError: The topic already has a handler, the queue was started, or the function has an
+                unsupported signature.
         """
         validate_topic(topic)
-        with self._lifecycle:
+        with self._lock:
             if self._was_started():
-                raise RegistrationError(f"handler for {topic!r} refused: register handlers before start()")
+                raise RegistrationError(f"the handler for {topic!r} must be registered before start()")
             self.handler_registry.add(topic, function, options or HandlerOptions(), self.config)
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
-        """Call *callback* with a `JobEvent` after each *event* of a job of this queue's worker.
+        """Call *callback* with a `JobEvent` whenever *event* occurs in this queue's worker.
 
-        Callbacks run one after the other on a separate thread, so they don't delay jobs. Exceptions are logged. If
-        callbacks are too slow, events are dropped: use them for alerts and statistics, not for work that must be done.
+        Callbacks run sequentially on a separate thread, so they do not delay jobs. Exceptions are logged. Events are
+        dropped if callbacks fall behind, so use them for alerts and statistics, not for required work.
 
         Args:
             event: ``"JobClaimed"``, ``"JobDone"``, ``"JobFailed"``, ``"JobDead"``, ``"JobCanceled"`` or
                 ``"JobRequeued"``.
-            callback: A function that is not ``async``.
+            callback: A sync function.
 
         Raises:
-            RegistrationError: There is no such event, the queue was started, or *callback* can't be called.
+            RegistrationError: The event is unknown, the queue was started, or *callback* is not a sync callable.
         """
-        with self._lifecycle:
+        with self._lock:
             if self._was_started():
-                raise RegistrationError(f"callback for {event} refused: register callbacks before start()")
+                raise RegistrationError(f"the callback for {event} must be registered before start()")
             self.handler_registry.add_callback(event, callback)
 
     def reconfigure(self, **settings: Any) -> None:
-        """Change settings before the queue is started. Options that a handler has set for itself stay as they are.
-
-        ``brooq-worker run`` uses it for its options and for the environment.
+        """Change settings before the queue is started. Options set on individual handlers are kept.
 
         Args:
-            settings: Settings as for `Config`. A setting that is not given stays as it is.
+            settings: Keyword arguments of `Config`. Omitted settings keep their values.
 
         Raises:
-            ConfigError: A setting is refused, or contradicts a handler's options; nothing was changed.
+            ConfigError: A setting is invalid or conflicts with a handler's options. Nothing was changed.
             LifecycleError: The queue was started or closed.
         """
-        with self._lifecycle:
+        with self._lock:
             if self._was_started():
-                raise LifecycleError("reconfigure() came too late: change settings before start()")
+                raise LifecycleError("reconfigure() must be called before start()")
             config = replace(self.config, **settings)
             self.handler_registry.reconfigure(config)
             self.config = config
 
-    # -- enqueuing in transactions of their own
+    # -- enqueuing
 
     def begin(self) -> AbstractContextManager[Session]:
-        """Return a context manager that lends a session in a transaction, to enqueue jobs together with other
-        writes.
+        """Return a context manager that yields a session, for enqueuing jobs atomically with other writes.
 
-        The transaction commits at the end of the block, and rolls back if the block raises. The session comes from the
+        The transaction commits at the end of the block, or rolls back if the block raises. The session comes from the
         queue's ``session_factory``, if it has one.
 
         Raises:
@@ -213,26 +205,26 @@ class Queue:
         return self.database.abegin()
 
     def enqueue(self, job: Job) -> Enqueued:
-        """Enqueue *job* in a transaction of its own.
+        """Enqueue *job* in its own transaction.
 
-        The object does not become part of a session. Its ``id`` is that of the row afterwards.
+        The object is not added to a session. Its ``id`` is set to that of the row.
 
         Raises:
-            InvalidJob: The job is not valid; no SQL was sent.
+            InvalidJob: The job is invalid; no SQL was sent.
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
         with self.database.plain("enqueue", "aenqueue").connect() as connection:
             return api.enqueue_and_commit(connection, job)
 
     def cancel(self, job_id: UUID | str) -> bool:
-        """Cancel the job *job_id* in a transaction of its own.
+        """Cancel the job *job_id* in its own transaction.
 
         Returns:
-            Whether this call canceled it; False if it was done, dead or canceled already.
+            Whether this call canceled it; False if it was already done, dead or canceled.
 
         Raises:
             JobNotFound: There is no such job.
-            InvalidJob: *job_id* is not a UUID, nor the text of one.
+            InvalidJob: *job_id* is not a UUID or a UUID string.
             LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
         """
         with Session(self.database.plain("cancel", "acancel")) as session, session.begin():
@@ -250,7 +242,7 @@ class Queue:
             await session.run_sync(begin_read_committed)
             return await api.acancel(session, job_id)
 
-    # -- the worker of this process
+    # -- running the worker
 
     def start(self) -> None:
         """Start the worker, and return once it has connected and checked the schema.
@@ -258,51 +250,50 @@ class Queue:
         If it is called in a running event loop, ``async def`` handlers run in that loop.
 
         Raises:
-            SchemaMismatch: The table is missing, or not of the revision that this version needs.
+            SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: The queue is running or closed.
         """
         self._start(running_loop())
 
     async def astart(self) -> None:
-        """`start`, without blocking the running loop. If it is canceled, it first stops what has started."""
+        """`start` without blocking the event loop. If the call is canceled, the worker is stopped again."""
         loop = asyncio.get_running_loop()
         starting = asyncio.ensure_future(run_in_thread(lambda: self._start(loop)))
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
-            with contextlib.suppress(Exception):  # if the start has failed, there is nothing to stop
+            with contextlib.suppress(Exception):  # a failed start leaves nothing to stop
                 await starting
                 await self.astop()
             raise
 
     def stop(self) -> StopReport | None:
-        """Stop claiming, wait for running handlers for up to ``shutdown_grace``, interrupt the others, and end the
-        worker.
+        """Stop the worker gracefully.
 
-        The job of a handler that ignores its interruption runs again once its lease has expired.
+        Running handlers have ``shutdown_grace`` to finish, and are then interrupted. If a handler ignores the
+        interruption, its job runs again after its lease expires.
 
         Returns:
-            What was left behind; ``None`` if no worker was running.
+            A report of unfinished work, or ``None`` if no worker was running.
 
         Raises:
-            LifecycleError: It was called in the event loop that the handlers run in, where you have to await `astop`;
-                or by a handler, for which it would wait forever.
+            LifecycleError: It was called from a handler, or in the handlers' event loop (await `astop` there).
         """
-        self._refuse_to_wait_for_itself()
-        with self._lifecycle:
+        self._check_deadlock()
+        with self._lock:
             return self._stop()
 
     async def astop(self) -> StopReport | None:
-        """`stop`, without blocking the running loop."""
+        """`stop` without blocking the event loop."""
         return await run_in_thread(self.stop)
 
     def close(self) -> None:
-        """Stop the worker, and close the queue's own connections. The queue can't be started again.
+        """Stop the worker and close the queue's own connections. The queue cannot be started again.
 
-        The engine that you gave to the queue stays open.
+        The application's engine stays open.
         """
-        self._refuse_to_wait_for_itself()
-        with self._lifecycle:
+        self._check_deadlock()
+        with self._lock:
             self._closed = True
             try:
                 self._stop()
@@ -310,7 +301,7 @@ class Queue:
                 self.database.close()
 
     async def aclose(self) -> None:
-        """`close`, without blocking the running loop."""
+        """`close` without blocking the event loop."""
         await run_in_thread(self.close)
 
     def __enter__(self) -> Self:
@@ -328,79 +319,79 @@ class Queue:
         await self.aclose()
 
     def run(self, *, ready: Callable[[], None] | None = None, signals: StopSignals | None = None) -> StopReport:
-        """Start the worker, wait for SIGINT or SIGTERM, and stop it. Must be called in the main thread.
+        """Run the worker until SIGINT or SIGTERM. Must be called in the main thread.
 
-        A second signal ends the grace period at once. The previous signal handlers are restored afterwards. If the
-        server can't be reached yet, it waits; an error such as a wrong password is raised. It also ends if hung
-        handlers have taken all slots, so that a supervisor can restart the process.
+        A second signal cuts the grace period short. The previous signal handlers are restored afterwards. If the
+        server is unreachable, this waits for it; errors such as a wrong password are raised. The worker also stops if
+        hung handlers occupy all slots, so that a supervisor can restart the process.
 
         Args:
             ready: Called once the worker has started.
-            signals: Where the signals come from, if not simply from SIGINT and SIGTERM.
+            signals: Replaces the default signal handling. Used by ``brooq-worker run``.
 
         Returns:
-            What was left behind. Its ``clean`` is true if that is nothing.
+            A report of unfinished work.
 
         Raises:
-            SchemaMismatch: The table is missing, or not of the revision that this version needs.
+            SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
-        # Before we take over the signals: while it waits for the server, they still end the process.
+        # Wait before installing the signal handlers, so that a signal still terminates the process.
         wait_for_database(self.worker_engine(), check_schema)
-        with signals or StopSignals() as heard:
-            return work(self, heard, force_stop=self._hurry, ready=ready)
+        with signals or StopSignals() as stop_signals:
+            self.start()
+            try:
+                if ready is not None:
+                    ready()
+                hung = self._wait_for_signal(stop_signals)
+            finally:
+                report = self._stop_or_force(stop_signals)
+        return replace(report, hung=hung)
 
     def health(self) -> Health | None:
         """Return the health of the worker; ``None`` if no worker is running."""
         worker = self._worker
         return worker.health() if worker is not None else None
 
+    def worker_engine(self) -> Engine:
+        """Return the psycopg engine that the worker connects with."""
+        return self.database.worker_engine(plain=self.config.wakeup == "poll")
+
     def _was_started(self) -> bool:
         return self._worker is not None or self._closed
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the queue in a forked child process: the worker and its connections belong to the parent."""
-        self._lifecycle = threading.Lock()
+        self._lock = threading.Lock()
         worker, self._worker, self._loop = self._worker, None, None
         if worker is not None:
             worker.detach_after_fork()
         self.database.detach_after_fork()
 
-    def _hurry(self) -> None:
-        worker = self._worker
-        if worker is not None:
-            worker.force_stop()
-
     def _start(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        with self._lifecycle:
+        with self._lock:
             if self._closed:
-                raise LifecycleError("this queue was closed: build another one")
+                raise LifecycleError("the queue is closed; create a new one")
             if self._worker is not None:
-                raise LifecycleError("this queue is running already")
+                raise LifecycleError("the queue is already running")
             self.database.check_pool()
-            registry = self.handler_registry
+            handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
             worker = Worker(
-                self.database,
-                self.config,
-                registry.handlers,
-                self.metrics,
-                loop=loop,
-                around=self.around,
-                callbacks=registry.callbacks,
+                self.database, self.config, handlers, self.metrics, loop=loop, around=self.around, callbacks=callbacks
             )
             with self.database.connecting():
                 worker.start()
             self._worker, self._loop = worker, loop
             self.metrics.workers(self.config.workers)
             self.metrics.init_topics(self.topics)
-            self._unsubscribe = api.subscribe(self._enqueued)
+            self._unsubscribe = api.subscribe(self._on_commit)
 
-    def _refuse_to_wait_for_itself(self) -> None:
+    def _check_deadlock(self) -> None:
         if self._loop is not None and running_loop() is self._loop:
-            raise LifecycleError("stop() would block the loop that the handlers run in: use `await queue.astop()`")
+            raise LifecycleError("stop() would block the handlers' event loop; use `await queue.astop()`")
         worker = self._worker
         if worker is not None and in_handler_of(worker.name):
-            raise LifecycleError("stop() in a handler would wait for that handler: let another thread stop the queue")
+            raise LifecycleError("stop() in a handler would deadlock; stop the queue from another thread")
 
     def _stop(self) -> StopReport | None:
         worker = self._worker
@@ -408,24 +399,39 @@ class Queue:
             return None
         self._unsubscribe()
         try:
-            return worker.stop(self.config.shutdown_grace.total_seconds())
+            return worker.stop()
         finally:
-            # Not earlier: `health` has to answer while the worker waits for its handlers.
+            # Only now, because health() must keep working while the handlers drain.
             self._worker = self._loop = None
             self.metrics.workers(-self.config.workers)
 
-    def _enqueued(self, note: api.CommittedChanges) -> None:
-        """Wake the worker for what a transaction of this process has committed: new jobs, or cancels of its own
-        jobs.
-        """
+    def _wait_for_signal(self, signals: StopSignals) -> int:
+        """Block until the worker should stop. Return the number of slots if all of them are hung, otherwise 0."""
+        while not signals.wait(HEALTH_CHECK_INTERVAL) and (health := self.health()):
+            if health.hung >= health.slots:
+                extra = {"event": LogEvent.SLOTS_HUNG.value}
+                log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
+                return health.slots
+        return 0
+
+    def _stop_or_force(self, signals: StopSignals) -> StopReport:
+        """Stop the worker on another thread, while this one watches for a further signal."""
+        handled = min(signals.count, 1)  # 0 if the worker is stopping for another reason
+        report: Future[StopReport | None] = Future()
+        thread = threading.Thread(target=resolve_future, args=[report, self.stop], name="brooq-stop")
+        thread.start()
+        while thread.is_alive():
+            if signals.count > handled and (worker := self._worker):
+                worker.force_stop()
+            thread.join(SIGNAL_POLL_INTERVAL)
+        return report.result() or StopReport(0, 0)
+
+    def _on_commit(self, changes: api.CommittedChanges) -> None:
+        """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
         worker = self._worker
         if worker is None:
             return
-        if not self.handler_registry.handlers.keys().isdisjoint(note.topics):
-            worker.hint()
-        if worker.name in note.holders:
-            worker.look_at_leases()
-
-    def worker_engine(self) -> Engine:
-        """Return the psycopg engine that the worker connects with."""
-        return self.database.worker_engine(plain=self.config.wakeup == "poll")
+        if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
+            worker.check_for_jobs()
+        if worker.name in changes.holders:
+            worker.check_leases()

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 # The gauges about the whole table: the samples that the queues took last, and how a scrape combines them.
 #
-# A scrape never queries the database; `worker.sampler` does that from time to time.
+# A scrape never queries the database; `worker.maintenance` does that from time to time.
 
 
 FRESH: Final = 300.0

@@ -16,12 +16,12 @@ from sqlalchemy_brooq.testing.connection import WorkerCrashed
 from sqlalchemy_brooq.testing.worker import StandIn
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
-from sqlalchemy_brooq.worker.leases import timed_out
+from sqlalchemy_brooq.worker.leases import timeout_error
 from sqlalchemy_brooq.worker.store import SETTLE
 
 #: What can interrupt a handler by demand, in the words of the engine.
 CAUSES: Final[Mapping[type[Interruption], Callable[[Attempt], Interruption]]] = {
-    AttemptTimeout: lambda attempt: timed_out(attempt.handler.options),
+    AttemptTimeout: lambda attempt: timeout_error(attempt.handler.options),
     Shutdown: lambda _: Shutdown(SHUTDOWN_MESSAGE),
 }
 _faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())

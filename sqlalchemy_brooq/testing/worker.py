@@ -71,12 +71,12 @@ class StandInStore(JobStore):
     only: UUID | None = None
     """The ID of the only job to claim, whether it is ready or not."""
 
-    def _exchange(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
+    def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.only is None or request is None:
-            return super()._exchange(settlements, request)
+            return super()._settle_and_claim(settlements, request)
         parameters = {"worker": self._worker, "lease": self._lease, "job_id": self.only}
-        answer = self._connection.rows(CLAIM_ONE, parameters, limit=self._limit)
-        return DispatchResult((), *self._claimed(answer))
+        answer = self._connection.rows(CLAIM_ONE, parameters, limit=self._timeout)
+        return DispatchResult((), *self._load_claims(answer))
 
 
 class OneByOne(ClaimPlanner):

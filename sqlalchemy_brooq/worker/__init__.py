@@ -1,4 +1,4 @@
-"""The engine: claims jobs, runs their handlers, keeps their leases, and settles them.
+"""The worker: claims jobs, runs their handlers, renews their leases and settles them.
 
-It uses threads and event loops. The SQL is in `statements`, and `store` runs it.
+Start with `worker.Worker`, which creates the other components.
 """

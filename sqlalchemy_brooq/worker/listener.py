@@ -1,119 +1,112 @@
-"""Listens for the notifications of other processes, and finds out if they don't arrive.
-
-Notifications only make workers faster: polling finds all jobs without them.
-"""
+"""The LISTEN service. Notifications only reduce latency: polling finds every job without them."""
 
 from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, Final
 
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.store import WorkerConnections
+from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
+from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 
-WAIT: Final = 1.0
-"""Seconds for which a round waits for notifications."""
-PROBE: Final = 5.0
-"""Seconds without a notification after which a query tests the connection: a broken one looks the same."""
-ECHO: Final = 3.0
-"""Seconds within which the notification of the self-test must arrive."""
-LIMIT: Final = 3.0
-"""Seconds that the server may take to answer, in addition to the time for which we wait on purpose."""
+PING_INTERVAL: Final = 5.0
+"""Seconds without a notification before the connection is tested. A broken connection is silent too."""
+SELF_TEST_TIMEOUT: Final = 3.0
+"""Seconds to wait for the self-test's notification."""
+RESPONSE_TIMEOUT: Final = 3.0
+"""Seconds that the server may take to respond, on top of any deliberate wait."""
 
 
-class Listener:
-    """Listens for notifications about new jobs and cancels.
+class Listener(Service):
+    """Wakes the dispatchers when a job is enqueued, and calls *on_cancel* when one of the worker's jobs is canceled.
 
-    If they don't arrive, there is a pooler that shares sessions among clients, and all connections of the worker are
-    switched to a mode that works with it.
-
-    Args:
-        lines: The worker's connections.
-        topics: The topics that the worker serves.
-        worker: The worker's name.
-        on_jobs: Called when there may be ready jobs of these topics.
-        on_cancel: Called when a job of this worker was canceled.
+    If notifications do not arrive, it assumes a transaction pooler and switches all connections to pooler mode.
     """
+
+    name = "listener"
+    period = 1.0
 
     def __init__(
         self,
-        lines: WorkerConnections,
-        topics: Collection[str],
-        worker: str,
-        on_jobs: Callable[[], None],
+        connections: WorkerConnections,
+        config: Config,
+        dispatchers: DispatcherGroup,
         on_cancel: Callable[[], None],
     ) -> None:
-        self._lines = lines
-        self._connection = lines.listener
-        self._topics = frozenset(topics)
-        self._canceled = f"{CANCEL_PREFIX}{worker}"
-        self._on_jobs = on_jobs
+        super().__init__()
+        self.enabled = config.wakeup == "listen" and bool(dispatchers.handlers)
+        self._connections = connections
+        self._connection = connections.get(self.name)
+        # A session receives its own notifications even through a pooler, so the self-test borrows another one.
+        self._sender = connections.transactions("reaper", SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT)
+        self._dispatchers = dispatchers
+        self._cancel_payload = f"{CANCEL_PREFIX}{dispatchers.tracker.worker}"
         self._on_cancel = on_cancel
         self._listening = False
-        self._deaf = False
-        self._heard_from = 0.0
+        self._behind_pooler = False
+        self._last_activity = 0.0
 
     def run_once(self) -> float:
-        """Wait for notifications, and return 0. If they don't arrive here, return the pause until the next round."""
-        if self._deaf:
-            return WAIT
+        """Start listening, or handle notifications for one period."""
+        if self._behind_pooler:
+            return self.period
         if not self._listening:
             self._listen()
             return 0.0
-        with self._connection.driver(limit=WAIT + LIMIT) as driver:
-            for notification in driver.notifies(timeout=WAIT):
-                self._heard(notification.payload)
-            if time.monotonic() - self._heard_from > PROBE:
+        with self._connection.driver(limit=self.period + RESPONSE_TIMEOUT) as driver:
+            for notification in driver.notifies(timeout=self.period):
+                self._handle(notification.payload)
+            if time.monotonic() - self._last_activity > PING_INTERVAL:
                 driver.execute("SELECT 1")
-                self._heard_from = time.monotonic()
+                self._last_activity = time.monotonic()
         return 0.0
 
     def recover(self) -> None:
-        """Close the connection. The next round makes a new one, and listens again."""
+        """Disconnect, so that the next iteration reconnects and listens again."""
         self._listening = False
         self._connection.drop()
 
     def _listen(self) -> None:
-        """Connect, start listening, and test with a notification whether it arrives.
-
-        With a pooler in transaction mode LISTEN succeeds, but nothing arrives. The test uses another connection: a
-        session gets its own notifications with the answer to a query, even through a pooler.
-        """
-        echo = f"echo:{secrets.token_hex(8)}"
-        with self._connection.driver(limit=ECHO + LIMIT) as driver:
+        with self._connection.driver(limit=SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT) as driver:
             driver.autocommit = True
             driver.execute(f"LISTEN {CHANNEL}")  # Core has no construct for it
-            self._lines.notify(echo)
-            self._listening = self._hears(driver, echo)
+            self._listening = self._self_test(driver)
         if self._listening:
-            self._heard_from = time.monotonic()
-            self._lines.own_sessions()
-            # There may be jobs from before we listened.
-            self._on_jobs()
+            # There is no pooler, so session settings are safe.
+            for dispatcher in self._dispatchers.members:
+                self._connections.get(dispatcher.name).use_generic_plans()
+            self._dispatchers.check_for_jobs()  # jobs may have arrived before LISTEN
             return
-        self._deaf = True
+        self._behind_pooler = True
         self.recover()
-        self._lines.share_sessions()
+        for connection in self._connections:
+            connection.enable_pooler_mode()
         log.warning(
-            "LISTEN receives nothing here (a transaction pooler?): polling instead. "
-            "QUEUE_WAKEUP=poll says so for good, and uses nothing of a session's state"
+            "LISTEN received no notification (transaction pooler?); polling instead. "
+            "Set QUEUE_WAKEUP=poll to disable LISTEN."
         )
 
-    def _hears(self, driver: Any, echo: str) -> bool:
-        until = time.monotonic() + ECHO
-        while (left := until - time.monotonic()) > 0:
-            for notification in driver.notifies(timeout=left, stop_after=1):
-                if notification.payload == echo:
+    def _self_test(self, driver: Any) -> bool:
+        """Return whether notifications arrive. Behind a transaction pooler, LISTEN succeeds but receives nothing."""
+        token = f"echo:{secrets.token_hex(8)}"
+        with self._sender() as connection:
+            connection.execute(notify(), {"wakeups": [token]})
+        deadline = time.monotonic() + SELF_TEST_TIMEOUT
+        while (remaining := deadline - time.monotonic()) > 0:
+            for notification in driver.notifies(timeout=remaining, stop_after=1):
+                self._handle(notification.payload)
+                if notification.payload == token:
                     return True
-                self._heard(notification.payload)
         return False
 
-    def _heard(self, payload: str) -> None:
-        self._heard_from = time.monotonic()
-        if payload in self._topics:
-            self._on_jobs()
-        elif payload == self._canceled:
+    def _handle(self, payload: str) -> None:
+        self._last_activity = time.monotonic()
+        if payload in self._dispatchers.handlers:
+            self._dispatchers.check_for_jobs()
+        elif payload == self._cancel_payload:
             self._on_cancel()

@@ -1,132 +1,161 @@
-"""The background loop that all periodic threads of the worker use.
-
-If a round raises an exception, the loop logs it, waits, and continues. It also reports its health.
-"""
+"""The base class of the worker's background services, and their database connections."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from sqlalchemy_brooq.db.connection import reconnect_delays
+from sqlalchemy import Engine
+
+from sqlalchemy_brooq.db.connection import PrivateConnection, Transactions, reconnect_delays
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.log import log
 
-PATIENCE: Final = 3
-"""The number of failed rounds in a row from which on a loop is not healthy."""
-SLACK: Final = 5.0
-"""Seconds that a round may be late before the loop is not healthy."""
+FAILURE_THRESHOLD: Final = 3
+"""Consecutive failures that make a service unhealthy."""
+MAX_LATENESS: Final = 5.0
+"""Seconds that an iteration may be overdue before the service is unhealthy."""
+
+
+class Service(ABC):
+    """A background thread that calls `run_once` repeatedly. A failed iteration is logged and retried with backoff.
+
+    To add a service, subclass this and list it in ``Worker._create_services``.
+    """
+
+    name: str
+    """Identifies the service in logs, health reports and the name of its thread."""
+    period: float
+    """The longest expected time between two iterations, in seconds. Used by the health check."""
+    enabled = True
+    """Whether the worker runs the service."""
+
+    def __init__(self) -> None:
+        self._woken = threading.Event()
+        self._stopping = threading.Event()
+        self._failures = 0
+        self._retry_delays = reconnect_delays()
+        self._succeeded_at = time.monotonic()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    @abstractmethod
+    def run_once(self) -> float:
+        """Run one iteration and return the delay before the next, in seconds."""
+
+    def recover(self) -> None:  # noqa: B027 - optional hook
+        """Clean up after a failed iteration."""
+
+    def close(self) -> None:  # noqa: B027 - optional hook
+        """Release resources after the worker has stopped."""
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._succeeded_at = time.monotonic()
+        self._thread.name = f"brooq-{self.name}"
+        self._thread.start()
+
+    def wake(self) -> None:
+        """Start the next iteration now, or right after the current one."""
+        if not self._woken.is_set():  # called for every job, and is_set() takes no lock
+            self._woken.set()
+
+    def stop(self) -> None:
+        """Ask the thread to exit after the current iteration."""
+        self._stopping.set()
+        self._woken.set()
+
+    def join(self, timeout: float) -> None:
+        """Wait up to *timeout* seconds for the thread to exit, if it was started."""
+        if self._thread.is_alive():
+            self._thread.join(timeout)
+
+    def health(self) -> LoopHealth:
+        """Return the health of the service."""
+        age = time.monotonic() - self._succeeded_at
+        alive = self._thread.is_alive()
+        healthy = alive and self._failures < FAILURE_THRESHOLD and age < self.period + MAX_LATENESS
+        return LoopHealth(self.name, alive, self._failures, age, healthy)
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            # Clear first, so that a wake() during the iteration is not lost.
+            self._woken.clear()
+            try:
+                delay = self.run_once()
+            except Exception as error:  # noqa: BLE001 - a service must survive any error
+                if not self._stopping.is_set():  # a stopping worker aborts its connections
+                    self._on_failure(error)
+                continue
+            self._on_success()
+            if delay > 0 and not self._stopping.is_set():
+                self._woken.wait(delay)
+
+    def _on_success(self) -> None:
+        if self._failures:
+            extra = {"event": LogEvent.LOOP_RECOVERED.value, "loop": self.name}
+            log.info("%s recovered after %d failed iterations", self.name, self._failures, extra=extra)
+            self._failures = 0
+            self._retry_delays = reconnect_delays()
+        self._succeeded_at = time.monotonic()
+
+    def _on_failure(self, error: Exception) -> None:
+        self._failures += 1
+        delay = next(self._retry_delays)
+        message = format_error(error).partition("\n")[0]
+        if not (hasattr(error, "orig") or hasattr(error, "diag")):  # a database error needs no traceback
+            message += f"\n{format_traceback(error)}"
+        extra = {"event": LogEvent.LOOP_FAILED.value, "loop": self.name}
+        log.error("%s failed, retrying in %.1f s: %s", self.name, delay, message, extra=extra)
+        try:
+            self.recover()
+        except Exception as cleanup_error:  # noqa: BLE001 - a service must survive any error
+            log.error("%s failed to clean up\n%s", self.name, format_traceback(cleanup_error), extra=extra)
+        # wake() must not shorten this delay, or the service would spin during an outage.
+        self._stopping.wait(delay)
 
 
 @dataclass(frozen=True, slots=True)
 class LoopHealth:
-    """The health of a background loop."""
+    """The health of a background service."""
 
     name: str
     alive: bool
     """Whether its thread is running."""
     failures: int
-    """The number of rounds that have failed since the last successful one."""
+    """The number of failed iterations since the last successful one."""
     age: float
-    """Seconds since the last successful round."""
+    """Seconds since the last successful iteration."""
     healthy: bool
-    """False if three rounds in a row have failed, the next round is late, or the thread has ended."""
+    """False after three consecutive failures, if an iteration is overdue, or if the thread has exited."""
 
 
-class Loop:
-    """Calls *body* again and again on a thread of its own, until it is stopped.
+class WorkerConnections:
+    """The private connections of a worker, by name. Services that use the same name share a connection.
 
-    Args:
-        name: The loop's name in the log, in `LoopHealth` and in the name of its thread.
-        body: One round. Returns the seconds until the next one.
-        period: The longest regular pause between two rounds, in seconds.
-        recover: Called after a failed round, for example to close a broken connection.
+    The watchdog enforces their timeouts, and the worker closes them.
     """
 
-    def __init__(
-        self, name: str, body: Callable[[], float], *, period: float, recover: Callable[[], None] = lambda: None
-    ) -> None:
-        self.name = name
-        self._body = body
-        self._period = period
-        self._recover = recover
-        self._woken = threading.Event()
-        self._halt = threading.Event()
-        self._failures = 0
-        self._pauses = reconnect_delays()
-        self._succeeded_at = time.monotonic()
-        self._thread = threading.Thread(target=self._run, name=f"brooq-{name}", daemon=True)
+    def __init__(self, engine: Engine, *, pooler_mode: bool) -> None:
+        self._engine = engine
+        self._pooler_mode = pooler_mode
+        self._connections: dict[str, PrivateConnection] = {}
 
-    def start(self) -> None:
-        """Start the thread."""
-        self._succeeded_at = time.monotonic()
-        self._thread.start()
+    def __iter__(self) -> Iterator[PrivateConnection]:
+        return iter(self._connections.values())
 
-    def wake(self) -> None:
-        """Begin the next round now, or right after the current one."""
-        if not self._woken.is_set():  # this is called for each job, and testing is faster than setting
-            self._woken.set()
+    def get(self, name: str) -> PrivateConnection:
+        """Return the connection called *name*, which connects on first use. Call this before the worker starts."""
+        if name not in self._connections:
+            self._connections[name] = PrivateConnection(self._engine, plain=self._pooler_mode)
+        return self._connections[name]
 
-    def stop(self) -> None:
-        """End the loop after its current round."""
-        self._halt.set()
-        self._woken.set()
-
-    def join(self, timeout: float) -> bool:
-        """Wait for the end of the thread; return whether it has ended, or was never started."""
-        if self._thread.ident is not None:
-            self._thread.join(timeout)
-        return not self._thread.is_alive()
-
-    def health(self) -> LoopHealth:
-        """Return the health of the loop."""
-        age = time.monotonic() - self._succeeded_at
-        alive = self._thread.is_alive()
-        healthy = alive and self._failures < PATIENCE and age < self._period + SLACK
-        return LoopHealth(self.name, alive, self._failures, age, healthy)
-
-    def _run(self) -> None:
-        while not self._halt.is_set():
-            # Before the round, so that a call of `wake` during the round is not lost.
-            self._woken.clear()
-            try:
-                pause = self._body()
-            except Exception as error:  # noqa: BLE001 - a thread's top: whatever it is, the loop goes on
-                if self._halt.is_set():
-                    break  # the worker stops, and has broken the connection
-                # `wake` doesn't end this pause: during an outage the loop would otherwise run all the time.
-                self._halt.wait(self._failed(error))
-                continue
-            self._succeeded()
-            if pause > 0 and not self._halt.is_set():
-                self._woken.wait(pause)
-
-    def _succeeded(self) -> None:
-        if self._failures:
-            extra = {"event": LogEvent.LOOP_RECOVERED.value, "loop": self.name}
-            log.info("%s: works again after %d failed rounds", self.name, self._failures, extra=extra)
-            self._failures = 0
-        self._succeeded_at = time.monotonic()
-
-    def _failed(self, error: Exception) -> float:
-        """Log a failed round, call *recover*, and return the pause before the next round in seconds."""
-        if not self._failures:
-            self._pauses = reconnect_delays()
-        self._failures += 1
-        pause = next(self._pauses)
-        # A database error needs no traceback.
-        is_database_error = hasattr(error, "orig") or hasattr(error, "diag")
-        text = format_error(error).partition("\n")[0] + ("" if is_database_error else f"\n{format_traceback(error)}")
-        extra = {"event": LogEvent.LOOP_FAILED.value, "loop": self.name}
-        log.error("%s: round failed, next try in %.1f s: %s", self.name, pause, text, extra=extra)
-        try:
-            self._recover()
-        except Exception as worse:  # noqa: BLE001 - the loop goes on all the same
-            trace = format_traceback(worse)
-            log.error("%s: could not clean up after a failed round\n%s", self.name, trace, extra=extra)
-        return pause
+    def transactions(self, name: str, timeout: float) -> Transactions:
+        """Return a factory of transactions on the connection *name*, each limited to *timeout* seconds."""
+        return partial(self.get(name).transaction, limit=timeout)

@@ -46,7 +46,7 @@ def work(url: str, kind: Kind, seconds: float, identity: Path, errors: Path) -> 
     faulthandler.enable(sys.stderr.fileno())  # what every thread did, should the interpreter itself crash
     logging.basicConfig(format="%(asctime)s %(levelname)s %(threadName)s %(message)s", level=logging.INFO)
     logging.getLogger("sqlalchemy_brooq.worker").addFilter(lambda record: not record.getMessage().startswith("JobDone"))
-    worker.OVERLAP = 2  # type: ignore[misc] # final in the product; here two pumps, as a worker with many slots has them
+    worker.SECOND_DISPATCHER_CAPACITY = 2  # type: ignore[misc] # final in the product; here two pumps, as a worker with many slots has them
     queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds)
 
     def announce() -> None:

@@ -242,7 +242,7 @@ def test_it_gives_up_when_every_slot_is_taken_by_a_handler_that_hangs(shop: Path
 
         assert worker.process.wait(WAIT_TIMEOUT) == 1
         assert "Error: all slots (1) were taken by handlers that hang" in worker.err
-        assert "this worker stops" in worker.err.partition(" is stopping; ")[0]  # its log has the reason, and at once
+        assert "stopping the worker" in worker.err.partition(" is stopping; ")[0]  # its log has the reason, and at once
         assert "Traceback" not in worker.err
 
 

@@ -20,7 +20,6 @@ from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.states import SUCCESS, Event, JobState, Outcome
 from sqlalchemy_brooq.worker.planner import RoundRobin
 from sqlalchemy_brooq.worker.store import (
-    GONE,
     ClaimStatus,
     JobStore,
     ReapedJob,
@@ -153,7 +152,7 @@ def test_fates_tell_of_a_claim_and_not_of_later_ones(engine: Engine, store: JobS
 
     assert later.id == again.id
     assert fates == [
-        GONE,
+        ClaimStatus(False, None),
         ClaimStatus(True, JobState.PROCESSING),
         ClaimStatus(False, JobState.DONE),
         ClaimStatus(True, JobState.PROCESSING),

@@ -21,7 +21,7 @@ from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.cli.errors import EXIT_USAGE
 from sqlalchemy_brooq.cli.options import URL_FILE, URL_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, TOKEN
-from sqlalchemy_brooq.worker.worker import FLUSH, JOIN, OBEY
+from sqlalchemy_brooq.worker.worker import FLUSH_TIMEOUT, INTERRUPT_TIMEOUT, JOIN_TIMEOUT
 from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
 from tests.support.doc_pages import blocks
 from tests.support.processes import ROOT
@@ -131,7 +131,9 @@ def test_stop_timeouts_exceed_shutdown_time() -> None:
     for file, (seconds,) in waits.items():
         given = variables()[DOCKERFILE.name if file == "compose" else file]
         assert "QUEUE_SHUTDOWN_GRACE" in given
-        assert seconds > settings(given).shutdown_grace.total_seconds() + OBEY + FLUSH + JOIN, file
+        assert (
+            seconds > settings(given).shutdown_grace.total_seconds() + INTERRUPT_TIMEOUT + FLUSH_TIMEOUT + JOIN_TIMEOUT
+        ), file
 
 
 def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> None:

@@ -40,7 +40,7 @@ def test_decorator_requires_topic(engine: Engine) -> None:
     with pytest.raises(brooq.RegistrationError) as caught:
         queue.handler(send)
 
-    assert str(caught.value) == 'write @queue.handler("topic") above send, with the topic that it handles'
+    assert str(caught.value) == 'the decorator of send needs a topic: use @queue.handler("topic")'
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,7 @@ class Protocol(Statements):
         decided = {key: attempt.outcome for key, attempt in known.items() if attempt.outcome}
         spoiled = {attempt for attempt in known.values() if attempt.outcome and attempt.outcome.result == UNSTORABLE}
         if hint:
-            pilot.worker._crew.demand.hint()
+            pilot.worker._dispatchers.planner.hint()
         pilot.executor.handed.clear()
         answered = pilot.pump(fault, after)
 

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState, Outcome
-from sqlalchemy_brooq.worker.dispatcher import SEARCH
+from sqlalchemy_brooq.worker.dispatcher import ORPHAN_SEARCH_WINDOW
 from tests.protocol.moves import Key, Kind, Move, Row
 from tests.protocol.stage import Stage
 from tests.protocol.workers import GUARD, LEASE, Pilot
@@ -243,7 +243,7 @@ class Witness(RuleBasedStateMachine):
         """A worker has given back what it had claimed without an answer. Expired leases are left to the reaper, and
         those of *deaf* handlers to their end.
         """
-        if not pilot.lost_at or self.stage.clock() >= pilot.lost_at + SEARCH:
+        if not pilot.lost_at or self.stage.clock() >= pilot.lost_at + ORPHAN_SEARCH_WINDOW:
             return
         rows = [row for row in self.scene.rows.values() if (row.state, row.locked_by) == ("processing", pilot.name)]
         alive = {(row.id, row.claimed_at) for row in rows if row.locked_until >= self.scene.now}

@@ -21,7 +21,7 @@ from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import dispatcher as pumps
 from sqlalchemy_brooq.worker import leases as heartbeats
-from sqlalchemy_brooq.worker import store, worker
+from sqlalchemy_brooq.worker import worker
 from sqlalchemy_brooq.worker import worker as engines
 from tests.protocol.moves import Move, Scene
 from tests.protocol.wires import Fault, LosingSession, Wire
@@ -96,7 +96,7 @@ class Stage:
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Let the product build its workers with our connections, our executor and our clock."""
-        monkeypatch.setattr(store, "PrivateConnection", self.wire)
+        monkeypatch.setattr("sqlalchemy_brooq.worker.service.PrivateConnection", self.wire)
         monkeypatch.setattr(worker, "Executor", Stepwise)
         monkeypatch.setattr(engines, "Journal", Ledger)
         monkeypatch.setattr(pumps, "time", SimpleNamespace(monotonic=self.clock))

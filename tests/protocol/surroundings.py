@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, JobState
-from sqlalchemy_brooq.worker.dispatcher import SEARCH
+from sqlalchemy_brooq.worker.dispatcher import ORPHAN_SEARCH_WINDOW
 from tests.protocol.choices import (
     COMMIT,
     LEASES,
@@ -143,7 +143,7 @@ class Surroundings(Witness):
         self.run_out(leases)
         due = "UPDATE job SET available_at = now() WHERE id = ANY(%s) AND available_at > now()"
         self.stage.edit(due, [row.id for row in self.pick(scheduled, CLAIMABLE)])
-        self.stage.ahead += SEARCH / 4 if a_while else 0.0
+        self.stage.ahead += ORPHAN_SEARCH_WINDOW / 4 if a_while else 0.0
         self.expect()
 
     def run_out(self, leases: Iterable[int]) -> None:

@@ -58,7 +58,7 @@ def test_the_model_notices_a_fence_with_a_gap(stage: Stage, monkeypatch: pytest.
 
     monkeypatch.setattr(claim_sql, "held", held)
     monkeypatch.setattr(store, "SETTLE", claim_sql.settle())
-    monkeypatch.setattr(store, "EXCHANGE", claim_sql.settle_and_claim())
+    monkeypatch.setattr(store, "SETTLE_AND_CLAIM", claim_sql.settle_and_claim())
 
     with pytest.raises(AssertionError):
         explore(cast(Any, partial(Protocol, stage)), settings=settings(SETTINGS, phases=[Phase.generate]))

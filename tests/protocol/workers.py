@@ -164,7 +164,7 @@ class Pilot:
     @property
     def wires(self) -> Sequence[Wire]:
         """The pump's and the heartbeat's connection."""
-        pump, heartbeat = self.worker._lines.pumps[0], self.worker._lines.heartbeat
+        pump, heartbeat = self.worker._connections.get("dispatcher"), self.worker._connections.get("heartbeat")
         assert isinstance(pump, Wire)
         assert isinstance(heartbeat, Wire)
         return pump, heartbeat
@@ -179,9 +179,9 @@ class Pilot:
         """Let *loop* make a round, as its thread would; False if that failed for want of an answer."""
         self._stage.ahead += ROUND
         try:
-            self.worker._loops[loop]._body()
+            self.worker._services[loop].run_once()
         except AnswerLost:
-            self.worker._loops[loop]._recover()
+            self.worker._services[loop].recover()
             return False
         finally:
             self.known()
@@ -223,7 +223,7 @@ class Pilot:
     def stop(self, *, obeyed: bool) -> None:
         """Shut down as the engine does when the grace period is over."""
         self.executor.stop_admitting()
-        self.worker._crew.stop_claiming()
+        self.worker._dispatchers.stop_claiming()
         self.worker._requeue_waiting()
         self.executor.interrupt()
         for attempt in self.executor.running() if obeyed else ():
@@ -234,7 +234,7 @@ class Pilot:
             self.pump()
 
     def close(self) -> None:
-        for connection in self.worker._lines.all:
+        for connection in self.worker._connections:
             connection.close()
 
     def _handler(self, topic: str) -> Handler:

@@ -148,7 +148,7 @@ def test_starting_twice_is_an_error_and_changes_nothing(engine: Engine, make_que
     queue = make_queue(engine)
     queue.start()
 
-    with pytest.raises(brooq.LifecycleError, match="running already"):
+    with pytest.raises(brooq.LifecycleError, match="already running"):
         queue.start()
 
     health = queue.health()

@@ -123,7 +123,7 @@ def test_a_job_that_died_of_expired_leases_is_told_as_dead(engine: Engine, make_
 def test_a_callback_that_hangs_holds_up_no_job_and_not_the_end(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.JOIN", 0.2)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.JOIN_TIMEOUT", 0.2)
     never = threading.Event()
     queue = make_queue(engine)
     queue.on("JobDone", lambda _: never.wait(60))

@@ -129,7 +129,7 @@ def test_a_handler_that_stops_its_loop_stops_no_other(engine: Engine, make_queue
     assert report.clean
 
 
-@pytest.mark.parametrize("patience", [planner.PATIENCE, 0.0], ids=["soon", "late"])
+@pytest.mark.parametrize("patience", [planner.STOP_TIMEOUT, 0.0], ids=["soon", "late"])
 @pytest.mark.parametrize("prefetch", [0, 5])
 def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
     engine: Engine,
@@ -139,7 +139,7 @@ def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
     prefetch: int,
     patience: float,
 ) -> None:
-    monkeypatch.setattr(planner, "PATIENCE", patience)
+    monkeypatch.setattr(planner, "STOP_TIMEOUT", patience)
     caplog.set_level("INFO")
     queue = make_queue(engine, workers=4, prefetch=prefetch, poll_interval="10m", wakeup="poll")
     ran: list[object] = []
@@ -196,7 +196,7 @@ def test_an_outcome_that_the_database_refuses_for_good_is_given_up(
 
     eventually(lambda: job_row(engine, fine)["state"] == "done")
     eventually(lambda: (h := queue.health()) is not None and h.leases == 0)
-    eventually(lambda: "is given up, and its lease runs out" in caplog.text)
+    eventually(lambda: "giving up and letting the lease expire" in caplog.text)
     assert job_row(engine, refused)["state"] == "processing"
 
 

@@ -13,7 +13,6 @@ from sqlalchemy import Engine, create_engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker import dispatcher
-from sqlalchemy_brooq.worker.service import Loop
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -128,7 +127,7 @@ def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
     """The statement committed, and nobody here knows of its jobs: without help they would wait for their lease's
     end.
     """
-    monkeypatch.setattr(dispatcher, "SEARCH", 2_400)  # the second search would come after ten minutes
+    monkeypatch.setattr(dispatcher, "ORPHAN_SEARCH_WINDOW", 2_400)  # the second search would come after ten minutes
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     queue = make_queue(engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
@@ -145,7 +144,7 @@ def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
 def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_length(
     postgres_server: LocalPostgres, engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatcher, "SEARCH", 0.2)
+    monkeypatch.setattr(dispatcher, "ORPHAN_SEARCH_WINDOW", 0.2)
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     queue = make_queue(engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
@@ -268,48 +267,3 @@ def lose_next_answer(queue: brooq.Queue, meanwhile: Callable[[], None] = lambda:
                 raise ConnectionError("the answer is lost")
 
     event.listen(source, "after_cursor_execute", lose)
-
-
-def test_a_body_that_raises_once_is_called_again() -> None:
-    rounds: list[int] = []
-
-    def body() -> float:
-        rounds.append(1)
-        if len(rounds) == 1:
-            raise ValueError("once")
-        return 10.0
-
-    loop = Loop("test", body, period=10.0)
-    loop.start()
-    try:
-        eventually(lambda: len(rounds) == 2 and loop.health().healthy)
-    finally:
-        loop.stop()
-        loop.join(WAIT_TIMEOUT)
-
-
-def test_a_body_that_always_raises_is_never_healthy_for_long() -> None:
-    def body() -> float:
-        raise ValueError("always")
-
-    loop = Loop("test", body, period=10.0)
-    loop.start()
-    try:
-        eventually(lambda: not loop.health().healthy)
-        assert loop.health().alive
-    finally:
-        loop.stop()
-        loop.join(WAIT_TIMEOUT)
-
-
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_loop_whose_thread_died_is_not_healthy() -> None:
-    def body() -> float:
-        raise GeneratorExit
-
-    loop = Loop("test", body, period=10.0)
-    loop.start()
-
-    assert loop.join(WAIT_TIMEOUT)
-    assert not loop.health().healthy
-    assert not loop.health().alive

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 import pytest
@@ -20,12 +20,11 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker import planner as demands
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.planner import FROM_LEFT, ClaimPlanner, ClaimRequest, RoundRobin
-from sqlalchemy_brooq.worker.store import ClaimStatus, DispatchResult, ReapedJob
+from sqlalchemy_brooq.worker.planner import RESCAN_INTERVAL, ClaimPlanner, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.store import ClaimStatus, DispatchResult, JobStore, ReapedJob
 from tests.support.queues import MakeQueue, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -103,76 +102,76 @@ def test_a_plain_handler_s_thread_runs_on_with_the_next_job(engine: Engine, make
 # -- the search for claims whose answers were lost
 
 
-class Wire:
-    """A pump's port without a database: each claim gets what it asks for."""
+class FakeStore:
+    """A dispatcher's port without a database: each claim gets what it asks for."""
 
     def __init__(self) -> None:
-        self.asked = 0
-        self.searched = 0
+        self.claims = 0
+        self.searches = 0
 
     def settle_and_claim(self, _: object, request: ClaimRequest | None) -> DispatchResult:
-        self.asked += request is not None
+        self.claims += request is not None
         return DispatchResult((), [], {})
 
     def claim_statuses(self, _: object) -> list[ClaimStatus]:
         return []
 
     def release(self, _: object) -> list[ReapedJob]:
-        self.searched += 1
+        self.searches += 1
         return []
 
 
-def in_doubt() -> tuple[DispatcherGroup, Wire, Dispatcher, ClaimRequest]:
-    """Return a pump that has a claim to search for, and what the other pump has asked for and has no answer to."""
-    demand = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
+def pending_orphan_search() -> tuple[DispatcherGroup, FakeStore, Dispatcher, ClaimRequest]:
+    """Return a dispatcher whose orphan search is due while the other dispatcher has a claim in progress."""
+    planner = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
-    crew = DispatcherGroup({}, demand, tracker, lambda _: None, 30.0)
-    wire = Wire()
-    pump = Dispatcher(0, wire, crew)
-    of_the_other = take(demand, time.monotonic())
-    crew.doubts.raise_at(time.monotonic())
-    return crew, wire, pump, of_the_other
+    group = DispatcherGroup({}, planner, tracker, lambda _: None, 30.0)
+    store = FakeStore()
+    dispatcher = Dispatcher(0, cast(JobStore, store), group)
+    other_request = take(planner, time.monotonic())
+    group.orphans.start(time.monotonic())
+    return group, store, dispatcher, other_request
 
 
 def test_no_claim_begins_while_a_search_waits_for_the_other_pump_s_and_afterwards_claims_go_on() -> None:
-    crew, wire, pump, of_the_other = in_doubt()
-    demand = crew.demand
+    group, store, dispatcher, other_request = pending_orphan_search()
+    planner = group.planner
 
-    demand.hint()
-    assert pump.run_once() > 0  # it does not spin
-    assert (wire.asked, wire.searched) == (0, 0)
+    planner.hint()
+    assert dispatcher.run_once() > 0  # it does not spin
+    assert (store.claims, store.searches) == (0, 0)
 
-    demand.done(of_the_other, [], time.monotonic(), time.monotonic())
-    demand.look_now()
-    pump.run_once()
-    assert (wire.asked, wire.searched) == (1, 1)
+    planner.done(other_request, [], time.monotonic(), time.monotonic())
+    planner.claim_now()
+    dispatcher.run_once()
+    assert (store.claims, store.searches) == (1, 1)
 
 
 def test_a_search_that_is_given_up_before_its_turn_comes_stops_no_claim() -> None:
-    crew, wire, pump, of_the_other = in_doubt()
-    demand = crew.demand
-    pump.run_once()
-    crew.doubts.raise_at(time.monotonic() - crew.lease)  # as after a while
+    group, store, dispatcher, other_request = pending_orphan_search()
+    planner = group.planner
+    dispatcher.run_once()
+    group.orphans.start(time.monotonic() - group.lease)  # as after a while
 
-    demand.done(of_the_other, [], time.monotonic(), time.monotonic())
-    demand.look_now()
-    pump.run_once()
-    assert (wire.asked, wire.searched) == (1, 0)
+    planner.done(other_request, [], time.monotonic(), time.monotonic())
+    planner.claim_now()
+    dispatcher.run_once()
+    assert (store.claims, store.searches) == (1, 0)
 
 
 def test_a_worker_that_stops_searches_once_more_before_it_ends() -> None:
     """The server may have committed the claim since the last search, and the next one is due in seconds."""
-    crew, wire, pump, of_the_other = in_doubt()
-    crew.demand.done(of_the_other, [], time.monotonic(), time.monotonic())
-    pump.run_once()
-    assert wire.searched == 1
+    group, store, dispatcher, other_request = pending_orphan_search()
+    group.planner.done(other_request, [], time.monotonic(), time.monotonic())
+    dispatcher.run_once()
+    assert store.searches == 1
 
-    crew.stop_claiming()
+    group.stop_claiming()
 
-    assert not crew.is_finished()
-    pump.run_once()
-    assert wire.searched == 2
-    assert crew.is_finished()
+    assert not group.is_finished()
+    dispatcher.run_once()
+    assert store.searches == 2
+    assert group.is_finished()
 
 
 # -- plans
@@ -223,7 +222,7 @@ def claims_counted(engine: Engine) -> Iterator[list[bool]]:
 def test_what_is_committed_behind_the_mark_waits_a_second_at_most(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(demands, "SLOW", (0.0, 0.0))
+    monkeypatch.setattr("sqlalchemy_brooq.worker.planner.SLOW_SCAN_TIME", -1.0)
     fill(engine, 60_000)
     late = threading.Event()
     queue = make_queue(engine, workers=8, poll_interval="30s")
@@ -248,73 +247,73 @@ def test_what_is_committed_behind_the_mark_waits_a_second_at_most(
         queue.stop()
 
     assert count_by_state(engine)["pending"] > 1000  # the backlog was not what was waited for
-    assert took < FROM_LEFT + 2
+    assert took < RESCAN_INTERVAL + 2
     assert begins.count(True) * 5 < len(begins)
 
 
 def test_a_wake_up_lets_the_next_claim_begin_at_the_left() -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
-    answer_in_full(demand, began)
-    later = take(demand, began + 0.1)
+    claim_full_batch(planner, began)
+    later = take(planner, began + 0.1)
     assert not later.from_start
-    demand.done(later, [claim(n) for n in range(later.want)], began + 0.1, began + 0.1)
+    planner.done(later, [claim(n) for n in range(later.want)], began + 0.1, began + 0.1)
 
-    demand.hint()
-    assert take(demand, began + 0.3).from_start
+    planner.hint()
+    assert take(planner, began + 0.3).from_start
 
 
 def test_a_short_answer_lets_the_next_claim_begin_at_the_left() -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
-    answer_in_full(demand, began)
-    request = take(demand, began + 0.1)
+    claim_full_batch(planner, began)
+    request = take(planner, began + 0.1)
     assert not request.from_start
-    demand.done(request, [claim(0)], began + 0.1, began + 0.1)
+    planner.done(request, [claim(0)], began + 0.1, began + 0.1)
 
-    assert take(demand, began + 2).from_start
+    assert take(planner, began + 2).from_start
 
 
 def test_a_claim_begins_at_the_left_once_a_second() -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
-    answer_in_full(demand, began)
+    claim_full_batch(planner, began)
     lefts = []
     for tenth in range(1, 31):
-        request = take(demand, began + tenth / 10)
-        demand.done(request, [claim(n) for n in range(request.want)], began + tenth / 10, began + tenth / 10 + 0.01)
+        request = take(planner, began + tenth / 10)
+        planner.done(request, [claim(n) for n in range(request.want)], began + tenth / 10, began + tenth / 10 + 0.01)
         lefts.append(request.from_start)
 
     assert lefts.count(True) == 3
 
 
 def test_slots_that_are_spoken_for_are_not_asked_for_again() -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 8, lambda: 8, 1.0)
-    first = take(demand, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 8, lambda: 8, 1.0)
+    first = take(planner, 1.0)
 
     assert first.want == 8
-    assert demand.take(3.0) is None
-    demand.done(first, None, 1.0, 1.0)
-    assert take(demand, 3.0).want == 8
+    assert planner.take(3.0) is None
+    planner.done(first, None, 1.0, 1.0)
+    assert take(planner, 3.0).want == 8
 
 
-def take(demand: ClaimPlanner, now: float) -> ClaimRequest:
-    request = demand.take(now)
+def take(planner: ClaimPlanner, now: float) -> ClaimRequest:
+    request = planner.take(now)
     assert request is not None
     return request
 
 
-def answer_in_full(demand: ClaimPlanner, now: float, took: float = 0.01) -> None:
-    request = take(demand, now)
-    demand.done(request, [claim(n) for n in range(request.want)], now, now + took)
+def claim_full_batch(planner: ClaimPlanner, now: float, took: float = 0.01) -> None:
+    request = take(planner, now)
+    planner.done(request, [claim(n) for n in range(request.want)], now, now + took)
 
 
 def test_where_the_left_is_quick_each_claim_begins_there() -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     began = time.monotonic()
-    answer_in_full(demand, began, took=0.001)
+    claim_full_batch(planner, began, took=0.001)
 
-    assert take(demand, began + 0.1).from_start
+    assert take(planner, began + 0.1).from_start
 
 
 def claim(number: int) -> Claim:
@@ -322,36 +321,36 @@ def claim(number: int) -> Claim:
 
 
 def test_nothing_is_asked_for_after_the_end_and_a_claim_under_way_is_waited_for() -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    request = take(demand, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
+    request = take(planner, 1.0)
     stopped = threading.Event()
 
     def stop() -> None:
-        demand.stop()
+        planner.stop()
         stopped.set()
 
     thread = threading.Thread(target=stop)
     thread.start()
-    eventually(lambda: not demand._claiming)
+    eventually(lambda: not planner._claiming)
     assert not stopped.wait(0.05)
-    demand.done(request, [], 1.0, 1.0)
+    planner.done(request, [], 1.0, 1.0)
     assert stopped.wait(WAIT_TIMEOUT)
     thread.join()
-    assert demand.take(9.0) is None
+    assert planner.take(9.0) is None
 
 
 @pytest.mark.parametrize("held_first", [True, False])
 def test_a_search_and_a_claim_exclude_each_other(held_first: bool) -> None:
-    demand = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
     if held_first:
-        assert demand.hold()
-        assert demand.take(1.0) is None
-        demand.go_on()
-        assert demand.take(1.0) is not None
+        assert planner.suspend()
+        assert planner.take(1.0) is None
+        planner.resume()
+        assert planner.take(1.0) is not None
     else:
-        request = take(demand, 1.0)
-        assert not demand.hold()
-        demand.done(request, None, 1.0, 1.0)
-        demand.look_now()
+        request = take(planner, 1.0)
+        assert not planner.suspend()
+        planner.done(request, None, 1.0, 1.0)
+        planner.claim_now()
         # One that could not begin keeps nobody waiting: the search may be given up before its turn comes.
-        assert demand.take(9.0) is not None
+        assert planner.take(9.0) is not None

@@ -283,7 +283,7 @@ def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
     start = len(pooled.server.log.read_text())
 
     with caplog.at_level(logging.WARNING), queue:
-        eventually(lambda: "LISTEN receives nothing here (a transaction pooler?): polling instead" in caplog.text)
+        eventually(lambda: "LISTEN received no notification (transaction pooler?); polling instead" in caplog.text)
         caplog.clear()
         begin = len(pooled.server.log.read_text())
         for _ in range(20):
@@ -306,7 +306,7 @@ def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
 def test_a_worker_whose_own_connections_go_past_the_pooler_is_woken_at_once(
     make_queue: MakeQueue, engine: Engine, consumers: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planner, "LOOK_AGAIN", 0.0)  # or it might find the second job by itself
+    monkeypatch.setattr(planner, "FAST_POLL_WINDOW", 0.0)  # or it might find the second job by itself
     behind = consumers()
     queue = make_queue(behind, options={"worker_engine": engine}, poll_interval="1h")
     queue.handler("t")(lambda _: None)

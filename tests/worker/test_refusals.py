@@ -36,7 +36,7 @@ def test_a_job_that_can_not_be_claimed_stops_no_other(
     eventually(lambda: count_by_state(engine) == {"done": 30, "pending": 1})
     add_jobs(engine, brooq.Job("t"))
     eventually(lambda: count_by_state(engine) == {"done": 31, "pending": 1})
-    refused = [vars(record) for record in caplog.records if "can't be claimed" in record.getMessage()]
+    refused = [vars(record) for record in caplog.records if "could not claim" in record.getMessage()]
     assert 1 <= len(refused) <= 2  # once for each pump
     assert (refused[0]["event"], refused[0]["job_id"]) == ("JobRefused", str(bad))
 

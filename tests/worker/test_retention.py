@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Mapping
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -18,7 +20,8 @@ from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql.retention import START_CURSOR, candidates, purge, purge_one
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import TERMINAL, JobState
-from sqlalchemy_brooq.worker.retention import Batch, Retention, RetentionStore, lifetimes
+from sqlalchemy_brooq.worker import maintenance
+from sqlalchemy_brooq.worker.maintenance import Retention, states_by_ttl
 from tests.support.queues import MakeQueue, count_by_state, fast_config, transactions_on
 from tests.support.waiting import eventually
 
@@ -39,13 +42,18 @@ def old_jobs(engine: Engine, state: str, count: int, days: int = 60) -> list[UUI
         return [id_ for (id_,) in rows][::-1]  # oldest first
 
 
-def retention(engine: Engine, batch: int = 10, deleted: Counter[str] | None = None) -> Retention:
+def retention(engine: Engine, batch: int = 10, deleted: Counter[str] | None = None, **settings: Any) -> Retention:
     counts = Counter[str]() if deleted is None else deleted
 
     def count(topic: str, number: int) -> None:
         counts[topic] += number
 
-    return Retention([RetentionStore(transactions_on(engine), TERMINAL, TTL, batch)], count, 60.0)
+    return Retention(transactions_on(engine), fast_config(retention_batch=batch, **settings), count)
+
+
+@pytest.fixture
+def single_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "MAX_BATCHES", 1)
 
 
 def test_old_terminal_rows_go_and_active_ones_stay_however_old(engine: Engine) -> None:
@@ -75,11 +83,8 @@ def test_a_replay_stays_as_long_as_its_original_so_that_it_is_replayed_only_once
             text("UPDATE job SET state = 'done', updated_at = now() - interval '50 days' WHERE id <> :id"),
             {"id": original},
         )
-    done_ones = Retention(
-        [RetentionStore(transactions_on(engine), {JobState.DONE}, TTL, 10)], lambda topic, number: None, 60.0
-    )
 
-    done_ones.run_once()
+    retention(engine, retention_ttl_dead="0").run_once()
 
     with engine.begin() as connection:
         assert api.replay(connection, original) == (replay.id, False)
@@ -150,7 +155,7 @@ def test_more_held_rows_than_any_batch_end_the_round_all_the_same(
     own = PrivateConnection(engine)
 
     sweeper = Retention(
-        [RetentionStore(partial(own.transaction, limit=10.0), TERMINAL, TTL, 20)], lambda topic, count: None, 60.0
+        partial(own.transaction, limit=10.0), fast_config(retention_batch=20), lambda topic, count: None
     )
     sweeper.run_once()
     sweeper.run_once()
@@ -220,10 +225,11 @@ def test_a_row_that_somebody_holds_is_left_for_the_next_round(engine: Engine) ->
     assert count_by_state(engine) == {}
 
 
+@pytest.mark.usefixtures("single_batch")
 def test_the_oldest_go_first(engine: Engine) -> None:
     ids = old_jobs(engine, "canceled", 20)
 
-    RetentionStore(transactions_on(engine), TERMINAL, TTL, 5).purge(START_CURSOR)
+    retention(engine, batch=5).run_once()
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[5:])
@@ -292,33 +298,32 @@ def test_a_batch_begins_behind_the_last_row_of_the_one_before(engine: Engine) ->
         "plan_cache_mode=force_generic_plan",
     ],
 )
+@pytest.mark.usefixtures("single_batch")
 def test_a_batch_is_no_larger_than_it_says_under_any_plan(database_url: URL, engine: Engine, plan: str) -> None:
     ids = old_jobs(engine, "done", 60)
     planned = create_engine(database_url, connect_args={"options": f"-c {plan}"})
 
-    assert len(RetentionStore(transactions_on(planned), TERMINAL, TTL, 7).purge(START_CURSOR).topics) == 7
+    retention(planned, batch=7).run_once()
 
     planned.dispose()
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[7:])
 
 
-def test_a_long_round_says_how_far_it_has_come_and_what_is_left(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO)
-    seconds = itertools.count(step=5)
+def test_long_iteration_logs_progress_and_pauses(
+    engine: Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caplog.set_level(logging.INFO, "sqlalchemy_brooq")
+    monkeypatch.setattr(maintenance, "time", SimpleNamespace(monotonic=itertools.count(step=5).__next__))
+    old_jobs(engine, "done", 101)
 
-    class Endless:
-        def purge(self, _: object) -> Batch:
-            return Batch(["t"] * 10, START_CURSOR)
+    retention(engine, batch=1, retention_period="1m").run_once()
 
-    Retention([Endless()], lambda topic, count: None, 60.0, lambda: float(next(seconds))).run_once()  # type: ignore[list-item]
-
-    said = [record.getMessage() for record in caplog.records]
-    assert said[0] == "retention: deleted 60 so far, and goes on"
-    assert 10 <= len(said) <= 20
-    assert said[-2:] == [
-        "retention: more than 100 batches are due; the rest goes on in 60 s: QUEUE_RETENTION_BATCH makes it more",
-        "retention: deleted 1000: t 1000",
+    assert caplog.messages[0] == "retention: deleted 6 (in progress)"
+    assert 10 <= len(caplog.messages) <= 20
+    assert caplog.messages[-2:] == [
+        "retention: paused after 100 batches, resuming in 60 s. Raise QUEUE_RETENTION_BATCH to delete faster.",
+        "retention: deleted 100 (t: 100)",
     ]
 
 
@@ -339,9 +344,11 @@ def test_a_reference_may_let_its_job_go(engine: Engine, rule: str) -> None:
 
 
 def test_states_with_one_lifetime_share_a_statement_and_zero_keeps_for_good() -> None:
-    assert lifetimes(fast_config()) == {timedelta(days=30): TERMINAL}
-    assert lifetimes(fast_config(retention_ttl="0")) == {}
-    assert lifetimes(fast_config(retention_ttl="0", retention_ttl_dead="1d")) == {timedelta(days=1): {JobState.DEAD}}
+    assert states_by_ttl(fast_config()) == {timedelta(days=30): TERMINAL}
+    assert states_by_ttl(fast_config(retention_ttl="0")) == {}
+    assert states_by_ttl(fast_config(retention_ttl="0", retention_ttl_dead="1d")) == {
+        timedelta(days=1): {JobState.DEAD}
+    }
 
 
 def test_active_states_are_refused() -> None:

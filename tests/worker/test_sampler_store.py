@@ -13,11 +13,10 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.models import Job, metadata
-from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
-from sqlalchemy_brooq.worker.sampler import (
-    PERIODS,
+from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleCache, SampleKind
+from sqlalchemy_brooq.worker.maintenance import (
+    SAMPLE_INTERVALS,
     Sampler,
-    SamplerStore,
 )
 from tests.support.clocks import Clock
 from tests.support.databases import Admin, fresh_database
@@ -32,9 +31,13 @@ if TYPE_CHECKING:  # its home moved from one version of pytest-postgresql to the
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
 
 
+def make_sampler(engine: Engine) -> Sampler:
+    return Sampler(transactions_on(engine), SampleCache())
+
+
 @pytest.fixture
-def store(engine: Engine) -> SamplerStore:
-    return SamplerStore(transactions_on(engine))
+def sampler(engine: Engine) -> Sampler:
+    return make_sampler(engine)
 
 
 def execute(engine: Engine, *statements: str) -> None:
@@ -43,8 +46,8 @@ def execute(engine: Engine, *statements: str) -> None:
             connection.execute(text(statement))
 
 
-def found(store: SamplerStore, kind: SampleKind) -> dict[tuple[str, ...], float]:
-    sample = store.sample(kind)
+def found(sampler: Sampler, kind: SampleKind) -> dict[tuple[str, ...], float]:
+    sample = sampler.sample(kind)
     assert sample is not None
     return dict(sample.values)
 
@@ -59,24 +62,24 @@ def put(engine: Engine, topic: str, **states: int) -> None:
         )
 
 
-def test_an_empty_table_has_no_series(store: SamplerStore) -> None:
-    assert [found(store, kind) for kind in SampleKind] == [{}, {}, {}]
+def test_an_empty_table_has_no_series(sampler: Sampler) -> None:
+    assert [found(sampler, kind) for kind in SampleKind] == [{}, {}, {}]
 
 
-def test_jobs_are_counted_by_topic_and_state(engine: Engine, store: SamplerStore) -> None:
+def test_jobs_are_counted_by_topic_and_state(engine: Engine, sampler: Sampler) -> None:
     put(engine, "a", pending=3, processing=2, failed=1, done=5, dead=1)
     put(engine, "b", processing=1, canceled=2)
 
-    assert found(store, ACTIVE) == {
+    assert found(sampler, ACTIVE) == {
         ("a", "pending"): 3,
         ("a", "processing"): 2,
         ("a", "failed"): 1,
         ("b", "processing"): 1,
     }
-    assert found(store, TERMINAL) == {("a", "done"): 5, ("a", "dead"): 1, ("b", "canceled"): 2}
+    assert found(sampler, TERMINAL) == {("a", "done"): 5, ("a", "dead"): 1, ("b", "canceled"): 2}
 
 
-def test_the_age_is_that_of_the_oldest_ready_job_of_any_priority(engine: Engine, store: SamplerStore) -> None:
+def test_the_age_is_that_of_the_oldest_ready_job_of_any_priority(engine: Engine, sampler: Sampler) -> None:
     add_jobs(engine, *(Job("a", priority=priority) for priority in range(-2, 3)), Job("b"), Job("b"))
     execute(
         engine,
@@ -85,46 +88,46 @@ def test_the_age_is_that_of_the_oldest_ready_job_of_any_priority(engine: Engine,
         "INSERT INTO job (topic, priority) VALUES ('a', -1)",
     )
 
-    ages = found(store, AGES)
+    ages = found(sampler, AGES)
 
     assert 100 <= ages["a",] < 110
     assert 0 <= ages["b",] < 10
 
 
-def test_scheduled_running_and_terminal_jobs_are_not_ready(engine: Engine, store: SamplerStore) -> None:
+def test_scheduled_running_and_terminal_jobs_are_not_ready(engine: Engine, sampler: Sampler) -> None:
     for topic in ("busy", "later"):
         put(engine, topic, processing=1, done=1, dead=1, canceled=1)
     execute(engine, "UPDATE job SET available_at = now() - interval '1 h'")
     add_jobs(engine, Job("later", delay=timedelta(hours=1)))
 
-    assert found(store, AGES) == {("later",): 0}
+    assert found(sampler, AGES) == {("later",): 0}
 
 
 @pytest.mark.parametrize("moment", ["-infinity", "infinity", "4713-01-01 BC", "294276-01-01"])
-def test_no_moment_that_plain_sql_can_write_fails_a_round(engine: Engine, store: SamplerStore, moment: str) -> None:
+def test_no_moment_that_plain_sql_can_write_fails_a_round(engine: Engine, sampler: Sampler, moment: str) -> None:
     execute(engine, f"INSERT INTO job (topic, available_at) VALUES ('odd', '{moment}')")
 
-    assert found(store, AGES)["odd",] >= 0
+    assert found(sampler, AGES)["odd",] >= 0
 
 
-def test_topics_are_found_whatever_they_are_called(engine: Engine, store: SamplerStore) -> None:
+def test_topics_are_found_whatever_they_are_called(engine: Engine, sampler: Sampler) -> None:
     topics = ["a", "a-b", "a.b", "a_b", "ab", "z9", "Z", "ünï", "", "0"]
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic) VALUES (:topic)"), [{"topic": topic} for topic in topics])
 
-    assert found(store, AGES).keys() == {(topic,) for topic in topics}
+    assert found(sampler, AGES).keys() == {(topic,) for topic in topics}
 
 
 def test_a_statement_over_its_budget_finds_nothing_and_leaves_the_connection_as_it_was(database_url: URL) -> None:
     single = create_engine(database_url, pool_size=1, max_overflow=0)
     elsewhere = create_engine(database_url)
-    store = SamplerStore(transactions_on(single), budget=0.3)
+    sampler = make_sampler(single)
 
     with elsewhere.begin() as holder:
         holder.execute(text("LOCK TABLE job"))
-        assert store.sample(ACTIVE) is None
+        assert sampler.sample(ACTIVE, timeout=0.1) is None
 
-    assert store.sample(ACTIVE) is not None
+    assert sampler.sample(ACTIVE) is not None
     with single.connect() as connection:
         assert connection.scalar(text("SHOW statement_timeout")) == "0"
     single.dispose()
@@ -134,13 +137,13 @@ def test_a_statement_over_its_budget_finds_nothing_and_leaves_the_connection_as_
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
 def test_the_budget_holds_whatever_the_isolation_level_of_the_engine(database_url: URL, level: Any) -> None:
     engine = create_engine(database_url, isolation_level=level)
-    store = SamplerStore(transactions_on(engine), budget=0.3)
+    sampler = make_sampler(engine)
     put(engine.execution_options(isolation_level="READ COMMITTED"), "t", pending=1)
-    assert found(store, ACTIVE) == {("t", "pending"): 1}
+    assert found(sampler, ACTIVE) == {("t", "pending"): 1}
 
     with engine.connect().execution_options(isolation_level="READ COMMITTED") as holder, holder.begin():
         holder.execute(text("LOCK TABLE job"))
-        assert store.sample(ACTIVE) is None
+        assert sampler.sample(ACTIVE, timeout=0.1) is None
     engine.dispose()
 
 
@@ -148,7 +151,7 @@ def test_a_database_that_can_not_be_reached_is_an_error(server_url: URL) -> None
     engine = create_engine(server_url.set(database="brooq_there_is_none"))
 
     with pytest.raises(OperationalError):
-        SamplerStore(transactions_on(engine)).sample(ACTIVE)
+        make_sampler(engine).sample(ACTIVE)
     engine.dispose()
 
 
@@ -159,8 +162,8 @@ def test_two_schemas_of_one_database_are_two_tables(engine: Engine) -> None:
     put(engine, "t", pending=1)
 
     here, there = (
-        SamplerStore(transactions_on(engine)).sample(ACTIVE),
-        SamplerStore(transactions_on(tenant)).sample(ACTIVE),
+        make_sampler(engine).sample(ACTIVE),
+        make_sampler(tenant).sample(ACTIVE),
     )
 
     assert here is not None
@@ -174,7 +177,7 @@ def test_one_table_is_one_by_whatever_way_it_is_reached(engine: Engine, database
     other = create_engine(database_url.update_query_dict({"options": "-c search_path=pg_temp,public"}))
     translated = engine.execution_options(schema_translate_map={None: "public"})
 
-    samples = [SamplerStore(transactions_on(way)).sample(ACTIVE) for way in (engine, other, translated)]
+    samples = [make_sampler(way).sample(ACTIVE) for way in (engine, other, translated)]
 
     assert len({sample.table for sample in samples if sample is not None}) == 1
     assert None not in samples
@@ -185,8 +188,8 @@ def test_two_databases_are_two_tables(engine: Engine, server_url: URL, admin: Ad
     with fresh_database(admin, server_url, template=migrated.template_dbname) as url:  # so the tables have one OID
         other = create_engine(url, poolclass=NullPool)
         here, there = (
-            SamplerStore(transactions_on(engine)).sample(ACTIVE),
-            SamplerStore(transactions_on(other)).sample(ACTIVE),
+            make_sampler(engine).sample(ACTIVE),
+            make_sampler(other).sample(ACTIVE),
         )
 
     assert here is not None
@@ -194,13 +197,13 @@ def test_two_databases_are_two_tables(engine: Engine, server_url: URL, admin: Ad
     assert here.table != there.table
 
 
-def test_no_gauge_keeps_its_last_value(engine: Engine, store: SamplerStore, clock: Clock) -> None:
+def test_no_gauge_keeps_its_last_value(engine: Engine, clock: Clock) -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
-    sampler = Sampler(store, metrics.samples, clock)
+    sampler = Sampler(transactions_on(engine), metrics.samples, clock)
 
     def scraped() -> dict[str, float]:
-        clock.now += PERIODS[TERMINAL]
+        clock.now += SAMPLE_INTERVALS[TERMINAL]
         sampler.run_once()
         names = ("brooq_jobs", "brooq_ready_oldest_age_seconds")
         families = [family for family in registry.collect() if family.name in names]
@@ -257,9 +260,9 @@ def test_active_jobs_are_found_through_the_partial_indexes_beside_a_million_that
 
 
 def test_a_million_terminal_jobs_are_counted_within_the_budget_or_left_out(history_engine: Engine) -> None:
-    assert SamplerStore(transactions_on(history_engine), budget=0.02).sample(TERMINAL) is None
+    assert make_sampler(history_engine).sample(TERMINAL, timeout=0.02) is None
 
-    sample = SamplerStore(transactions_on(history_engine), budget=30.0).sample(TERMINAL)
+    sample = make_sampler(history_engine).sample(TERMINAL, timeout=30.0)
     assert sample is not None
     assert sum(sample.values.values()) == 1_000_000
 

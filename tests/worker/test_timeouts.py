@@ -34,7 +34,7 @@ def test_an_attempt_that_runs_too_long_is_interrupted_and_fails(
     eventually(all_settled(engine))
     found = job_row(engine, job_id)
     assert found["state"] == "dead"
-    assert found["last_error"] == "AttemptTimeout: the attempt ran for its attempt_timeout of 200ms"
+    assert found["last_error"] == "AttemptTimeout: the attempt exceeded its attempt_timeout of 200ms"
     assert [type(cause) for cause in recorder.causes] == [brooq.AttemptTimeout]
 
 

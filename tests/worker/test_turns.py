@@ -123,15 +123,15 @@ def test_an_answer_that_comes_late_moves_no_mark_back_unless_it_looked_from_the_
 def test_what_was_forgotten_is_looked_for_from_the_left() -> None:
     turns = RoundRobin(["a"])
     turns.record(turns.request(1), [claim_of(0, "a", 1)])
-    turns.forget()
+    turns.reset_cursors()
 
     assert marks(turns.request(1, from_start=False)) == set()
 
 
 def test_with_many_topics_a_level_is_asked_only_where_something_is_ready() -> None:
     few, many = RoundRobin("abcd"), RoundRobin("abcde")
-    assert all(few.request(1).sure)
-    assert not any(many.request(1).sure)
+    assert all(few.request(1).skip_probe)
+    assert not any(many.request(1).skip_probe)
 
     many.record(many.request(1), [claim_of(1, "a", 1)])
-    assert many.request(1, from_start=False).sure == [False, True, False, False, False]
+    assert many.request(1, from_start=False).skip_probe == [False, True, False, False, False]

@@ -15,7 +15,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.notify import SentNotifications
-from sqlalchemy_brooq.worker.planner import LOOK_AGAIN
+from sqlalchemy_brooq.worker.planner import FAST_POLL_WINDOW
 from tests.support.entry_points import open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
@@ -207,9 +207,9 @@ WORKER = """
     import sys
     import sqlalchemy_brooq as brooq
     from sqlalchemy import create_engine
-    from sqlalchemy_brooq.worker import demand
+    from sqlalchemy_brooq.worker import planner
 
-    demand.LOOK_AGAIN = float(sys.argv[3])
+    planner.FAST_POLL_WINDOW = float(sys.argv[3])
     queue = brooq.Queue(create_engine(sys.argv[1]), brooq.Config(poll_interval=sys.argv[2]))
     queue.register("t", lambda claim: None)
     queue.run(ready=lambda: print("ready", flush=True))
@@ -229,14 +229,14 @@ def test_what_is_held_back_is_found_by_a_worker_of_another_process_before_it_pol
 
 
 def test_a_woken_worker_looks_for_longer_than_a_producer_holds_back() -> None:
-    assert notify.THROTTLE_INTERVAL < LOOK_AGAIN
+    assert notify.THROTTLE_INTERVAL < FAST_POLL_WINDOW
 
 
 @pytest.mark.slow
 def test_an_idle_worker_of_another_process_starts_a_job_long_before_it_polls(
     engine: Engine, database_url: URL, enqueue: Enqueue
 ) -> None:
-    with program(WORKER, database_url, "10m", str(LOOK_AGAIN)) as worker:
+    with program(WORKER, database_url, "10m", str(FAST_POLL_WINDOW)) as worker:
         await_line(worker, "ready")
         for n in range(3):
             time.sleep(notify.THROTTLE_INTERVAL)  # so that each is announced

@@ -1,0 +1,233 @@
+"""Maintenance services: retention deletes old jobs, and the sampler counts jobs for the metrics.
+
+No job waits for either of them, so they share one connection.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from datetime import timedelta
+from typing import Any, Final
+
+from sqlalchemy.exc import DBAPIError, OperationalError
+
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db import errors
+from sqlalchemy_brooq.db.connection import Rows, Transactions
+from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.sql import retention as retention_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
+from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.service import Service
+
+MAINTENANCE_TIMEOUT: Final = 60.0
+"""Seconds that a transaction may take, and therefore how long one service can delay the other."""
+
+MAX_BATCHES: Final = 100
+"""The maximum number of batches that retention deletes per TTL and iteration."""
+PROGRESS_LOG_INTERVAL: Final = 30.0
+LOCK_TIMEOUT: Final = "100ms"
+"""How long a deletion waits for a lock, for example on a row that references the job."""
+MAX_LOCK_TIMEOUTS: Final = 5
+"""The number of lock timeouts after which a batch is committed early."""
+
+SAMPLE_INTERVALS: Final = {
+    SampleKind.READY_AGES: 15.0,
+    SampleKind.ACTIVE_COUNTS: 15.0,
+    SampleKind.TERMINAL_COUNTS: 60.0,
+}
+MAX_SAMPLE_INTERVAL: Final = 1_920.0
+"""The cap, in seconds, on the backoff of a sample that keeps timing out."""
+SAMPLE_TIMEOUT: Final = 1.0
+SAMPLER_IDLE_TIMEOUT: Final = 120.0
+"""Sampling stops this many seconds after the last scrape."""
+_SAMPLE_QUERIES: Final[dict[SampleKind, Any]] = {
+    SampleKind.READY_AGES: stats_sql.ready_ages(),
+    SampleKind.ACTIVE_COUNTS: stats_sql.active_counts(),
+    SampleKind.TERMINAL_COUNTS: stats_sql.terminal_counts(),
+}
+
+
+class Retention(Service):
+    """Deletes expired terminal jobs in batches, oldest first. Jobs protected by a foreign key or trigger are skipped.
+
+    Args:
+        transactions: Provides a transaction for each batch.
+        config: The queue's settings.
+        on_deleted: Called with a topic and the number of its jobs that were deleted.
+    """
+
+    name = "retention"
+
+    def __init__(self, transactions: Transactions, config: Config, on_deleted: Callable[[str, int], None]) -> None:
+        super().__init__()
+        self._transactions = transactions
+        self._on_deleted = on_deleted
+        self._batch_size = config.retention_batch
+        self._interval = config.retention_period.total_seconds()
+        self._states_by_ttl = states_by_ttl(config)
+        self._logged_causes: set[str] = set()
+        self.period = self._interval + MAINTENANCE_TIMEOUT
+        self.enabled = bool(self._states_by_ttl)
+
+    def run_once(self) -> float:
+        """Delete expired jobs and log how many."""
+        totals: Counter[str] = Counter()
+        logged_at = time.monotonic()
+        for ttl, states in self._states_by_ttl.items():
+            for rows in self._delete_batches(states, ttl):
+                for topic, count in Counter(row.topic for row in rows).items():
+                    totals[topic] += count
+                    self._on_deleted(topic, count)
+                if time.monotonic() - logged_at >= PROGRESS_LOG_INTERVAL:
+                    logged_at = time.monotonic()
+                    self._log_deleted(totals.total(), "in progress")
+        if totals:
+            self._log_deleted(totals.total(), ", ".join(f"{topic}: {count}" for topic, count in sorted(totals.items())))
+        return self._interval
+
+    def _delete_batches(self, states: Collection[JobState], ttl: timedelta) -> Iterator[Rows]:
+        """Yield the deleted rows of each batch."""
+        parameters = {"ttl": ttl, "batch": self._batch_size, **retention_sql.START_CURSOR}
+        for _ in range(MAX_BATCHES):
+            try:
+                with self._transactions() as connection:
+                    connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+                    deleted = visited = connection.execute(retention_sql.purge(states), parameters).all()
+            except DBAPIError as error:
+                if not _is_protected(error):
+                    raise
+                deleted, visited = self._delete_individually(states, parameters)
+            if not visited:
+                return
+            yield deleted
+            parameters["after_at"], parameters["after_id"] = max((row.updated_at, row.id) for row in visited)
+        message = "retention: paused after %d batches, resuming in %g s. Raise QUEUE_RETENTION_BATCH to delete faster."
+        log.warning(message, MAX_BATCHES, self._interval)
+
+    def _delete_individually(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
+        """Delete the unprotected jobs of a batch. Return the deleted rows and all rows that were tried."""
+        statement = retention_sql.purge_one(states)
+        deleted: list[Any] = []
+        visited: list[Any] = []
+        lock_timeouts = 0
+
+        def delete(single: list[Any]) -> None:
+            visited.extend(single)
+            with connection.begin_nested():
+                deleted.extend(connection.execute(statement, {"ttl": parameters["ttl"], "id": single[0].id}))
+
+        with self._transactions() as connection:
+            connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+            singles = [[row] for row in connection.execute(retention_sql.candidates(states), parameters)]
+            for row, error in errors.isolate_rejected_rows(singles, delete, _is_protected):
+                self._log_skipped(row, error)
+                lock_timeouts += errors.sqlstate(error) == errors.LOCK_NOT_AVAILABLE
+                if lock_timeouts >= MAX_LOCK_TIMEOUTS:
+                    break
+        return deleted, visited
+
+    def _log_deleted(self, count: int, detail: str) -> None:
+        extra = {"event": LogEvent.JOBS_DELETED.value, "count": count}
+        log.info("retention: deleted %d (%s)", count, detail, extra=extra)
+
+    def _log_skipped(self, row: Any, error: Any) -> None:
+        """Warn about a protected job, once per constraint or trigger."""
+        diag, reason = error.orig.diag, errors.format_error(error)
+        # A trigger's message may differ from row to row, but its context does not.
+        cause = diag.constraint_name or (diag.context if errors.is_from_function(error) else reason)
+        if cause not in self._logged_causes:
+            self._logged_causes.add(cause)
+            extra = {"event": LogEvent.ROWS_HELD.value, "constraint": diag.constraint_name}
+            log.warning("retention: skipping referenced or locked jobs, such as %s: %s", row.id, reason, extra=extra)
+
+
+class Sampler(Service):
+    """Queries the values of the gauges for as long as the metrics are being scraped.
+
+    The worker's start counts as a scrape. Each time a query times out, its interval doubles.
+
+    Args:
+        transactions: Provides a transaction for each sample.
+        cache: Receives the samples and reports scrapes.
+        clock: Returns the monotonic time in seconds.
+    """
+
+    name = "sampler"
+    period = MAINTENANCE_TIMEOUT
+
+    def __init__(
+        self, transactions: Transactions, cache: SampleCache, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        super().__init__()
+        self._transactions = transactions
+        self._cache = cache
+        self._clock = clock
+        self._scraped_at = clock()
+        self._intervals = dict(SAMPLE_INTERVALS)
+        self._due_at = dict.fromkeys(SampleKind, self._scraped_at)
+        cache.on_scrape = self._on_scrape
+
+    def run_once(self) -> float:
+        """Take the samples that are due."""
+        now = self._clock()
+        if now - self._scraped_at >= SAMPLER_IDLE_TIMEOUT:
+            return min(SAMPLE_INTERVALS.values())
+        for kind in SampleKind:
+            if now >= self._due_at[kind]:
+                self._refresh(kind)
+        return max(min(self._due_at.values()) - self._clock(), 0.0)
+
+    def sample(self, kind: SampleKind, timeout: float = SAMPLE_TIMEOUT) -> Sample | None:
+        """Query one sample. Return ``None`` if that takes longer than *timeout* seconds."""
+        try:
+            with self._transactions() as connection:
+                connection.execute(stats_sql.set_statement_timeout(), {"milliseconds": round(timeout * 1_000)})
+                table = connection.execute(stats_sql.table_identity(translated_schema(connection))).one()
+                rows = connection.execute(_SAMPLE_QUERIES[kind]).all()
+        except OperationalError as error:
+            if errors.sqlstate(error) == errors.QUERY_CANCELED:
+                return None
+            raise
+        return Sample(tuple(table), {tuple(labels): float(value or 0) for *labels, value in rows})
+
+    def close(self) -> None:
+        """Remove the samples from the metrics."""
+        self._cache.on_scrape = lambda: None
+        self._cache.clear()
+
+    def _on_scrape(self) -> None:
+        self._scraped_at = self._clock()
+        self.wake()
+
+    def _refresh(self, kind: SampleKind) -> None:
+        started_at = self._clock()
+        sample = self.sample(kind)
+        if sample is not None:
+            self._intervals[kind] = SAMPLE_INTERVALS[kind]
+            self._cache.put(kind, sample)
+        else:
+            level = logging.WARNING if self._intervals[kind] == SAMPLE_INTERVALS[kind] else logging.DEBUG
+            self._intervals[kind] = min(self._intervals[kind] * 2, MAX_SAMPLE_INTERVAL)
+            message = "sampler: the %s timed out after %g s and are omitted from the metrics; retrying in %g s"
+            log.log(level, message, kind.value, SAMPLE_TIMEOUT, self._intervals[kind])
+        self._due_at[kind] = started_at + self._intervals[kind]
+
+
+def states_by_ttl(config: Config) -> dict[timedelta, set[JobState]]:
+    """Group the terminal states by retention TTL, omitting those that are kept forever."""
+    groups: dict[timedelta, set[JobState]] = {}
+    for state in TERMINAL:
+        if ttl := getattr(config, f"retention_ttl_{state}"):
+            groups.setdefault(ttl, set()).add(state)
+    return groups
+
+
+def _is_protected(error: Exception) -> bool:
+    return errors.is_row_rejected(error) or errors.sqlstate(error) == errors.LOCK_NOT_AVAILABLE
