@@ -382,7 +382,7 @@ class Queue:
             with self.database.connecting():
                 worker.start()
             self._worker, self._loop = worker, loop
-            self.metrics.workers(self.config.workers)
+            self.metrics.workers.inc(self.config.workers)
             self.metrics.init_topics(self.topics)
             self._unsubscribe = api.subscribe(self._on_commit)
 
@@ -403,7 +403,7 @@ class Queue:
         finally:
             # Only now, because health() must keep working while the handlers drain.
             self._worker = self._loop = None
-            self.metrics.workers(-self.config.workers)
+            self.metrics.workers.dec(self.config.workers)
 
     def _wait_for_signal(self, signals: StopSignals) -> int:
         """Block until the worker should stop. Return the number of slots if all of them are hung, otherwise 0."""

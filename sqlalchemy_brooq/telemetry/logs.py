@@ -1,4 +1,4 @@
-"""Adds the job whose handler is running to log records: its ID, topic and attempt, never its payload."""
+"""Logging helpers: job fields for log records, and tracebacks that do not leak SQL parameters."""
 
 from __future__ import annotations
 
@@ -14,100 +14,78 @@ from uuid import UUID
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.errors import format_error
 
-# Renders tracebacks for the log, whatever the exceptions are and do.
-#
-# The standard library would print database errors with their parameters, and fail if an exception's ``__str__`` does.
-
-
-PARAGRAPHS: Final = 50
-"""The most exceptions in the traceback of one failure: a chain of causes may have any length."""
-
-HEADING: Final = "Traceback (most recent call last):"
-"""The standard first line, by which log collectors recognise a traceback."""
-
+_MAX_EXCEPTIONS: Final = 50
+"""Maximum number of chained or grouped exceptions in one traceback."""
 _PACKAGE: Final = __name__.partition(".")[0]
 
+current_claim: Final[ContextVar[Claim | None]] = ContextVar("brooq_claim", default=None)
+"""The claim whose handler is running. Each attempt has its own context, so this is never reset."""
 
-def format_traceback(error: BaseException, handler: Callable[..., Any] | None = None) -> str:
-    """Return the traceback of *error* and its causes, with the messages of `policy.error_text`.
 
-    If the causes can't be read, they are left out, and nothing else is.
+class JobLogFilter(logging.Filter):
+    """A logging filter that adds ``job_id``, ``topic`` and ``attempt`` to records logged while a handler runs.
 
-    Args:
-        error: The exception.
-        handler: The handler that has raised it. The engine's calls before the handler are left out.
+    ``brooq-worker run`` installs it automatically. An application that configures its own logging should add it to a
+    logging *handler*; on a logger it would miss the records of child loggers.
+
+    It never drops a record or overwrites a field. Records logged outside a job do not get the fields, so a formatter
+    that uses them needs defaults.
     """
-    try:
-        code = None if handler is None else getattr(inspect.unwrap(handler), "__code__", None)
-        return "\n".join(_paragraphs(error, code, set()))
-    except BaseException:  # noqa: BLE001 - attributes of an exception and a handler may be any code, and do anything
-        return _paragraph(error, None)
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Add the fields to *record* and return ``True``."""
+        if (claim := current_claim.get()) is not None:
+            for name, value in job_fields(claim.id, claim.topic, claim.attempt).items():
+                record.__dict__.setdefault(name, value)
+        return True
 
 
-def _paragraphs(error: BaseException, code: object, seen: set[int]) -> Iterator[str]:
-    chain: list[BaseException] = []
-    earlier: BaseException | None = error
-    while earlier is not None and id(earlier) not in seen and len(seen) < PARAGRAPHS:
-        seen.add(id(earlier))
-        chain.append(earlier)
-        earlier = earlier.__cause__ or (None if earlier.__suppress_context__ else earlier.__context__)
-    for place, one in enumerate(reversed(chain)):
-        if place:
-            yield "... which led to:"
-        yield _paragraph(one, code)
-        if isinstance(one, BaseExceptionGroup):
-            for member in one.exceptions:
-                yield from _paragraphs(member, code, seen)
-
-
-def _paragraph(error: BaseException, code: object) -> str:
-    true = vars(BaseException)["__traceback__"].__get__(error)  # even if its class defines __getattribute__
-    frames = "".join(traceback.format_tb(_from_handler(true, code)))
-    return (f"{HEADING}\n{frames}" if frames else "") + format_error(error)
-
-
-def _from_handler(trace: TracebackType | None, code: object) -> TracebackType | None:
-    """Return the part of *trace* that begins where the engine has called the consumer's function with *code*, or
-    what is around it; all of *trace* if that function was not reached.
-    """
-    first, part = None, trace if code is not None else None
-    while part is not None:
-        if first is None and part.tb_frame.f_globals.get("__name__", "").partition(".")[0] != _PACKAGE:
-            first = part
-        if part.tb_frame.f_code is code:
-            return first or part
-        part = part.tb_next
-    return trace
-
-
-_current: Final[ContextVar[Claim | None]] = ContextVar("brooq_claim", default=None)
-"""The claim whose handler is running in this context."""
-
-
-def enter(claim: Claim) -> None:
-    """Make *claim* the job of the current context. Each attempt has a context of its own, so this needs no undoing."""
-    _current.set(claim)
-
-
-def fields(job_id: UUID, topic: str, attempt: int) -> dict[str, object]:
+def job_fields(job_id: UUID, topic: str, attempt: int) -> dict[str, object]:
     """Return the ``extra`` fields of a log record about a job."""
     return {"job_id": str(job_id), "topic": topic, "attempt": attempt}
 
 
-class JobLogFilter(logging.Filter):
-    """A logging filter that adds ``job_id``, ``topic`` and ``attempt`` to the records made while a handler runs.
+def format_traceback(error: BaseException, handler: Callable[..., Any] | None = None) -> str:
+    """Format *error* and its causes, without the values that a database error quotes.
 
-    No record is filtered out. ``brooq-worker run`` installs the filter itself; a program that configures its own
-    logging adds it to a logging *handler*. On a logger it would miss the records of the child loggers.
-
-    Records made outside of a job don't get the fields, so a formatter that uses them needs defaults. A record that
-    already has a field of that name keeps it.
+    Args:
+        error: The exception.
+        handler: The handler that raised it. The worker's frames above the handler are omitted.
     """
+    try:
+        code = None if handler is None else getattr(inspect.unwrap(handler), "__code__", None)
+        return "\n".join(_format_chain(error, code, set()))
+    except BaseException:  # noqa: BLE001 - attribute access can run application code
+        return _format_exception(error, None)
 
-    def filter(self, record: logging.LogRecord) -> bool:
-        """Add the fields to *record*, and return ``True``."""
-        claim = _current.get()
-        if claim is not None:
-            for name, value in fields(claim.id, claim.topic, claim.attempt).items():
-                record.__dict__.setdefault(name, value)
-        return True
+
+def _format_chain(error: BaseException, handler_code: object, seen: set[int]) -> Iterator[str]:
+    seen.add(id(error))
+    cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+    if cause is not None and id(cause) not in seen and len(seen) < _MAX_EXCEPTIONS:
+        yield from _format_chain(cause, handler_code, seen)
+        yield "... which led to:"
+    yield _format_exception(error, handler_code)
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            if id(member) not in seen and len(seen) < _MAX_EXCEPTIONS:
+                yield from _format_chain(member, handler_code, seen)
+
+
+def _format_exception(error: BaseException, handler_code: object) -> str:
+    trace = object.__getattribute__(error, "__traceback__")  # bypasses an override that raises
+    frames = "".join(traceback.format_tb(_skip_worker_frames(trace, handler_code)))
+    # Log collectors recognize a traceback by this heading.
+    return (f"Traceback (most recent call last):\n{frames}" if frames else "") + format_error(error)
+
+
+def _skip_worker_frames(trace: TracebackType | None, handler_code: object) -> TracebackType | None:
+    """Return *trace* from the first application frame, or all of it if the handler was never reached."""
+    first, entry = None, trace
+    while entry is not None:
+        if first is None and entry.tb_frame.f_globals.get("__name__", "").partition(".")[0] != _PACKAGE:
+            first = entry
+        if entry.tb_frame.f_code is handler_code:
+            return first or entry
+        entry = entry.tb_next
+    return trace

@@ -1,6 +1,6 @@
-"""The HTTP server of ``/healthz`` and ``/metrics``, which no slow client can block.
+"""The health server: ``/healthz`` and ``/metrics`` over HTTP.
 
-This module imports neither SQLAlchemy nor a queue: the supervisor of several worker processes uses it too.
+The process supervisor uses this module too, so it must not import SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -15,189 +15,125 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from socketserver import TCPServer, ThreadingMixIn
-from types import MappingProxyType
 from typing import Any, Final, Self
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+from prometheus_client import Counter
 
 from sqlalchemy_brooq.errors import BrooqError
 
 log = logging.getLogger("sqlalchemy_brooq.service")
 
-STALL: Final = 5.0
-"""Seconds after which a connection is closed if the client neither sends nor receives."""
-CLOSING: Final = 1.0
-"""Seconds that running answers get to finish when the server is closed."""
-POLL: Final = 0.1
-"""Seconds between the checks whether the accepting thread should end."""
-METHODS: Final = ("GET", "HEAD")
+_Response = tuple[HTTPStatus, list[tuple[str, str]], bytes]
 
-_OTHER: Final = "other"
-"""The metrics' label for unknown paths: clients could send any number of them."""
-_VERSIONS: Final = re.compile(r"version=([^;,]*)")
-"""Finds the format versions in an ``Accept`` header. Each should match `_VERSION`."""
-_VERSION: Final = re.compile(r"\s*[0-9]{1,3}(\.[0-9]{1,3}){0,2}\s*")
-_PLAIN: Final = ("Content-Type", "text/plain; charset=utf-8")
-_JSON: Final = ("Content-Type", "application/json")
-_FRESH: Final = ("Cache-Control", "no-store")
+_PATHS: Final = ("/healthz", "/metrics")
+_CLOSE_TIMEOUT: Final = 1.0
+"""Seconds that responses in progress get to finish when the server closes."""
+_SHUTDOWN_POLL_INTERVAL: Final = 0.1
+_INVALID_ACCEPT_VERSION: Final = re.compile(r"version=(?!\s*[0-9]{1,3}(\.[0-9]{1,3}){0,2}\s*([;,]|\Z))")
 
 
 class ServiceError(BrooqError, OSError):
-    """The server can't listen on the address; `host` and `port` are its parts."""
+    """The health server cannot listen on `host` and `port`."""
 
     def __init__(self, host: str, port: int, reason: str) -> None:
-        place = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         super().__init__(
-            f"can't listen on {place}: {reason}. Stop what listens there, or set QUEUE_LISTEN_ADDRESS"
-            " (listen_address) to another address; port 0 is any free one, 'off' is none"
+            f"can't listen on {_format_address(host, port)}: {reason}. Set QUEUE_LISTEN_ADDRESS (listen_address) to"
+            " another address, to port 0 for any free port, or to 'off'"
         )
         self.host = host
         self.port = port
 
 
-@dataclass(frozen=True, slots=True)
-class _Answer:
-    status: HTTPStatus
-    headers: Sequence[tuple[str, str]]
-    body: bytes
-
-    @property
-    def line(self) -> str:
-        return f"{self.status.value} {self.status.phrase}"
-
-
+@dataclass(eq=False)
 class HealthApp:
-    """The WSGI application with the paths ``/healthz`` and ``/metrics``.
+    """The WSGI application that serves ``/healthz`` and ``/metrics``."""
 
-    Args:
-        health: Returns the JSON object for ``/healthz``. The status is 200 if its ``healthy`` is true, otherwise 503.
-        metrics: The WSGI application that answers ``/metrics`` in the format and encoding that the client prefers.
-        token: Other paths answer 404 to a request with this token, and 401 without it. ``None`` means 404 for
-            everybody.
-        count: Is called with the path and the status code of each answer; for an unknown path, with ``"other"``.
-        traceback_of: Formats an exception for the log. Python's own format would contain the values that a database
-            error quotes.
-    """
-
-    def __init__(
-        self,
-        health: Callable[[], Mapping[str, Any]],
-        metrics: WSGIApplication,
-        token: str | None,
-        count: Callable[[str, str], object],
-        traceback_of: Callable[[BaseException], str],
-    ) -> None:
-        self._health = health
-        self._exposition = metrics
-        self._token = None if token is None else token.encode()
-        self._count = count
-        self._traceback_of = traceback_of
-        self._pages: Mapping[str, Callable[[WSGIEnvironment], _Answer]] = MappingProxyType(
-            {"/healthz": self._healthz, "/metrics": self._metrics}
-        )
+    health: Callable[[], Mapping[str, Any]]
+    """Returns the body of ``/healthz``. The status is 200 if its ``healthy`` is true, otherwise 503."""
+    metrics_app: WSGIApplication
+    token: str | None = field(repr=False)
+    """If set, other paths return 401 instead of 404 to requests without this bearer token."""
+    requests: Counter
+    """Counts requests by path and status code."""
+    format_traceback: Callable[[BaseException], str]
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        """Answer one request."""
+        """Handle one request."""
         path = environ.get("PATH_INFO", "")
-        if path not in self._pages:
-            path = _OTHER
+        if path not in _PATHS:
+            path = "other"  # keeps the number of label values bounded
         try:
-            answer = self._answer(path, environ)
-        except Exception as error:  # noqa: BLE001 - a request's top: the client must not see what went wrong
-            log.error("%s could not be answered\n%s", path, self._traceback_of(error))  # noqa: TRY400 - it renders the error
-            answer = _said(HTTPStatus.INTERNAL_SERVER_ERROR)
-        self._count(path, str(answer.status.value))
-        start_response(answer.line, [*answer.headers, ("Content-Length", str(len(answer.body)))])
-        return [] if environ["REQUEST_METHOD"] == "HEAD" else [answer.body]
+            status, headers, body = self._dispatch(path, environ)
+        except Exception as error:  # noqa: BLE001 - the client must not see the details
+            log.error("request for %s failed\n%s", path, self.format_traceback(error))  # noqa: TRY400
+            status, headers, body = _error_response(HTTPStatus.INTERNAL_SERVER_ERROR)
+        self.requests.labels(path, status.value).inc()
+        start_response(f"{status.value} {status.phrase}", [*headers, ("Content-Length", str(len(body)))])
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
-    def _answer(self, path: str, environ: WSGIEnvironment) -> _Answer:
-        page = self._pages.get(path)
-        if page is None:
-            return self._elsewhere(environ)
-        if environ["REQUEST_METHOD"] not in METHODS:
-            return _said(HTTPStatus.METHOD_NOT_ALLOWED, ("Allow", ", ".join(METHODS)))
-        return page(environ)
+    def _dispatch(self, path: str, environ: WSGIEnvironment) -> _Response:
+        if path not in _PATHS:
+            if self.token is None or _has_token(environ, self.token):
+                return _error_response(HTTPStatus.NOT_FOUND)
+            return _error_response(HTTPStatus.UNAUTHORIZED, ("WWW-Authenticate", "Bearer"))
+        if environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
+            return _error_response(HTTPStatus.METHOD_NOT_ALLOWED, ("Allow", "GET, HEAD"))
+        return self._healthz() if path == "/healthz" else self._metrics(environ)
 
-    def _elsewhere(self, environ: WSGIEnvironment) -> _Answer:
-        """Answer for an unknown path."""
-        if self._token is None or self._authorized(environ, self._token):
-            return _said(HTTPStatus.NOT_FOUND)
-        return _said(HTTPStatus.UNAUTHORIZED, ("WWW-Authenticate", "Bearer"))
-
-    def _authorized(self, environ: WSGIEnvironment, token: bytes) -> bool:
-        # WSGI hands headers over as the Latin-1 reading of their bytes.
-        scheme, _, given = environ.get("HTTP_AUTHORIZATION", "").encode("latin-1").partition(b" ")
-        return scheme.lower() == b"bearer" and hmac.compare_digest(given.strip(), token)
-
-    def _healthz(self, _: WSGIEnvironment) -> _Answer:
-        report = self._health()
+    def _healthz(self) -> _Response:
+        report = self.health()
         status = HTTPStatus.OK if report["healthy"] else HTTPStatus.SERVICE_UNAVAILABLE
-        return _Answer(status, (_JSON, _FRESH), json.dumps(report, indent=2).encode() + b"\n")
+        headers = [("Content-Type", "application/json"), ("Cache-Control", "no-store")]
+        return status, headers, json.dumps(report, indent=2).encode() + b"\n"
 
-    def _metrics(self, environ: WSGIEnvironment) -> _Answer:
+    def _metrics(self, environ: WSGIEnvironment) -> _Response:
         headers: list[tuple[str, str]] = []
 
-        def start(_status: str, given: list[tuple[str, str]], _error: object = None, /) -> Callable[[bytes], object]:
-            headers.extend(given)
-            return lambda _: None
+        def start_response(_status: str, response_headers: list[tuple[str, str]], _error: object = None, /) -> Any:
+            headers.extend(response_headers)
 
-        asked = {**environ, "REQUEST_METHOD": "GET"}
-        if not all(map(_VERSION.fullmatch, _VERSIONS.findall(asked.get("HTTP_ACCEPT", "")))):
-            del asked["HTTP_ACCEPT"]  # prometheus_client falls over it; the plain format is for everybody
-        body = b"".join(self._exposition(asked, start))
-        return _Answer(HTTPStatus.OK, headers, body)
+        environ = {**environ, "REQUEST_METHOD": "GET"}
+        if _INVALID_ACCEPT_VERSION.search(environ.get("HTTP_ACCEPT", "")):
+            del environ["HTTP_ACCEPT"]  # prometheus_client would raise; fall back to the text format
+        return HTTPStatus.OK, headers, b"".join(self.metrics_app(environ, start_response))
 
 
-def _said(status: HTTPStatus, *headers: tuple[str, str]) -> _Answer:
-    return _Answer(status, (_PLAIN, *headers), f"{status.phrase}\n".encode())
+class HealthServer(ThreadingMixIn, WSGIServer):
+    """Serves a WSGI application in the background, with a thread per connection so that no client can block it.
 
-
-class HealthServer:
-    """Serves a WSGI application on a thread of its own.
-
-    The address is bound immediately; requests are answered from `start` on.
+    The address is bound immediately; requests are handled after `start`.
 
     Args:
         app: The WSGI application.
-        host: An address or a host name. An IPv6 address is written without brackets.
-        port: The port; 0 means any free one.
+        host: A host name or IP address, without brackets.
+        port: The port, or 0 for any free port.
 
     Raises:
-        ServiceError: The address is in use, doesn't belong to this machine, or isn't permitted.
+        ServiceError: The address cannot be bound.
     """
 
+    request_queue_size = 64
+
     def __init__(self, app: WSGIApplication, host: str, port: int) -> None:
-        self._server = _bound(app, host, port)
+        self._connections: dict[threading.Thread, socket.socket] = {}
         self._thread = threading.Thread(
-            target=self._server.serve_forever, args=(POLL,), name="brooq-service", daemon=True
+            target=self.serve_forever, args=[_SHUTDOWN_POLL_INTERVAL], name="brooq-service", daemon=True
         )
-
-    @property
-    def address(self) -> tuple[str, int]:
-        """The host and the port that the server listens on."""
-        host, port = self._server.server_address[:2]
-        return str(host), int(port)
-
-    @property
-    def url(self) -> str:
-        """The address as a URL without a path."""
-        host, port = self.address
-        return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
-
-    def start(self) -> None:
-        """Start answering requests."""
-        self._thread.start()
-
-    def close(self) -> None:
-        """Stop listening, and end the running answers. Later calls do nothing."""
-        if self._thread.ident is not None:
-            self._server.shutdown()
-            self._thread.join()
-        self._server.server_close()
+        try:
+            candidates: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+            self.address_family, *_, address = candidates[0]
+            super().__init__(address, _RequestHandler)
+        except (OSError, UnicodeError) as error:  # a malformed host name raises UnicodeError
+            raise ServiceError(host, port, getattr(error, "strerror", None) or str(error)) from error
+        self.set_app(app)
+        self.address = self.server_name, self.server_port
+        self.url = f"http://{_format_address(*self.address)}"
 
     def __enter__(self) -> Self:
         self.start()
@@ -206,89 +142,66 @@ class HealthServer:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def start(self) -> None:
+        """Start handling requests."""
+        self._thread.start()
 
-def _bound(app: WSGIApplication, host: str, port: int) -> _Server:
-    try:
-        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-        return _Server(family, address, app)
-    except (OSError, UnicodeError) as error:  # the latter for a name that can't be one
-        raise ServiceError(host, port, getattr(error, "strerror", None) or str(error)) from error
-
-
-class _Handler(WSGIRequestHandler):
-    timeout = STALL
-    #: Also to a request that doesn't say its version, or none that is one, the answer begins with a status.
-    default_request_version = "HTTP/1.0"
-
-    def log_message(self, *_: object) -> None:
-        """Log nothing: a scrape every few seconds would fill the log."""
-
-    def get_stderr(self) -> io.StringIO:
-        """Discard wsgiref's messages about clients that have gone. The application logs its own errors."""
-        return io.StringIO()
-
-
-class _Server(ThreadingMixIn, WSGIServer):
-    """Answers each connection on a thread of its own, so that a slow client blocks nobody. All threads end with the
-    server.
-    """
-
-    request_queue_size = 64
-
-    def __init__(self, family: int, address: Any, app: WSGIApplication) -> None:
-        self.address_family = family
-        self._guard = threading.Lock()
-        self._open: dict[threading.Thread, socket.socket] = {}
-        super().__init__(address, _Handler)
-        self.set_app(app)
+    def close(self) -> None:
+        """Stop listening, close idle connections, then close those that do not finish in time."""
+        if self._thread.ident is not None:
+            self.shutdown()
+            self._thread.join()
+        self.server_close()
+        for how in (socket.SHUT_RD, socket.SHUT_RDWR):
+            for connection in self._connections.values():
+                with contextlib.suppress(OSError):
+                    connection.shutdown(how)
+            deadline = time.monotonic() + _CLOSE_TIMEOUT
+            for thread in self._connections:
+                thread.join(max(deadline - time.monotonic(), 0.0))
 
     def server_bind(self) -> None:
-        """Bind without looking up the host's name, which the inherited method does and which can take seconds."""
+        """Bind without the base class's reverse DNS lookup, which can take seconds."""
         TCPServer.server_bind(self)
-        host, port = self.server_address[:2]
-        self.server_name, self.server_port = str(host), int(port)
+        self.server_name, self.server_port = self.socket.getsockname()[:2]
         self.setup_environ()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Start the thread of one connection, after noting it for `server_close`."""
+        """Handle a connection in a new thread, and remember it for `close`."""
         thread = threading.Thread(
             target=self.process_request_thread, args=(request, client_address), name="brooq-request", daemon=True
         )
-        with self._guard:
-            self._open[thread] = request
-        try:
-            thread.start()
-        except RuntimeError:  # no more threads can be had: the inherited code closes the connection
-            self._forget(thread)
-            raise
+        thread.start()
+        # No lock is needed: only the accepting thread writes this, and close() joins it first.
+        self._connections = {other: sock for other, sock in self._connections.items() if other.is_alive()}
+        self._connections[thread] = request
 
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Answer the requests of one connection."""
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._forget(threading.current_thread())
+    def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002
+        """Log a stalled or disconnected client instead of printing a traceback."""
+        log.debug("request aborted: %r", sys.exception())
 
-    def _forget(self, thread: threading.Thread) -> None:
-        with self._guard:
-            del self._open[thread]
 
-    def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002 - the inherited signature
-        """Log that a client stalled or went away. The inherited method would print a traceback."""
-        log.debug("a request ended early: %r", sys.exception())
+class _RequestHandler(WSGIRequestHandler):
+    timeout = 5.0  # seconds of inactivity
+    default_request_version = "HTTP/1.0"  # send a status line even if the request has no valid version
 
-    def server_close(self) -> None:
-        """Stop listening and end all connections: first idle ones, then those that don't end within `CLOSING`."""
-        super().server_close()
-        for how in (socket.SHUT_RD, socket.SHUT_RDWR):
-            self._end_connections(how)
+    def log_message(self, *_: object) -> None:
+        """Disable the access log, which scrapes would flood."""
 
-    def _end_connections(self, how: int) -> None:
-        with self._guard:
-            left = dict(self._open)
-        for request in left.values():
-            with contextlib.suppress(OSError):
-                request.shutdown(how)
-        until = time.monotonic() + CLOSING
-        for thread in left:
-            thread.join(max(until - time.monotonic(), 0.0))
+    def get_stderr(self) -> io.StringIO:
+        """Discard wsgiref's messages about disconnected clients."""
+        return io.StringIO()
+
+
+def _has_token(environ: WSGIEnvironment, token: str) -> bool:
+    # WSGI decodes headers as Latin-1.
+    scheme, _, credentials = environ.get("HTTP_AUTHORIZATION", "").encode("latin-1").partition(b" ")
+    return scheme.lower() == b"bearer" and hmac.compare_digest(credentials.strip(), token.encode())
+
+
+def _error_response(status: HTTPStatus, *headers: tuple[str, str]) -> _Response:
+    return status, [("Content-Type", "text/plain; charset=utf-8"), *headers], f"{status.phrase}\n".encode()
+
+
+def _format_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

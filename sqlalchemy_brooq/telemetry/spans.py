@@ -1,8 +1,7 @@
-"""The OpenTelemetry spans of jobs: the enqueuing span is stored in the job's ``meta``, and each attempt gets a span.
+"""OpenTelemetry spans: a job stores the span that enqueued it, and each attempt links to that span.
 
-This is the only module that imports OpenTelemetry, and it uses only the API. Exceptions of the application's SDK,
-samplers and processors never reach a job: the first one is logged. Payloads are not exported. Of an error, only the
-text is exported that ``last_error`` and the log contain as well, without the values that a database error quotes.
+This is the only module that imports OpenTelemetry. Spans never contain payloads or the values that a database error
+quotes, and errors in the application's SDK never affect a job.
 """
 
 from __future__ import annotations
@@ -13,149 +12,118 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
+from opentelemetry import trace
 from opentelemetry.context import Context, attach
-from opentelemetry.trace import (
-    Link,
-    Span,
-    SpanKind,
-    Status,
-    StatusCode,
-    TracerProvider,
-    get_current_span,
-    get_tracer,
-    set_span_in_context,
-)
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from sqlalchemy_brooq.claim import Claim, meta_of
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.states import Event, Outcome, OutcomeLabel
 
 log = logging.getLogger("sqlalchemy_brooq.tracing")
 
-NAME: Final = "sqlalchemy_brooq"
-FORMAT: Final = TraceContextTextMapPropagator()
-"""W3C trace context, whatever the global propagator is: only this library reads what it writes."""
-FAILURES: Final = frozenset({Event.FAILED, Event.DEAD})
+PROPAGATOR: Final = TraceContextTextMapPropagator()
+"""Always W3C trace context, regardless of the global propagator: only this library reads what it writes."""
 
 
-class Tracing:
-    """Stores the current span in new jobs, and starts the spans of the attempts.
+class JobTracer:
+    """Stores the current span in new jobs and starts the spans of attempts.
 
     Args:
-        provider: Creates the spans; ``None`` means OpenTelemetry's global provider.
+        provider: Creates the spans. ``None`` selects the global provider.
     """
 
-    def __init__(self, provider: TracerProvider | None) -> None:
-        self._tracer = get_tracer(NAME, tracer_provider=provider)
-        self._doubts = Doubts()
+    def __init__(self, provider: trace.TracerProvider | None) -> None:
+        self._tracer = trace.get_tracer("sqlalchemy_brooq", tracer_provider=provider)
+        self._error_logged = False
 
     def stamp(self, job: Job) -> None:
-        """Store the current span in *job*, which is being enqueued. If there is no span, remove one that was stored
-        before.
-        """
-        values = job.__dict__
+        """Store the current span in the ``meta`` of a new job, replacing any earlier one."""
+        values = job.__dict__  # bypass attribute instrumentation: the job has no row to track yet
         meta = values.get("meta")
         if meta is None or isinstance(meta, dict):
-            noted = self.inject(meta or {})
-            if noted or meta:
-                # Past the instrumentation: an object without a row has nothing to track.
-                values["meta"] = noted or None
+            updated = self.inject(meta or {})
+            if updated or meta:
+                values["meta"] = updated or None
 
     def inject(self, meta: dict[str, Any]) -> dict[str, Any]:
-        """Return a copy of *meta* with the current span instead of the stored one."""
-        noted = {name: value for name, value in meta.items() if name not in FORMAT.fields}
-        with self._doubts.caught():
-            FORMAT.inject(noted)
-        return noted
+        """Return a copy of *meta* with the current span in place of the stored one."""
+        carrier = {name: value for name, value in meta.items() if name not in PROPAGATOR.fields}
+        with self.suppress_errors():
+            PROPAGATOR.inject(carrier)
+        return carrier
 
-    def begin(self, claim: Claim) -> JobSpan | None:
-        """Start the span of an attempt and make it the current span of this context, which is the attempt's own.
+    def start_span(self, claim: Claim) -> JobSpan | None:
+        """Start the span of an attempt and make it current. Return ``None`` if OpenTelemetry fails.
 
-        The span is the root of a new trace, with a link to the span that enqueued the job: that one may have ended days
-        ago, and a job may have several attempts. Returns ``None`` if OpenTelemetry raised.
+        The span starts a new trace and only links to the enqueuing span, which may have ended days ago.
         """
-        with self._doubts.caught():
+        attributes: dict[str, str | int] = {
+            "messaging.system": "brooq",
+            "messaging.operation.name": "process",
+            "messaging.operation.type": "process",
+            "messaging.destination.name": claim.topic,
+            "messaging.message.id": str(claim.id),
+            "brooq.attempt": claim.attempt,
+        }
+        with self.suppress_errors():
+            links = _extract_links(claim_state(claim).meta)
             span = self._tracer.start_span(
-                f"process {claim.topic}",
-                context=Context(),
-                kind=SpanKind.CONSUMER,
-                attributes={
-                    "messaging.system": "brooq",
-                    "messaging.operation.name": "process",
-                    "messaging.operation.type": "process",
-                    "messaging.destination.name": claim.topic,
-                    "messaging.message.id": str(claim.id),
-                    "brooq.attempt": claim.attempt,
-                },
-                links=_links(meta_of(claim)),
+                f"process {claim.topic}", Context(), trace.SpanKind.CONSUMER, attributes=attributes, links=links
             )
-            attach(set_span_in_context(span))
-            return JobSpan(span, self._doubts)
+            attach(trace.set_span_in_context(span))  # never detached: each attempt has its own context
+            return JobSpan(span, self)
         return None
+
+    @contextlib.contextmanager
+    def suppress_errors(self) -> Iterator[None]:
+        """Suppress exceptions from OpenTelemetry, logging only the first."""
+        try:
+            yield
+        except Exception:
+            if not self._error_logged:
+                self._error_logged = True
+                log.exception("OpenTelemetry raised an exception; jobs are unaffected and further errors are ignored")
 
 
 class JobSpan:
     """The span of one attempt."""
 
-    __slots__ = ("_doubts", "_span", "trace")
-
-    def __init__(self, span: Span, doubts: Doubts) -> None:
-        self._span: Span | None = span
-        self._doubts = doubts
-        self.trace: str | None = None
-        """The traceback to export, without the values that a database error quotes; ``None`` if there is none."""
+    def __init__(self, span: trace.Span, tracer: JobTracer) -> None:
+        self._span: trace.Span | None = span
+        self._tracer = tracer
+        self.traceback: str | None = None
 
     def end(self, outcome: Outcome | None) -> None:
-        """End the span with the *outcome* of the attempt, or with ``None`` if the claim was lost. Later calls do
-        nothing.
-        """
+        """End the span. *outcome* is ``None`` if the lease was lost. Later calls have no effect."""
         span, self._span = self._span, None
         if span is None:
             return
-        with self._doubts.caught():
+        with self._tracer.suppress_errors():
             label = OutcomeLabel.LOST if outcome is None else outcome.label
             span.set_attribute("brooq.outcome", label.value)
-            if outcome is not None and outcome.event in FAILURES:
-                self._fail(span, outcome.error or "")
-        with self._doubts.caught():
+            if outcome is not None and outcome.event in (Event.FAILED, Event.DEAD):
+                self._record_error(span, outcome.error or "")
             span.end()
 
-    def _fail(self, span: Span, error: str) -> None:
+    def _record_error(self, span: trace.Span, error: str) -> None:
         name, _, message = error.partition(": ")
-        raised = {"exception.type": name, "exception.message": message}
-        if self.trace is not None:
-            raised["exception.stacktrace"] = self.trace
+        attributes = {"exception.type": name, "exception.message": message}
+        if self.traceback is not None:
+            attributes["exception.stacktrace"] = self.traceback
         span.set_attribute("error.type", name)
-        span.add_event("exception", raised)
-        span.set_status(Status(StatusCode.ERROR, error))
+        span.add_event("exception", attributes)
+        span.set_status(trace.Status(trace.StatusCode.ERROR, error))
 
 
-class Doubts:
-    """Catches the exceptions of OpenTelemetry, and logs the first one."""
-
-    def __init__(self) -> None:
-        self._told = False
-
-    @contextlib.contextmanager
-    def caught(self) -> Iterator[None]:
-        """Catch the exceptions of the ``with`` block."""
-        try:
-            yield
-        except Exception:
-            if not self._told:
-                self._told = True
-                log.exception("OpenTelemetry raised; the jobs go on without it, and this is logged once")
-
-
-def _links(meta: str | None) -> list[Link]:
-    """Return a link to the span that *meta* names, or nothing: applications may have stored anything there."""
-    found: Any = None
-    if meta is not None:
-        with contextlib.suppress(ValueError, RecursionError):
-            found = json.loads(meta)
-    if not isinstance(found, dict):
+def _extract_links(meta: str | None) -> list[trace.Link]:
+    """Return a link to the span stored in *meta*, if any. Plain SQL may have put arbitrary JSON there."""
+    try:
+        values = json.loads(meta) if meta else None
+    except (ValueError, RecursionError):
         return []
-    carrier = {name: found[name] for name in FORMAT.fields if isinstance(found.get(name), str)}
-    enqueued_in = get_current_span(FORMAT.extract(carrier, Context())).get_span_context()
-    return [Link(enqueued_in)] if enqueued_in.is_valid else []
+    if not isinstance(values, dict):
+        return []
+    carrier = {name: values[name] for name in PROPAGATOR.fields if isinstance(values.get(name), str)}
+    context = trace.get_current_span(PROPAGATOR.extract(carrier, Context())).get_span_context()
+    return [trace.Link(context)] if context.is_valid else []

@@ -10,7 +10,8 @@ from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import JobState, Outcome, OutcomeLabel
-from sqlalchemy_brooq.worker.events import EventReporter, Listeners, Meter
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.worker.events import EventReporter, Hooks
 
 CRASHED = "crashed"
 """The only outcome that no worker writes."""
@@ -64,7 +65,7 @@ class Notebook(EventReporter):
         is_silent: Returns whether the worker has crashed, so that nothing may be reported.
     """
 
-    def __init__(self, meter: Meter, listeners: Listeners, is_silent: Callable[[], bool]) -> None:
+    def __init__(self, meter: Metrics, listeners: Hooks, is_silent: Callable[[], bool]) -> None:
         super().__init__(meter, listeners)
         self.ends: list[End] = []
         self._is_silent = is_silent

@@ -140,7 +140,9 @@ class StandIn:
         self.name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         self.engine = sync_engine(queue.database.engine)
         self.shared = shared
-        self.notebook = Notebook(queue.metrics, HooksHere(queue.handler_registry.callbacks), lambda: shared.is_cut)
+        self.notebook = Notebook(
+            queue.metrics, HooksHere(queue.handler_registry.callbacks, queue.metrics), lambda: shared.is_cut
+        )
         self.tracker = AttemptTracker(self.name, self.notebook)
         self.records: list[AttemptRecord] = []
         self.has_crashed = False

@@ -1,7 +1,7 @@
-"""Records what happens to the attempts of a worker: keeps the list of attempts, the outbox and the journal
-consistent.
+"""The attempts of a worker, from the claim until the outcome is written.
 
-It decides nothing: `policy` decides about outcomes, and `Attempt.conclude` who may decide.
+The handler, the watchdog and the heartbeat race to decide an attempt's outcome. The first to call `Attempt.conclude` or
+`Attempt.give_up` wins, and passes the outcome to the `AttemptTracker`.
 """
 
 from __future__ import annotations
@@ -10,29 +10,28 @@ import asyncio
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy_brooq.claim import Claim, interrupt
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
-from sqlalchemy_brooq.states import Event, JobState, Outcome
+from sqlalchemy_brooq.states import JobState, Outcome
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE
 
-# The state of an attempt in this process, from its claim until its outcome is written, and the list of all
-# attempts.
-#
-# The end of the handler, the watchdog and the heartbeat may each decide about the outcome of an attempt. Whoever calls
-# `Attempt.conclude` or `Attempt.give_up` first decides.
-
-
-if TYPE_CHECKING:  # it imports OpenTelemetry
+if TYPE_CHECKING:  # OpenTelemetry is optional
     from sqlalchemy_brooq.telemetry.spans import JobSpan
+
+_MAX_BATCH_CHARS: Final = 2**23
+"""Total length of the results at which a batch of outcomes is full."""
+
+_lock: Final = fork_safe_lock()
+"""Protects the state of all attempts, which is cheaper than creating a lock per job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,79 +48,48 @@ class Stage(Enum):
     """The progress of an attempt in this process."""
 
     WAITING = auto()
-    """Claimed, and waits for a free slot."""
+    """Claimed, and waiting for a free slot."""
     RUNNING = auto()
-    """The handler runs."""
     SETTLING = auto()
-    """The outcome is decided, and not written yet."""
-    OVER = auto()
-    """The outcome is written, or will never be."""
+    """The outcome is decided but not yet written."""
+    FINISHED = auto()
+    """The outcome was written, or never will be."""
 
 
-_concluding: Final = fork_safe_lock()
-"""Protects the state of all attempts. A lock for each would cost more."""
-
-
+@dataclass(slots=True, eq=False)
 class Attempt:
-    """The state of an attempt. All times are those of this process's monotonic clock."""
+    """The worker's view of one claim. All times are `time.monotonic` values."""
 
-    __slots__ = (
-        "_concluded",
-        "abort",
-        "claim",
-        "given_up",
-        "handler",
-        "hung",
-        "interrupted_at",
-        "lease_end",
-        "lent",
-        "outcome",
-        "rejections",
-        "settling_since",
-        "span",
-        "stage",
-        "started_at",
-        "stop",
-        "task",
-        "unconfirmed",
-    )
-
-    def __init__(self, claim: Claim, handler: Handler, lease_end: float) -> None:
-        self.claim = claim
-        self.handler = handler
-        self.lease_end = lease_end
-        """Until then the lease has certainly not expired. By the database's clock it ends a little later."""
-        self.stage = Stage.WAITING
-        self.started_at = 0.0
-        self.interrupted_at: float | None = None
-        self.hung = False
-        self.given_up = False
-        """Whether the engine has decided about the outcome although the handler still runs."""
-        self.outcome: Outcome | None = None
-        self.rejections = 0
-        """How often the database has refused the outcome because of a value in it."""
-        self.unconfirmed: dict[JobState, Outcome] | None = None
-        """Outcomes whose write got no answer, by their states: one of them may have been written."""
-        self.stop: Callable[[Attempt, Interruption], None] | None = None
-        """Interrupts the running handler. Without it, only its claim tells the handler of an interruption."""
-        self.task: asyncio.Task[None] | None = None
-        """The task of an async handler. It is removed when the task ends, to avoid a reference cycle."""
-        self.settling_since = 0.0
-        self.abort: Callable[[], object] | None = None
-        """Breaks the connection of an attempt that ends in its own transaction. Set by `await_server`."""
-        self.lent: Callable[[], object] | None = None
-        """Breaks the connection that a transactional handler has been lent. Only `disconnect` may call it."""
-        self.span: JobSpan | None = None
-        """The OpenTelemetry span, if tracing is enabled."""
-        self._concluded = False
-
-    def mark_unconfirmed(self, outcome: Outcome) -> None:
-        """Remember that *outcome* was sent to the database, and may have been written although no answer came."""
-        self.unconfirmed = {**(self.unconfirmed or {}), outcome.state: outcome}
+    claim: Claim
+    handler: Handler
+    lease_end: float
+    """A lower bound: by the database's clock the lease expires slightly later."""
+    stage: Stage = Stage.WAITING
+    started_at: float = 0.0
+    interrupted_at: float | None = None
+    hung: bool = False
+    given_up: bool = False
+    """Whether the outcome was decided without waiting for the handler."""
+    outcome: Outcome | None = None
+    rejections: int = 0
+    """How many times the database has rejected the outcome."""
+    unconfirmed: dict[JobState, Outcome] | None = None
+    """Outcomes that were sent without a response. One of them may have been written."""
+    stop: Callable[[Attempt, Interruption], None] | None = None
+    """Delivers an interruption to the running handler. Without it, the handler has to check its claim."""
+    task: asyncio.Task[None] | None = None
+    """The task of an async handler. Cleared afterwards to avoid a reference cycle."""
+    span: JobSpan | None = None
+    abort_handler: Callable[[], object] | None = None
+    """Aborts the connection of the attempt's transaction while application code uses it. See `disconnect`."""
+    abort: Callable[[], object] | None = None
+    """Aborts that connection while the worker commits or rolls back. See `abort_if_stalled`."""
+    last_response_at: float = 0.0
+    _concluded: bool = False
 
     def start(self) -> bool:
-        """Mark the attempt as running; return False if its outcome was decided while it waited."""
-        with _concluding:
+        """Mark the attempt as running. Return False if it was concluded while waiting for a slot."""
+        with _lock:
             if self._concluded:
                 return False
             self.stage = Stage.RUNNING
@@ -129,214 +97,187 @@ class Attempt:
             return True
 
     def conclude(self) -> bool:
-        """Return True if the caller may decide about the outcome: only the first call returns True."""
-        with _concluding:
+        """Return whether the caller gets to decide the outcome. Only the first call returns True."""
+        with _lock:
             if self._concluded:
                 return False
             self._concluded = True
             self.stage = Stage.SETTLING
-            self.settling_since = time.monotonic()
             return True
 
-    def await_server(self, break_off: Callable[[], object]) -> None:
-        """Let the watchdog call *break_off* if the server doesn't answer for the length of a lease.
-
-        The handler has ended, so its connection must not be broken by `disconnect` any more: the pool may soon give it
-        to somebody else.
-        """
-        with _concluding:
-            self.lent = None
-            self.settling_since = time.monotonic()
-            self.abort = break_off
-
-    def abort_if_stalled(self, seconds: float) -> None:
-        """Break the connection of a settling attempt if the server has not answered for so long."""
-        with _concluding:
-            if self.abort is not None and time.monotonic() >= self.settling_since + seconds:
-                self.abort()
-                self.abort = None
-
-    def disconnect(self) -> bool:
-        """Break the connection that the handler has been lent; return False if it has none, or has ended."""
-        with _concluding:
-            lent, self.lent = self.lent, None
-            if lent is not None:
-                lent()
-            return lent is not None
-
     def interrupt(self, cause: Interruption) -> bool:
-        """Interrupt the handler; do nothing and return False if the outcome is decided."""
-        with _concluding:
+        """Ask the handler to stop. Return False if the attempt is already concluded."""
+        return self._interrupt(cause, give_up=False)
+
+    def give_up(self, cause: Interruption) -> bool:
+        """Interrupt the handler and `conclude` the attempt without waiting for it."""
+        return self._interrupt(cause, give_up=True)
+
+    def _interrupt(self, cause: Interruption, *, give_up: bool) -> bool:
+        with _lock:
             if self._concluded:
                 return False
+            if give_up:
+                self._concluded = self.given_up = True
+                self.stage = Stage.SETTLING
             if self.interrupted_at is None:
                 self.interrupted_at = time.monotonic()
-            interrupt(self.claim, cause)
+            claim_state(self.claim).interrupt(cause)
             stop = self.stop
         if stop is not None:
             stop(self, cause)
         return True
 
-    def give_up(self, cause: Interruption) -> bool:
-        """Interrupt the handler, and conclude the attempt without waiting for its end.
+    def mark_unconfirmed(self, outcome: Outcome) -> None:
+        """Remember that *outcome* was sent to the database and may have been written."""
+        self.unconfirmed = {**(self.unconfirmed or {}), outcome.state: outcome}
 
-        Returns:
-            Whether the caller may decide about the outcome, as for `conclude`.
+    def watch_connection(self, abort: Callable[[], object]) -> None:
+        """Let `abort_if_stalled` call *abort*, now that the handler has finished.
+
+        This disables `disconnect`, because the pool may soon hand the connection to another thread.
         """
-        with _concluding:
-            if self._concluded:
-                return False
-            self._concluded = True
-            self.given_up = True
-            if self.interrupted_at is None:
-                self.interrupted_at = time.monotonic()
-            interrupt(self.claim, cause)
-            stop, running = self.stop, self.stage is Stage.RUNNING
-            self.stage = Stage.SETTLING
-        if stop is not None and running:
-            stop(self, cause)
-        return True
+        with _lock:
+            self.abort_handler = None
+            self.last_response_at = time.monotonic()
+            self.abort = abort
+
+    def abort_if_stalled(self, timeout: float) -> None:
+        """Abort the watched connection if the server has not responded for *timeout* seconds."""
+        with _lock:
+            if self.abort is not None and time.monotonic() >= self.last_response_at + timeout:
+                self.abort()
+                self.abort = None
+
+    def disconnect(self) -> bool:
+        """Abort the connection that the handler is using. Return False if there is none."""
+        with _lock:
+            abort, self.abort_handler = self.abort_handler, None
+            if abort is not None:
+                abort()
+            return abort is not None
 
 
-class InFlight:
-    """All attempts whose lease this process holds: those that wait, run, or have an outcome that is not written yet."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        # Not by job id, since a process may have two attempts at the same job. A dict is used as an ordered set.
-        self._attempts: dict[Attempt, None] = {}
-
-    def __len__(self) -> int:
-        return len(self._attempts)
-
-    def add(self, attempts: Iterable[Attempt]) -> None:
-        """Add newly claimed attempts."""
-        with self._lock:
-            self._attempts.update(dict.fromkeys(attempts))
-
-    def remove(self, attempts: Collection[Attempt]) -> None:
-        """Remove attempts whose outcome is written, or whose lease is lost."""
-        with self._lock:
-            for attempt in attempts:
-                attempt.stage = Stage.OVER
-                self._attempts.pop(attempt, None)
-
-    def all(self) -> list[Attempt]:
-        """Return all attempts, as a new list."""
-        with self._lock:
-            return list(self._attempts)
-
-
-def outcome_of(attempt: Attempt) -> Outcome:
-    """Return the outcome that was decided for *attempt*."""
-    if attempt.outcome is None:
-        raise RuntimeError(f"{attempt.claim!r} reached the pump without an outcome")
-    return attempt.outcome
-
-
-def lock_order(attempt: Attempt) -> int:
-    """Return the sort key for the order in which rows are locked. Integers are compared faster than UUIDs."""
-    return attempt.claim.id.int
-
-
-# The queue of outcomes that are to be written: the executor adds them, the pumps take them.
-
-
-BATCH_SIZE: Final = 2**23
-"""The number of characters of results after which a batch is full."""
-
-
-class OutcomeBuffer:
-    """A queue of attempts with a decided outcome, some of which are to be written only later."""
-
-    def __init__(self) -> None:
-        self._guard = threading.Lock()
-        self._attempts: deque[Attempt] = deque()
-        self._later: list[tuple[float, Attempt]] = []
-        self.wake: Callable[[], None] = lambda: None
-        """Wakes a pump."""
-
-    def __len__(self) -> int:
-        return len(self._attempts)
-
-    def put(self, attempt: Attempt) -> None:
-        """Add an attempt, and wake a pump."""
-        self._attempts.append(attempt)
-        self.wake()
-
-    def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
-        """Add attempts whose outcomes could not be written, to try again after *delay* seconds."""
-        due = time.monotonic() + delay
-        with self._guard:
-            self._later.extend((due, attempt) for attempt in attempts)
-
-    def take(self, now: float) -> list[Attempt]:
-        """Remove and return the attempts for the next batch."""
-        with self._guard:
-            if self._later:
-                due = [attempt for moment, attempt in self._later if moment <= now]
-                self._later = [(moment, attempt) for moment, attempt in self._later if moment > now]
-                self._attempts.extendleft(reversed(due))
-            batch: list[Attempt] = []
-            size = 0
-            while self._attempts and len(batch) < MAX_BATCH_SIZE and size < BATCH_SIZE:
-                attempt = self._attempts.popleft()
-                batch.append(attempt)
-                size += len(outcome_of(attempt).result or "")
-            return batch
-
-    def next_delay(self, now: float) -> float | None:
-        """Return the seconds until there is something to take; ``None`` if the queue is empty."""
-        if self._attempts:
-            return 0.0
-        with self._guard:
-            return max(0.0, min(moment for moment, _ in self._later) - now) if self._later else None
-
-
-GIVEN_BACK: Final = Outcome(Event.REQUEUED, refund=True)
-"""The outcome of an attempt whose handler has not begun."""
-
-
-class AttemptTracker(InFlight):
-    """The state that the parts of a worker share.
+class AttemptTracker:
+    """The attempts whose leases a worker holds: waiting, running, or with an unwritten outcome.
 
     Args:
-        worker: The worker's name, as it is stored in ``locked_by``.
-        journal: Reports what happens.
+        worker: The worker's name, as stored in ``locked_by``.
+        reporter: Is notified when an attempt finishes.
     """
 
     def __init__(self, worker: str, reporter: EventReporter) -> None:
         self.worker = worker
         self.reporter = reporter
-        super().__init__()
         self.outcomes = OutcomeBuffer()
+        self._lock = threading.Lock()
+        # An ordered set. It is not keyed by job ID, because a worker may hold two attempts at the same job.
+        self._attempts: dict[Attempt, None] = {}
+
+    def __len__(self) -> int:
+        return len(self._attempts)
+
+    def all(self) -> list[Attempt]:
+        """Return a snapshot of the attempts."""
+        with self._lock:
+            return list(self._attempts)
+
+    def add(self, attempts: Iterable[Attempt]) -> None:
+        """Track newly claimed attempts."""
+        with self._lock:
+            self._attempts.update(dict.fromkeys(attempts))
+
+    def remove(self, attempts: Iterable[Attempt]) -> None:
+        """Stop tracking *attempts*, so that their leases are no longer renewed."""
+        with self._lock:
+            for attempt in attempts:
+                attempt.stage = Stage.FINISHED
+                self._attempts.pop(attempt, None)
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Pass the outcome of a concluded attempt to the pump."""
+        """Pass the outcome of a concluded attempt to the dispatcher."""
         attempt.outcome = outcome
         self.outcomes.put(attempt)
 
     def fail(self, attempt: Attempt, error: BaseException) -> None:
-        """Settle a concluded attempt as failed because of *error*."""
+        """Settle a concluded attempt as failed."""
         claim, options = attempt.claim, attempt.handler.options
         self.settle(attempt, retry.failure(claim.attempt, claim.requeues, options, error))
 
     def release(self, attempt: Attempt) -> None:
-        """Requeue an attempt whose handler has not begun, unless it was concluded meanwhile."""
+        """Requeue an attempt whose handler has not started, unless it is already concluded."""
         if attempt.conclude():
-            self.settle(attempt, GIVEN_BACK)
+            self.settle(attempt, retry.RELEASED)
 
     def on_lease_lost(self, attempt: Attempt) -> None:
-        """Interrupt the handler of an attempt whose lease is lost. No outcome is written."""
-        if attempt.give_up(LeaseLost(f"the lease on {attempt.claim.topic} {attempt.claim.id} is lost")):
+        """Interrupt the handler and drop the attempt without writing an outcome."""
+        if attempt.give_up(LeaseLost(f"lost the lease on {attempt.claim.topic} {attempt.claim.id}")):
             self.mark_lost(attempt)
 
     def mark_lost(self, attempt: Attempt) -> None:
-        """Remove an attempt whose outcome can't be written, because its lease is lost."""
+        """Finish a concluded attempt that no longer holds its job."""
         self.remove([attempt])
         self.reporter.lost(attempt.claim)
 
     def mark_written(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Remove an attempt whose outcome is written."""
+        """Finish an attempt whose outcome was committed."""
         self.remove([attempt])
         self.reporter.settled(attempt.claim, outcome)
+
+
+class OutcomeBuffer:
+    """A queue of attempts whose outcomes are waiting to be written."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._ready: deque[Attempt] = deque()
+        self._delayed: list[tuple[float, Attempt]] = []
+        self.wake: Callable[[], None] = lambda: None
+        """Wakes a dispatcher."""
+
+    def __len__(self) -> int:
+        return len(self._ready)
+
+    def put(self, attempt: Attempt) -> None:
+        """Add an attempt and wake a dispatcher."""
+        self._ready.append(attempt)
+        self.wake()
+
+    def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
+        """Retry writing the outcomes of *attempts* after *delay* seconds."""
+        due_at = time.monotonic() + delay
+        with self._lock:
+            self._delayed.extend((due_at, attempt) for attempt in attempts)
+
+    def take(self, now: float) -> list[Attempt]:
+        """Remove and return the next batch."""
+        with self._lock:
+            if self._delayed:
+                self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
+                self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
+            batch: list[Attempt] = []
+            size = 0
+            while self._ready and len(batch) < MAX_BATCH_SIZE and size < _MAX_BATCH_CHARS:
+                attempt = self._ready.popleft()
+                batch.append(attempt)
+                size += len(outcome_of(attempt).result or "")
+            return batch
+
+    def next_delay(self, now: float) -> float | None:
+        """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""
+        if self._ready:
+            return 0.0
+        with self._lock:
+            return max(0.0, min(due_at for due_at, _ in self._delayed) - now) if self._delayed else None
+
+
+def outcome_of(attempt: Attempt) -> Outcome:
+    """Return the outcome of a settled attempt."""
+    if attempt.outcome is None:
+        raise RuntimeError(f"{attempt.claim!r} has no outcome")
+    return attempt.outcome
+
+
+def lock_order(attempt: Attempt) -> int:
+    """Return the sort key by which rows are locked. Integers compare faster than UUIDs."""
+    return attempt.claim.id.int

@@ -1,171 +1,140 @@
-"""The event loop that ``async def`` handlers run in: the consumer's running loop, or a new one on a thread of its
-own.
-"""
+"""The event loop for async handlers, and helpers for crossing between it and threads."""
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from sqlalchemy_brooq.util.log import log
 
-CLEAN_UP: Final = 1.0
-"""Seconds that tasks have to end after they were canceled."""
-
 T = TypeVar("T")
+
+_CANCEL_TIMEOUT: Final = 1.0
+"""Seconds to wait for canceled tasks when the loop closes."""
 
 
 class HandlerLoop:
-    """The handlers' event loop, for use from any thread.
+    """Thread-safe access to the handlers' event loop.
 
     Args:
-        loop: The consumer's running loop. If ``None``, `start` makes a loop on a thread of its own.
+        loop: The application's running loop. By default, `start` runs a private loop in a new thread.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
         self._thread: threading.Thread | None = None
-        self._ending = False
+        self.closing = False
 
     @property
     def alive(self) -> bool:
-        """Whether the loop is running, or can still be started."""
-        if self._ending:
+        """Whether the loop is running or can still be started."""
+        if self.closing:
             return False
         if self._thread is not None:
             return self._thread.is_alive()
         return self._loop is None or self._loop.is_running()
 
     def start(self) -> None:
-        """Start a loop on a new thread; does nothing if the loop is the consumer's."""
+        """Start a private loop, unless the application has provided one."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
             thread = threading.Thread(target=self._run, args=[loop], name="brooq-loop", daemon=True)
             try:
                 thread.start()
-            except RuntimeError:  # no more threads can be had
+            except RuntimeError:  # thread limit reached
                 loop.close()
                 raise
             self._loop, self._thread = loop, thread
 
-    def call(self, start: Callable[[asyncio.AbstractEventLoop], None]) -> None:
-        """Call *start* with the loop, in the loop's thread.
+    def call(self, function: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+        """Schedule ``function(loop)`` in the loop's thread.
 
         Raises:
-            RuntimeError: The loop is closed, or about to end.
+            RuntimeError: The loop is closed or closing.
         """
-        if self._loop is None or self._ending:
-            raise RuntimeError("the handlers' loop was not started, or ends")
-        self._loop.call_soon_threadsafe(start, self._loop)
+        if self._loop is None or self.closing:
+            raise RuntimeError("the event loop is not running")
+        self._loop.call_soon_threadsafe(function, self._loop)
 
-    def ends(self) -> None:
-        """Start nothing more in the loop, since the consumer's program is ending it."""
-        self._ending = True
+    def close(self, timeout: float) -> None:
+        """Stop a private loop and wait up to *timeout* seconds for its thread."""
+        if self._thread is not None and self._loop is not None:
+            self._loop.call_soon_threadsafe(self._stop, self._loop)
+            self._thread.join(timeout)
 
-    def close(self, timeout: float) -> bool:
-        """End the loop and its thread, but not a loop of the consumer's.
-
-        Returns:
-            False if the thread did not end within *timeout* seconds, because a task blocks the loop.
-        """
-        if self._thread is None or self._loop is None:
-            return True
-        self._loop.call_soon_threadsafe(self._end, self._loop)
-        self._thread.join(timeout)
-        return not self._thread.is_alive()
-
-    def _end(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._ending = True
+    def _stop(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.closing = True
         loop.stop()
 
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
         asyncio.set_event_loop(loop)
-        while not self._ending:
+        while not self.closing:
             try:
                 loop.run_forever()
-            except BaseException:  # noqa: BLE001 - a thread's top: a task of a handler's own raised it
-                log.exception("a task in the handlers' loop raised what would end the loop; it goes on")
-        while not _cancel_leftovers(loop):
-            # A task ignores its cancellation. If the loop were closed, destroying the task could keep the interpreter
-            # from exiting. So it goes on, on this daemon thread.
+            except BaseException:  # noqa: BLE001 - such as SystemExit in a task that a handler created
+                log.exception("a task stopped the handlers' event loop; restarting it")
+        while not _cancel_all_tasks(loop):
+            # A task ignores its cancellation. Destroying it could block interpreter exit, so let it keep running in
+            # this daemon thread.
             loop.run_forever()
         loop.run_until_complete(loop.shutdown_asyncgens())
         loop.close()
 
 
 class HandlerTask(asyncio.Task[None]):
-    """The task of an async handler. It notices that its loop ends.
+    """A task that can distinguish the shutdown of its loop from an ordinary cancellation.
 
-    `asyncio.run` and its like cancel all tasks while the loop stands still. A handler can cancel itself only while it
-    runs.
-
-    Args:
-        work: The coroutine.
-        loop: The loop.
-        context: The context variables.
-        loop_ends: Called before the task is canceled because the loop ends.
+    `asyncio.run` cancels the remaining tasks while the loop is stopped, which a handler cannot do.
     """
 
-    def __init__(
-        self,
-        work: Coroutine[Any, Any, None],
-        loop: asyncio.AbstractEventLoop,
-        context: contextvars.Context,
-        loop_ends: Callable[[], object],
-    ) -> None:
-        super().__init__(work, loop=loop, context=context)
-        self._loop_ends = loop_ends
+    on_loop_shutdown: Callable[[], object]
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel the task."""
+        """Cancel the task, first calling `on_loop_shutdown` if the loop has stopped."""
         if not self.get_loop().is_running():
-            self._loop_ends()
+            self.on_loop_shutdown()
         return super().cancel(msg)
 
 
-def _cancel_leftovers(loop: asyncio.AbstractEventLoop) -> bool:
-    """Cancel all tasks of *loop*, as `asyncio.run` does at its end; return False if some of them did not end."""
-    leftovers = asyncio.all_tasks(loop)
-    for task in leftovers:
-        task.cancel()
-    if leftovers:
-        loop.run_until_complete(asyncio.wait(leftovers, timeout=CLEAN_UP))
-    return all(task.done() for task in leftovers)
-
-
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return the event loop that the caller runs in; ``None`` if there is none."""
+    """Return the event loop running in this thread, if any."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
 
 
-def resolve_future(done: Future[T], work: Callable[[], T]) -> None:
-    """Run *work*, and set its result or its exception on *done*."""
+def resolve_future(future: Future[T], function: Callable[[], T]) -> None:
+    """Call *function* and store its result or exception in *future*."""
     try:
-        done.set_result(work())
-    except BaseException as error:  # noqa: BLE001 - handed to whoever waits
-        done.set_exception(error)
+        future.set_result(function())
+    except BaseException as error:  # noqa: BLE001 - re-raised by the future
+        future.set_exception(error)
 
 
-async def run_in_thread(work: Callable[[], T]) -> T:
-    """Run *work* on a thread of its own, in a copy of the caller's context, without blocking the loop.
-
-    ``asyncio.to_thread`` is not used, since its thread stays until the loop ends.
-    """
-    done: Future[T] = Future()
-    context = contextvars.copy_context()
-
-    thread = threading.Thread(target=context.run, args=[resolve_future, done, work], name="brooq-aside", daemon=True)
+async def run_in_thread(function: Callable[[], T]) -> T:
+    """Run *function* like ``asyncio.to_thread``, but without leaving an idle thread behind."""
+    future: Future[T] = Future()
+    run = contextvars.copy_context().run
+    thread = threading.Thread(target=run, args=[resolve_future, future, function], name="brooq-blocking", daemon=True)
     thread.start()
     try:
-        # The work can't be stopped: if the caller is canceled, it still runs to its end.
-        return await asyncio.shield(asyncio.wrap_future(done))
+        # A thread cannot be canceled, so the function runs to completion even if the caller is.
+        return await asyncio.shield(asyncio.wrap_future(future))
     finally:
-        if done.done():
-            thread.join()  # it has nothing left to do
+        if future.done():
+            thread.join()
+
+
+def _cancel_all_tasks(loop: asyncio.AbstractEventLoop) -> bool:
+    """Cancel the tasks of a stopped loop. Return whether they all finished."""
+    tasks = asyncio.all_tasks(loop)
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        loop.run_until_complete(asyncio.wait(tasks, timeout=_CANCEL_TIMEOUT))
+    return all(task.done() for task in tasks)

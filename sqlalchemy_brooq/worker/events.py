@@ -1,8 +1,4 @@
-"""Reports what the engine does: writes log lines, updates the metrics, and passes events to the consumer's
-callbacks.
-
-The texts and fields of the log are defined here. No payload is ever logged.
-"""
+"""Reports job events to the log, the metrics and the application's callbacks. Payloads are never reported."""
 
 from __future__ import annotations
 
@@ -11,138 +7,25 @@ import contextvars
 import logging
 import threading
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
-from sqlalchemy_brooq.states import SUCCESS, Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
-from sqlalchemy_brooq.telemetry.logs import fields, format_traceback
-from sqlalchemy_brooq.telemetry.logs import fields as job_fields
+from sqlalchemy_brooq.states import Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
+from sqlalchemy_brooq.telemetry.logs import format_traceback, job_fields
+from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.store import ReapedJob
 
-# Calls the callbacks that were registered with `Queue.on`, on a separate thread.
-#
-# So callbacks can't delay or break the worker. The worker puts events into a queue of limited size. If the queue is
-# full,
-# events are dropped; they are counted, and a warning is logged.
-
-
-CAPACITY: Final = 10_000
-"""The most events that wait for callbacks."""
-
+T = TypeVar("T")
 Callback = Callable[[JobEvent], object]
 Callbacks = Mapping[Event, Sequence[Callback]]
 
-
-class Hooks:
-    """Calls callbacks one after the other, in the order of the events.
-
-    Args:
-        callbacks: The callbacks for each event.
-        dropped: Called with each event that is dropped.
-        capacity: The most events that may wait.
-    """
-
-    def __init__(
-        self, callbacks: Callbacks, dropped: Callable[[Event], object] = lambda _: None, capacity: int = CAPACITY
-    ) -> None:
-        self._callbacks = {event: tuple(some) for event, some in callbacks.items() if some}
-        self._dropped = dropped
-        self._capacity = capacity
-        self._change = threading.Condition()
-        self._waiting: deque[JobEvent] = deque()
-        self._missed = 0
-        self._ending = False
-        self._thread: threading.Thread | None = None
-
-    def __contains__(self, event: Event) -> bool:
-        """Return whether there are callbacks for *event*."""
-        return event in self._callbacks
-
-    def put(self, event: JobEvent) -> None:
-        """Add an event for which there are callbacks, and return at once."""
-        with self._change:
-            has_room = len(self._waiting) < self._capacity
-            if has_room:
-                self._waiting.append(event)
-                self._change.notify()
-            else:
-                self._missed += 1
-            begins = self._missed == 1 and not has_room
-        if not has_room:
-            self._dropped(event.event)
-        if begins:
-            text = "%d events wait for slow callbacks: until there is room again, further ones are dropped"
-            log.warning(text, self._capacity, extra={"event": LogEvent.EVENTS_DROPPED.value})
-
-    def start(self) -> None:
-        """Start the thread, if there are callbacks."""
-        if self._callbacks:
-            # With the context variables from when the queue was started, as for handlers.
-            context = contextvars.copy_context()
-            thread = threading.Thread(target=context.run, args=[self._run], name="brooq-hooks", daemon=True)
-            thread.start()
-            self._thread = thread
-
-    def stop(self, timeout: float) -> None:
-        """Wait up to *timeout* seconds for the callbacks of the remaining events, drop the others, and end the
-        thread.
-        """
-        with self._change:
-            self._ending = True
-            self._change.notify()
-        if self._thread is None or self._thread is threading.current_thread():
-            return  # a callback stops the queue: the thread ends after it
-        self._thread.join(timeout)
-        with self._change:
-            left, self._waiting = self._waiting, deque()
-            missed, self._missed = self._missed + len(left), 0
-        for event in left:
-            self._dropped(event.event)
-        _tell_missed(missed)
-
-    def _run(self) -> None:
-        while (event := self._next()) is not None:
-            for callback in self._callbacks[event.event]:
-                self._call(callback, event)
-
-    def _next(self) -> JobEvent | None:
-        with self._change:
-            self._change.wait_for(lambda: self._waiting or self._ending)
-            event = self._waiting.popleft() if self._waiting else None
-            missed = 0
-            # Log the dropped events once the queue is half empty, not for each place that becomes free.
-            if len(self._waiting) <= self._capacity // 2:
-                missed, self._missed = self._missed, 0
-        _tell_missed(missed)
-        return event
-
-    def _call(self, callback: Callback, event: JobEvent) -> None:
-        try:
-            callback(event)
-        except BaseException as error:  # noqa: BLE001 - a thread's top: the next event is told all the same
-            about = {"event": LogEvent.CALLBACK_RAISED.value, **fields(event.job_id, event.topic, event.attempt)}
-            text = "a callback of %s raised, about %s %s attempt %d\n%s"
-            place = event.event, event.topic, event.job_id, event.attempt
-            # Not log.exception(), whose traceback would have the parameters of a database error.
-            log.error(text, *place, format_traceback(error), extra=about)
-
-
-def _tell_missed(count: int) -> None:
-    if count:
-        text = "%d events were dropped: callbacks are slower than the jobs"
-        log.warning(text, count, extra={"event": LogEvent.EVENTS_DROPPED.value})
-
-
-DIED: Final = "the lease expired more often than max_requeues allows"
-
-T = TypeVar("T")
-
-LEVELS: Final = {
+LOG_LEVELS: Final = {
     Event.CLAIMED: logging.DEBUG,
     Event.DONE: logging.INFO,
     Event.FAILED: logging.WARNING,
@@ -152,203 +35,246 @@ LEVELS: Final = {
 }
 
 
-class Meter(Protocol):
-    """The part of `Metrics` that the engine uses."""
-
-    def claimed(self, topic: str, count: int) -> None: ...  # noqa: D102 - named by the metrics
-    def settled(self, topic: str, label: OutcomeLabel, count: int = 1) -> None: ...  # noqa: D102
-    def attempted(self, topic: str, seconds: float) -> None: ...  # noqa: D102
-    def requeued(self, topic: str, reason: str, count: int) -> None: ...  # noqa: D102
-    def hung(self, topic: str) -> None: ...  # noqa: D102
-    def busy(self, topic: str, change: int) -> None: ...  # noqa: D102
-
-
-class Listeners(Protocol):
-    """The part of `hooks.Hooks` that is used here."""
-
-    def __contains__(self, event: Event) -> bool: ...
-    def put(self, event: JobEvent) -> None: ...  # noqa: D102 - see there
-
-
 class EventReporter:
-    """Reports events of one worker.
+    """Reports the events of one worker. Each method is named after the event that it reports."""
 
-    Args:
-        meter: The metrics.
-        listeners: The consumer's callbacks.
-    """
-
-    def __init__(self, meter: Meter, listeners: Listeners | None = None) -> None:
-        self._meter = meter
-        self._listeners = listeners
-        self._clamped: set[str] = set()
-        self._began: deque[str] = deque()
-        self._ended: deque[tuple[str, float]] = deque()
+    def __init__(self, metrics: Metrics, hooks: Hooks | None = None) -> None:
+        self._metrics = metrics
+        self._hooks = hooks or Hooks({}, metrics)
+        self._capped_topics: set[str] = set()
+        self._started: deque[str] = deque()
+        self._finished: deque[tuple[str, float]] = deque()
 
     def claimed(self, claims: Sequence[Claim]) -> None:
-        """Report that jobs were claimed."""
+        """Report newly claimed jobs."""
         for topic, count in Counter(claim.topic for claim in claims).items():
-            self._meter.claimed(topic, count)
-        if self._is_heard(Event.CLAIMED):
-            self._tell(JobEvent(Event.CLAIMED, claim.id, claim.topic, claim.attempt) for claim in claims)
+            self._metrics.claimed.labels(topic).inc(count)
+        if self._is_observed(Event.CLAIMED):
+            for claim in claims:
+                self._emit(JobEvent(Event.CLAIMED, claim.id, claim.topic, claim.attempt))
 
     def settled(self, claim: Claim, outcome: Outcome) -> None:
-        """Report that an outcome was written."""
+        """Report a written outcome."""
         if outcome.event is Event.REQUEUED:
-            self._meter.requeued(claim.topic, "shutdown", 1)
+            self._metrics.requeued.labels(claim.topic, "shutdown").inc()
         else:
-            self._meter.settled(claim.topic, outcome.label)
-        if self._is_heard(outcome.event):
-            self._tell([JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error)])
+            self._metrics.settled.labels(claim.topic, outcome.label).inc()
+        if self._is_observed(outcome.event):
+            self._emit(JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error))
 
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
-        """Report that a batch of outcomes was written."""
-        plain = Counter(claim.topic for claim, outcome in settled if outcome is SUCCESS)
-        for topic, count in plain.items():
-            self._meter.settled(topic, OutcomeLabel.DONE, count)
-        is_heard = self._is_heard(Event.DONE)
+        """Report a batch of written outcomes. Successes are counted per topic, which is faster."""
+        done = Event.DONE
+        for topic, count in Counter(claim.topic for claim, outcome in settled if outcome.event is done).items():
+            self._metrics.settled.labels(topic, OutcomeLabel.DONE).inc(count)
+        is_observed = self._is_observed(done)
         for claim, outcome in settled:
-            if outcome is not SUCCESS:
+            if outcome.event is not done:
                 self.settled(claim, outcome)
-            elif is_heard:
-                self._tell([JobEvent(Event.DONE, claim.id, claim.topic, claim.attempt)])
-
-    def lost(self, claim: Claim) -> None:
-        """Report that the outcome of a claim could not be written, because it no longer held the job."""
-        self._meter.settled(claim.topic, OutcomeLabel.LOST)
-        extra = {"event": LogEvent.LEASE_LOST.value, **claim_fields(claim)}
-        why = "the job was canceled, its lease had expired, or its row was changed by hand"
-        log.warning("lease lost: %s %s attempt %d: %s", claim.topic, claim.id, claim.attempt, why, extra=extra)
-
-    def raised(self, claim: Claim, trace: str) -> None:
-        """Report an exception of a handler that its outcome doesn't explain; *trace* is from `format_traceback`."""
-        extra = {"event": LogEvent.HANDLER_RAISED.value, **claim_fields(claim)}
-        log.error("%s %s attempt %d raised\n%s", claim.topic, claim.id, claim.attempt, trace, extra=extra)
-
-    def cut(self, claim: Claim, asked: timedelta, limit: timedelta) -> None:
-        """Report that the delay of a `RetryLater` was longer than ``backoff_max``. This is logged once for each
-        topic.
-        """
-        if claim.topic not in self._clamped:
-            self._clamped.add(claim.topic)
-            durations = format_duration(asked), format_duration(limit)
-            text = "%s: RetryLater(%s) was cut to the backoff_max of %s"
-            extra = {"event": LogEvent.DELAY_CUT.value, **claim_fields(claim)}
-            log.warning(text, claim.topic, *durations, extra=extra)
+            elif is_observed:
+                self._emit(JobEvent(done, claim.id, claim.topic, claim.attempt))
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
-        """Report that the reaper found jobs whose lease had expired."""
-        counts: Counter[str] = Counter()
+        """Report jobs whose leases had expired."""
         for job in jobs:
             if job.state is JobState.DEAD:
-                self._meter.settled(job.topic, OutcomeLabel.DEAD)
-                self._tell([JobEvent(Event.DEAD, job.id, job.topic, job.attempts, DIED)])
-            else:
-                counts[job.topic] += 1
-                self._tell([JobEvent(Event.REQUEUED, job.id, job.topic, job.attempts)])
-        for topic, count in counts.items():
-            self._meter.requeued(topic, "lease_expired", count)
-        if counts:
+                self._metrics.settled.labels(job.topic, OutcomeLabel.DEAD).inc()
+                error = "the lease expired more often than max_requeues allows"
+                self._emit(JobEvent(Event.DEAD, job.id, job.topic, job.attempts, error))
+        if counts := self._requeued([job for job in jobs if job.state is not JobState.DEAD], "lease_expired"):
             by_topic = ", ".join(f"{topic} {count}" for topic, count in sorted(counts.items()))
-            workers = sorted({job.worker or "nobody" for job in jobs})
+            workers = sorted({job.worker or "unknown" for job in jobs})
             extra = {"event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
-            text = "reaper: requeued %d with an expired lease: %s; held by %s"
-            log.info(text, counts.total(), by_topic, ", ".join(workers), extra=extra)
+            message = "reaper: requeued %d with an expired lease: %s; held by %s"
+            log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
 
     def released(self, jobs: Sequence[ReapedJob]) -> None:
-        """Report that jobs were requeued because the answer of their claim was lost."""
-        for job in jobs:
-            self._tell([JobEvent(Event.REQUEUED, job.id, job.topic, job.attempts)])
-        for topic, count in Counter(job.topic for job in jobs).items():
-            self._meter.requeued(topic, "answer_lost", count)
+        """Report jobs that were requeued because the response to their claim was lost."""
+        for topic, count in self._requeued(jobs, "answer_lost").items():
             extra = {"event": LogEvent.ANSWER_LOST.value, "topic": topic, "count": count}
-            log.warning("%s: %d were claimed, and the answer was lost: requeued", topic, count, extra=extra)
+            log.warning("%s: requeued %d after the response to a claim was lost", topic, count, extra=extra)
+
+    def lost(self, claim: Claim) -> None:
+        """Report a claim that no longer holds its job."""
+        self._metrics.settled.labels(claim.topic, OutcomeLabel.LOST).inc()
+        message = "lease lost: %s: the job was canceled, its lease expired, or its row was modified"
+        log_attempt(logging.WARNING, LogEvent.LEASE_LOST, claim, message)
+
+    def raised(self, claim: Claim, trace: str) -> None:
+        """Report an unexpected exception. *trace* comes from `format_traceback`."""
+        log_attempt(logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s raised\n%s", trace)
+
+    def result_dropped(self, claim: Claim, error: BaseException) -> None:
+        """Report a return value that cannot be stored."""
+        message = "%s succeeded, but its result could not be stored: %s"
+        log_attempt(logging.ERROR, LogEvent.RESULT_LEFT_OUT, claim, message, format_error(error))
+
+    def delay_capped(self, claim: Claim, delay: timedelta, cap: timedelta) -> None:
+        """Report a `RetryLater` delay above ``backoff_max``, once per topic."""
+        if claim.topic not in self._capped_topics:
+            self._capped_topics.add(claim.topic)
+            message = "%s: RetryLater(%s) was capped at the backoff_max of %s"
+            log_attempt(logging.WARNING, LogEvent.DELAY_CUT, claim, message, *map(format_duration, (delay, cap)))
 
     def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:
-        """Report that a handler was interrupted because of its ``attempt_timeout``."""
-        extra = {"event": LogEvent.ATTEMPT_TIMED_OUT.value, **claim_fields(claim)}
-        log.warning("%s %s attempt %d: %s", claim.topic, claim.id, claim.attempt, cause, extra=extra)
+        """Report a handler that has reached its ``attempt_timeout``."""
+        log_attempt(logging.WARNING, LogEvent.ATTEMPT_TIMED_OUT, claim, "%s: %s", cause)
 
     def hung(self, claim: Claim, seconds: float) -> None:
-        """Report that a handler is hung: it still runs *seconds* after its interruption."""
-        self._meter.hung(claim.topic)
-        log.error(
-            "hung: %s %s attempt %d goes on %.1f s after its interruption; its slot is taken until it ends",
-            claim.topic,
-            claim.id,
-            claim.attempt,
-            seconds,
-            extra={"event": LogEvent.HANDLER_HUNG.value, **claim_fields(claim)},
-        )
+        """Report a handler that is still running *seconds* after its interruption."""
+        self._metrics.hung.labels(claim.topic).inc()
+        message = "hung: %s is still running %.1f s after its interruption and occupies a slot"
+        log_attempt(logging.ERROR, LogEvent.HANDLER_HUNG, claim, message, seconds)
 
     def abandoned(self, claim: Claim) -> None:
-        """Report that the worker stops without waiting for a handler any longer."""
-        log.error(
-            "%s %s attempt %d ignores the shutdown: it is abandoned, and its lease runs out by itself",
-            claim.topic,
-            claim.id,
-            claim.attempt,
-            extra={"event": LogEvent.HANDLER_ABANDONED.value, **claim_fields(claim)},
-        )
+        """Report a handler that the stopping worker no longer waits for."""
+        message = "%s ignored the shutdown and was abandoned; the job will run again when its lease expires"
+        log_attempt(logging.ERROR, LogEvent.HANDLER_ABANDONED, claim, message)
 
-    def began(self, claims: Sequence[Claim]) -> None:
-        """Report that handlers begin; `flush` counts them."""
-        self._began.extend(claim.topic for claim in claims)
+    def handler_started(self, claim: Claim) -> None:
+        """Record the start of a handler for the next `flush`."""
+        self._started.append(claim.topic)
 
-    def attempted(self, claim: Claim, seconds: float) -> None:
-        """Report that a handler ended after *seconds*; `flush` counts it."""
-        self._ended.append((claim.topic, seconds))
+    def handler_finished(self, claim: Claim, seconds: float) -> None:
+        """Record the duration of a handler for the next `flush`."""
+        self._finished.append((claim.topic, seconds))
 
     def flush(self) -> None:
-        """Update the metrics for the handlers that have begun and ended since the last call.
-
-        Called once for each statement of a pump: counting each job by itself would take a lock, twice.
-        """
-        # The ends come first: so none is counted whose beginning is not, and the number is never negative.
-        ended = _taken(self._ended)
-        changes = Counter(_taken(self._began))
-        for topic, seconds in ended:
-            self._meter.attempted(topic, seconds)
-            changes[topic] -= 1
-        for topic, change in changes.items():
+        """Update the handler metrics. Doing this once per batch saves taking several locks per job."""
+        # Drain the finished handlers first, so that the gauge never goes negative.
+        finished = list(_drain(self._finished))
+        busy = Counter(_drain(self._started))
+        durations = {topic: self._metrics.durations.labels(topic) for topic in dict(finished)}
+        for topic, seconds in finished:
+            durations[topic].observe(seconds)
+            busy[topic] -= 1
+        for topic, change in busy.items():
             if change:
-                self._meter.busy(topic, change)
+                self._metrics.busy.labels(topic).inc(change)
 
-    # -- the log and the callbacks
+    def _requeued(self, jobs: Sequence[ReapedJob], reason: str) -> Counter[str]:
+        for job in jobs:
+            self._metrics.requeued.labels(job.topic, reason).inc()
+            self._emit(JobEvent(Event.REQUEUED, job.id, job.topic, job.attempts))
+        return Counter(job.topic for job in jobs)
 
-    def _is_heard(self, event: Event) -> bool:
-        """Return whether *event* is logged or has a callback. If not, no `JobEvent` has to be made for it."""
-        return log.isEnabledFor(LEVELS[event]) or (self._listeners is not None and event in self._listeners)
+    def _is_observed(self, event: Event) -> bool:
+        return event in self._hooks or log.isEnabledFor(LOG_LEVELS[event])
 
-    def _tell(self, events: Iterable[JobEvent]) -> None:
-        for event in events:
-            # The callbacks come first, since a log handler of the consumer's may raise.
-            if self._listeners is not None and event.event in self._listeners:
-                self._listeners.put(event)
-            if log.isEnabledFor(LEVELS[event.event]):
-                _say(event)
+    def _emit(self, event: JobEvent) -> None:
+        name, level = event.event, LOG_LEVELS[event.event]
+        if name in self._hooks:
+            self._hooks.put(event)
+        if not log.isEnabledFor(level):
+            return
+        extra = {"event": name.value, **job_fields(event.job_id, event.topic, event.attempt)}
+        suffix = ""
+        if event.error:
+            extra["error"] = event.error
+            suffix = ": " + event.error.replace("\r", "\\r").replace("\n", "\\n")  # one line per event
+        log.log(level, "%s: %s %s attempt %d%s", name, event.topic, event.job_id, event.attempt, suffix, extra=extra)
 
 
-def _taken(items: deque[T]) -> list[T]:
-    """Remove and return all *items*. Several threads may do this at the same time, and each item is returned once."""
-    taken: list[T] = []
-    with contextlib.suppress(IndexError):
-        while items:
-            taken.append(items.popleft())
-    return taken
+class Hooks:
+    """Runs the callbacks of `Queue.on` in order in a separate thread, so that they cannot delay or break the worker.
+
+    Args:
+        callbacks: The callbacks for each event.
+        metrics: Counts dropped events.
+        capacity: Maximum number of waiting events. Further events are dropped.
+    """
+
+    def __init__(self, callbacks: Callbacks, metrics: Metrics, capacity: int = 10_000) -> None:
+        self._callbacks = {event: tuple(functions) for event, functions in callbacks.items() if functions}
+        self._metrics = metrics
+        self._capacity = capacity
+        self._condition = threading.Condition()
+        self._waiting: deque[JobEvent] = deque()
+        self._dropped = 0
+        self._stopping = False
+        # Like handlers, callbacks inherit the context in which the queue was started.
+        context = contextvars.copy_context()
+        self._thread = threading.Thread(target=context.run, args=[self._run], name="brooq-hooks", daemon=True)
+
+    def __contains__(self, event: Event) -> bool:
+        return event in self._callbacks
+
+    def put(self, event: JobEvent) -> None:
+        """Queue an event for its callbacks without blocking."""
+        with self._condition:
+            if len(self._waiting) < self._capacity:
+                self._waiting.append(event)
+                self._condition.notify()
+                return
+            self._drop(event)
+            is_first = self._dropped == 1
+        if is_first:
+            message = "%d events are waiting for slow callbacks; dropping new events"
+            log.warning(message, self._capacity, extra={"event": LogEvent.EVENTS_DROPPED.value})
+
+    def start(self) -> None:
+        """Start the thread, if there are any callbacks."""
+        if self._callbacks:
+            self._thread.start()
+
+    def stop(self, timeout: float) -> None:
+        """Deliver waiting events for up to *timeout* seconds and drop the rest."""
+        with self._condition:
+            self._stopping = True
+            self._condition.notify()
+        if self._thread.is_alive() and self._thread is not threading.current_thread():  # a callback may stop the queue
+            self._thread.join(timeout)
+            with self._condition:
+                for event in _drain(self._waiting):
+                    self._drop(event)
+            self._log_dropped()
+
+    def _run(self) -> None:
+        while True:
+            with self._condition:
+                self._condition.wait_for(lambda: self._waiting or self._stopping)
+                if not self._waiting:
+                    return
+                event = self._waiting.popleft()
+            if self._dropped and len(self._waiting) <= self._capacity // 2:  # once per overload
+                self._log_dropped()
+            for callback in self._callbacks[event.event]:
+                self._call(callback, event)
+
+    def _call(self, callback: Callback, event: JobEvent) -> None:
+        try:
+            callback(event)
+        except BaseException as error:  # noqa: BLE001 - keep delivering events
+            extra = {"event": LogEvent.CALLBACK_RAISED.value, **job_fields(event.job_id, event.topic, event.attempt)}
+            trace = format_traceback(error)  # log.exception() would include the parameters of a database error
+            message = "%s callback for %s %s attempt %d failed\n%s"
+            log.error(message, event.event, event.topic, event.job_id, event.attempt, trace, extra=extra)
+
+    def _drop(self, event: JobEvent) -> None:
+        self._dropped += 1
+        self._metrics.dropped_events.labels(event.event).inc()
+
+    def _log_dropped(self) -> None:
+        with self._condition:
+            count, self._dropped = self._dropped, 0
+        if count:
+            log.warning(
+                "dropped %d events due to slow callbacks", count, extra={"event": LogEvent.EVENTS_DROPPED.value}
+            )
 
 
 def claim_fields(claim: Claim) -> dict[str, object]:
-    """Return the fields that every log record about a job has, for ``extra``."""
+    """Return the ``extra`` fields of a log record about *claim*."""
     return job_fields(claim.id, claim.topic, claim.attempt)
 
 
-def _say(event: JobEvent) -> None:
-    extra = {"event": event.event.value, **job_fields(event.job_id, event.topic, event.attempt)}
-    text = ""
-    if event.error:
-        extra["error"] = event.error
-        # Each event is a single line, even if the message of the exception has several.
-        text = ": " + event.error.replace("\r", "\\r").replace("\n", "\\n")
-    name, level = event.event, LEVELS[event.event]
-    log.log(level, "%s: %s %s attempt %d%s", name, event.topic, event.job_id, event.attempt, text, extra=extra)
+def log_attempt(level: int, event: LogEvent, claim: Claim, message: str, *args: object) -> None:
+    """Log an event of an attempt. The first placeholder of *message* receives the topic, job ID and attempt number."""
+    subject = f"{claim.topic} {claim.id} attempt {claim.attempt}"
+    log.log(level, message, subject, *args, extra={"event": event.value, **claim_fields(claim)})
+
+
+def _drain(items: deque[T]) -> Iterator[T]:
+    with contextlib.suppress(IndexError):  # another thread took the last item
+        while items:
+            yield items.popleft()

@@ -1,11 +1,9 @@
-"""Distributes attempts to slots: plain handlers run on threads, ``async def`` handlers in an event loop.
-
-`running` runs a single attempt.
-"""
+"""Assigns attempts to slots. Sync handlers run in threads, async handlers as tasks in an event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import threading
 import time
@@ -15,107 +13,28 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Final
 
-from sqlalchemy_brooq.errors import Shutdown
+from sqlalchemy_brooq.errors import Interruption, Shutdown
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
-from sqlalchemy_brooq.worker.runner import Runner, stop_task
+from sqlalchemy_brooq.worker.runner import Runner
 
-# The threads for plain handlers. They are started when they are needed, and don't keep the process alive.
-
-
-Work = Callable[[], object]
-_END: Final = None
-
-
-class Threads:
-    """Runs functions on threads, and reuses idle threads.
-
-    A ``ThreadPoolExecutor`` can't be used: Python waits for its threads at exit, and a handler may never end.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._lock = threading.Lock()
-        self._queue: SimpleQueue[Work | None] = SimpleQueue()
-        self._threads: list[threading.Thread] = []
-        self._busy = 0
-        self._told = False
-
-    def submit(self, work: Work) -> None:
-        """Run *work*, which must not raise, on an idle or a new thread.
-
-        If the system allows no more threads, *work* waits until one is idle.
-
-        Raises:
-            RuntimeError: There is no thread at all; *work* is not run.
-        """
-        with self._lock:
-            if self._busy >= len(self._threads):
-                self._grow()
-            self._busy += 1
-        self._queue.put(work)
-
-    def close(self, timeout: float) -> bool:
-        """End all threads; return False if some still run after *timeout* seconds."""
-        with self._lock:
-            threads, self._threads = self._threads, []
-        for _ in threads:
-            self._queue.put(_END)
-        until = time.monotonic() + timeout
-        for thread in threads:
-            thread.join(max(0.0, until - time.monotonic()))
-        return not any(thread.is_alive() for thread in threads)
-
-    def _grow(self) -> None:
-        thread = threading.Thread(target=self._work, name=f"brooq-{self._name}-{len(self._threads)}", daemon=True)
-        try:
-            thread.start()
-        except RuntimeError as error:
-            if not self._threads:
-                raise
-            if not self._told:
-                self._told = True
-                log.error("only %d threads can be had for handlers (%s): jobs wait for them", len(self._threads), error)
-        else:
-            self._threads.append(thread)
-
-    def _work(self) -> None:
-        while True:
-            work = self._queue.get()
-            if work is _END:
-                return
-            try:
-                work()
-            except BaseException:  # noqa: BLE001 - a thread's top: the work was to catch everything
-                log.exception("a piece of work raised on thread %s", threading.current_thread().name)
-            finally:
-                with self._lock:
-                    self._busy -= 1
-
-
-SHUTDOWN_MESSAGE: Final = "the worker is stopping, and its grace period is over"
-
-_handling: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("brooq_handling", default="")
-"""The name of the worker that runs the current handler."""
+SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
 
 StartTask = Callable[[asyncio.AbstractEventLoop], asyncio.Task[None]]
 
-
-def in_handler_of(worker: str) -> bool:
-    """Return whether the caller runs in a handler of *worker*."""
-    return _handling.get() == worker
+_current_worker: Final = contextvars.ContextVar("brooq_worker", default="")
 
 
 class Executor:
-    """Runs attempts in free slots, in the order in which they were submitted.
+    """Runs attempts in free slots, in the order of submission.
 
     Args:
-        desk: Records what happens to attempts.
-        runner: Runs one attempt.
-        loop: The event loop for ``async def`` handlers.
-        slots: The number of handlers that may run at the same time.
-        prefetch: The number of further jobs that may wait here for a slot.
+        tracker: The worker's attempts.
+        runner: Runs a single attempt.
+        loop: The event loop for async handlers.
+        slots: Maximum number of concurrent handlers.
+        prefetch: Maximum number of attempts waiting for a slot.
     """
 
     def __init__(
@@ -127,67 +46,62 @@ class Executor:
         self._loop = loop
         self._slots = slots
         self._capacity = slots + prefetch
-        self._threads = Threads("handler")
-        # The context variables from when the queue was started. Each attempt gets a copy.
+        self._threads = DaemonThreadPool("handler")
+        # Each attempt gets a copy of the context in which the queue was started.
         self._context = contextvars.copy_context()
-        self._context.run(_handling.set, tracker.worker)
-        self._change = threading.Condition()
+        self._context.run(_current_worker.set, tracker.worker)
+        self._condition = threading.Condition()
         self._waiting: deque[Attempt] = deque()
         self._running: dict[Attempt, None] = {}
-        self._hurried = False
         self._admitting = True
-        self.broken = False
-        """Whether the event loop of the ``async def`` handlers was closed while the worker runs."""
+        self._forced = False
+        self._loop_failed = False
 
     def start(self) -> None:
-        """Start the event loop. Threads are started when they are needed."""
+        """Start the event loop. Threads are started on demand."""
         self._loop.start()
 
     @property
     def healthy(self) -> bool:
-        """Whether ``async def`` handlers can still be run."""
-        return not self.broken and self._loop.alive
+        """Whether async handlers can still run."""
+        return not self._loop_failed and self._loop.alive
 
     def free(self) -> int:
         """Return how many more attempts can be submitted."""
-        if not self.healthy:
-            return 0
-        with self._change:
-            return self._capacity - len(self._running) - len(self._waiting)
+        with self._condition:
+            return self._capacity - len(self._running) - len(self._waiting) if self.healthy else 0
 
     def running(self) -> list[Attempt]:
-        """Return the attempts whose handlers run, including those that the engine has given up."""
-        with self._change:
+        """Return the attempts whose handlers are running, including those that were given up."""
+        with self._condition:
             return list(self._running)
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
-        """Run newly claimed attempts, or let them wait for a slot."""
-        with self._change:
+        """Run newly claimed attempts as soon as slots are free."""
+        with self._condition:
             self._waiting.extend(attempts)
-            ready = self._admit()
-        self._begin(ready)
+            admitted = self._admit()
+        self._launch(admitted)
 
     def run_inline(self, attempt: Attempt) -> StartTask | None:
-        """Run an attempt for the testing kit, which has started it already, without a slot.
+        """Run a started attempt without a slot, for the test helpers.
 
-        A plain handler runs in the calling thread. For an async one, a function is returned that starts its task.
+        A sync handler runs in the calling thread. For an async handler, return a function that starts its task.
         """
-        self._reporter.began([attempt.claim])
+        self._reporter.handler_started(attempt.claim)
         if attempt.handler.is_async:
             return partial(self._start_task, attempt)
-        self._run_plain(attempt)
+        self._run_sync(attempt)
         return None
 
     def stop_admitting(self) -> None:
-        """Start no more attempts. Those that wait, or are submitted from now on, stay until `drop_waiting` is
-        called.
-        """
-        with self._change:
+        """Start no more attempts. They keep waiting until `drop_waiting` is called."""
+        with self._condition:
             self._admitting = False
 
     def drop_waiting(self) -> list[Attempt]:
-        """Remove and return the attempts that wait for a slot."""
-        with self._change:
+        """Remove and return the attempts that are waiting for a slot."""
+        with self._condition:
             waiting = list(self._waiting)
             self._waiting.clear()
         return waiting
@@ -197,156 +111,200 @@ class Executor:
         for attempt in self.running():
             attempt.interrupt(Shutdown(SHUTDOWN_MESSAGE))
 
-    def drain(self, grace: float, obey: float) -> None:
-        """Wait up to *grace* seconds for the running handlers, interrupt the others, and wait up to *obey* seconds
-        for them. A ``KeyboardInterrupt`` ends the grace period, and is raised afterwards.
+    def drain(self, grace: float, timeout: float) -> None:
+        """Wait up to *grace* seconds for the handlers, interrupt the rest, and wait up to *timeout* seconds more.
+
+        A ``KeyboardInterrupt`` cuts the grace period short and is re-raised afterwards.
         """
         try:
-            with self._change:
-                self._change.wait_for(lambda: self._hurried or not self._running, grace)
+            with self._condition:
+                self._condition.wait_for(lambda: self._forced or not self._running, grace)
         finally:
             self.interrupt()
-            with self._change:
-                self._change.wait_for(lambda: not self._running, obey)
+            with self._condition:
+                self._condition.wait_for(lambda: not self._running, timeout)
 
     def force_stop(self) -> None:
-        """End the grace period of a running `drain`."""
-        with self._change:
-            self._hurried = True
-            self._change.notify_all()
+        """Cut the grace period of `drain` short."""
+        with self._condition:
+            self._forced = True
+            self._condition.notify_all()
 
-    def close(self, timeout: float) -> bool:
-        """End the threads and the event loop; return False if a handler still runs on one of them after *timeout*
-        seconds.
-        """
-        threads = self._threads.close(timeout)
-        return self._loop.close(timeout) and threads
+    def close(self, timeout: float) -> None:
+        """Stop the threads and the event loop, waiting up to *timeout* seconds for each."""
+        self._threads.close(timeout)
+        self._loop.close(timeout)
 
     def _admit(self) -> list[Attempt]:
-        """Move waiting attempts into free slots, and return them. Attempts that were concluded while they waited are
-        dropped.
-        """
-        ready: list[Attempt] = []
+        """Move waiting attempts into free slots and return them. The caller holds the lock."""
+        admitted: list[Attempt] = []
         while self._admitting and self._waiting and len(self._running) < self._slots:
             attempt = self._waiting.popleft()
             if attempt.start():
                 self._running[attempt] = None
-                ready.append(attempt)
-        return ready
+                self._reporter.handler_started(attempt.claim)
+                admitted.append(attempt)
+        return admitted
 
-    def _begin(self, attempts: Sequence[Attempt]) -> None:
-        """Run attempts that have a slot."""
+    def _launch(self, attempts: Sequence[Attempt]) -> None:
         if not attempts:
             return
-        self._reporter.began([attempt.claim for attempt in attempts])
-        in_loop = [attempt for attempt in attempts if attempt.handler.is_async]
-        on_threads = attempts if not in_loop else [attempt for attempt in attempts if not attempt.handler.is_async]
-        if in_loop:
+        async_attempts = [attempt for attempt in attempts if attempt.handler.is_async]
+        sync_attempts = [attempt for attempt in attempts if not attempt.handler.is_async]
+        if async_attempts:
             try:
-                self._loop.call(partial(self._start_tasks, in_loop))
+                self._loop.call(partial(self._start_tasks, async_attempts))
             except RuntimeError as error:
-                self._loop_is_gone(in_loop, error)
-        for place, attempt in enumerate(on_threads):
+                if not self._loop_failed:
+                    log.error("the handlers' event loop is unavailable (%s); no more jobs will be claimed", error)
+                self._loop_failed = True
+                self._requeue(async_attempts)
+        for index, attempt in enumerate(sync_attempts):
             try:
-                self._threads.submit(partial(self._run_plain, attempt))
-            except RuntimeError:  # no thread can be had
-                self._give_back(on_threads[place:], is_async=False)
+                self._threads.submit(partial(self._run_sync, attempt))
+            except RuntimeError:
+                self._requeue(sync_attempts[index:])
                 raise
 
-    def _loop_is_gone(self, attempts: Sequence[Attempt], error: RuntimeError) -> None:
-        """Requeue attempts whose event loop was closed, and accept no more. Only a restart of the worker helps."""
-        if not self.broken:
-            log.error("the event loop that the handlers ran in is gone (%s): nothing more is claimed", error)
-        self.broken = True
-        self._give_back(attempts, is_async=True)
-
-    def _give_back(self, attempts: Sequence[Attempt], *, is_async: bool) -> None:
-        """Requeue attempts that have a slot and can't be started, and then those of the same kind that get their
-        slots.
-        """
+    def _requeue(self, attempts: Sequence[Attempt]) -> None:
+        """Release attempts that could not be launched, and those of the same kind that inherit their slots."""
         pending = deque(attempts)
-        # A loop and no recursion, since thousands may wait for a slot.
-        while pending:
+        while pending:  # not recursive, because thousands may be waiting
             attempt = pending.popleft()
             self._tracker.release(attempt)
-            following = self._release(attempt)
-            alike = [one for one in following if one.handler.is_async is is_async]
-            self._reporter.began([one.claim for one in alike])
-            self._begin([one for one in following if one.handler.is_async is not is_async])
-            pending.extend(alike)
+            for successor in self._free_slot(attempt):
+                if successor.handler.is_async == attempt.handler.is_async:
+                    pending.append(successor)
+                else:
+                    self._launch([successor])
 
-    def _release(self, attempt: Attempt) -> list[Attempt]:
-        """Free the slot of *attempt*, and return the attempts that have got a slot now."""
-        self._reporter.attempted(attempt.claim, time.monotonic() - attempt.started_at)
-        self._make_sure_of(attempt)
-        with self._change:
+    def _free_slot(self, attempt: Attempt) -> list[Attempt]:
+        """Free the slot of *attempt* and return the attempts admitted in its place."""
+        self._reporter.handler_finished(attempt.claim, time.monotonic() - attempt.started_at)
+        if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
+            # The runner itself has failed. Without an outcome, the lease would be renewed forever.
+            attempt.conclude()
+            self._tracker.fail(attempt, RuntimeError("internal error while recording the outcome; see the log"))
+        with self._condition:
             self._running.pop(attempt, None)
-            ready = self._admit() if self._waiting else []
+            admitted = self._admit() if self._waiting else []
             idle = not self._running
             if idle:
-                self._change.notify_all()
-        if idle or attempt.stage is Stage.OVER:  # otherwise the write of its outcome wakes the pump
+                self._condition.notify_all()
+        if idle or attempt.stage is Stage.FINISHED:  # otherwise its outcome has woken the dispatcher
             self._tracker.outcomes.wake()
-        return ready
+        return admitted
 
-    def _make_sure_of(self, attempt: Attempt) -> None:
-        """Settle an attempt as failed if its handler has ended without an outcome, because of an error in the
-        engine.
+    def _finish(self, attempt: Attempt) -> None:
+        self._launch(self._free_slot(attempt))
 
-        Otherwise its lease would be renewed forever.
-        """
-        if attempt.given_up or attempt.stage is Stage.OVER or attempt.outcome is not None:
-            return
-        attempt.conclude()
-        self._tracker.fail(attempt, RuntimeError("the engine failed on how the handler ended; its log says more"))
-
-    # -- plain handlers, on threads
-
-    def _run_plain(self, attempt: Attempt) -> None:
-        """Run *attempt*, and then on the same thread the attempts that get its slot, which is faster than another
-        thread.
-        """
-        following: Attempt | None = attempt
-        while following is not None:
-            attempt = following
+    def _run_sync(self, attempt: Attempt | None) -> None:
+        """Run *attempt*, then its successors in the same slot, which is faster than switching threads."""
+        while attempt is not None:
             try:
-                self._context.copy().run(self._runner.called, attempt)
+                self._context.copy().run(self._runner.run_sync, attempt)
             except BaseException:
-                self._begin(self._release(attempt))
+                self._finish(attempt)
                 raise
-            following = self._follow(self._release(attempt))
+            attempt = self._take_successor(self._free_slot(attempt))
 
-    def _follow(self, ready: list[Attempt]) -> Attempt | None:
-        """Return the first of *ready* if it has a plain handler, to run it on this thread. Start the others."""
-        if not ready:
-            return None
-        if ready[0].handler.is_async:
-            self._begin(ready)
-            return None
-        self._begin(ready[1:])
-        self._reporter.began([ready[0].claim])
-        return ready[0]
-
-    # -- async def handlers, in the loop
+    def _take_successor(self, admitted: list[Attempt]) -> Attempt | None:
+        """Return the first attempt if it can run in this thread, and launch the others."""
+        successor = admitted.pop(0) if admitted and not admitted[0].handler.is_async else None
+        self._launch(admitted)
+        return successor
 
     def _start_tasks(self, attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
-        """Start a task for each of *attempts*. Called in the loop's thread."""
         for attempt in attempts:
             self._start_task(attempt, loop)
 
     def _start_task(self, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> asyncio.Task[None]:
-        work, loop_ends = self._runner.awaited(attempt, self._ended), partial(self._loop_ends, attempt)
-        attempt.task = task = HandlerTask(work, loop, self._context.copy(), loop_ends)
-        attempt.stop = stop_task
-        if (cause := attempt.claim.cause) is not None:  # it was interrupted before the task existed
-            stop_task(attempt, cause)
+        task = HandlerTask(self._runner.run_async(attempt, self._finish), loop=loop, context=self._context.copy())
+        task.on_loop_shutdown = partial(self._on_loop_shutdown, attempt)
+        attempt.task, attempt.stop = task, _cancel_task
+        if (cause := attempt.claim.cause) is not None:  # interrupted before the task existed
+            _cancel_task(attempt, cause)
         return task
 
-    def _loop_ends(self, attempt: Attempt) -> None:
-        """Let *attempt*, whose task is about to be canceled, end as if the worker was stopping."""
-        self._loop.ends()
-        attempt.stop = None  # canceled twice, it could not clean up
-        attempt.interrupt(Shutdown("the program has ended the event loop of its handlers"))
+    def _on_loop_shutdown(self, attempt: Attempt) -> None:
+        """Treat the imminent cancellation of the attempt's task like a worker shutdown."""
+        self._loop.closing = True
+        attempt.stop = None  # a second cancellation would interrupt the handler's cleanup
+        attempt.interrupt(Shutdown("the application has stopped the handlers' event loop"))
 
-    def _ended(self, attempt: Attempt) -> None:
-        self._begin(self._release(attempt))
+
+class DaemonThreadPool:
+    """A thread pool that grows on demand and does not keep the process alive.
+
+    ``ThreadPoolExecutor`` is not suitable: Python joins its threads at exit, and a handler may never return.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lock = threading.Lock()
+        self._queue: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._threads: list[threading.Thread] = []
+        self._busy = 0
+        self._limit_logged = False
+
+    def submit(self, function: Callable[[], object]) -> None:
+        """Run *function* in an idle or new thread. At the system's thread limit, it waits for an idle one.
+
+        Raises:
+            RuntimeError: Not even one thread could be started.
+        """
+        with self._lock:
+            if self._busy >= len(self._threads):
+                self._add_thread()
+            self._busy += 1
+        self._queue.put(function)
+
+    def close(self, timeout: float) -> None:
+        """Stop all threads, waiting up to *timeout* seconds."""
+        with self._lock:
+            threads, self._threads = self._threads, []
+        for _ in threads:
+            self._queue.put(None)
+        deadline = time.monotonic() + timeout
+        for thread in threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _add_thread(self) -> None:
+        thread = threading.Thread(target=self._run, name=f"brooq-{self._name}-{len(self._threads)}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            if not self._threads:
+                raise
+            if not self._limit_logged:
+                self._limit_logged = True
+                log.error("handler threads are limited to %d (%s); jobs will wait", len(self._threads), error)
+        else:
+            self._threads.append(thread)
+
+    def _run(self) -> None:
+        while (function := self._queue.get()) is not None:
+            try:
+                function()
+            except BaseException:  # noqa: BLE001 - keep the thread alive
+                log.exception("unhandled error in thread %s", threading.current_thread().name)
+            with self._lock:
+                self._busy -= 1
+
+
+def in_handler_of(worker: str) -> bool:
+    """Return whether the caller is running inside a handler of *worker*."""
+    return _current_worker.get() == worker
+
+
+def _cancel_task(attempt: Attempt, _cause: Interruption) -> None:
+    """Cancel an async handler from any thread."""
+
+    def cancel(task: asyncio.Task[None]) -> None:
+        # This runs in the loop, so the handler cannot finish between the check and the cancellation.
+        if attempt.stage is Stage.RUNNING or attempt.given_up:
+            task.cancel()
+
+    if (task := attempt.task) is not None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            task.get_loop().call_soon_threadsafe(cancel, task)

@@ -1,4 +1,4 @@
-"""A queue's ``/healthz`` and ``/metrics``. Nothing here queries the database; `serving` has the HTTP server."""
+"""A queue's ``/healthz`` and ``/metrics``. Neither queries the database."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from sqlalchemy_brooq.telemetry.server import HealthApp
 from sqlalchemy_brooq.worker.worker import Health
 
 
-class Served(Protocol):
-    """What the service needs of a `Queue`."""
+class MonitoredQueue(Protocol):
+    """The part of `Queue` that `service_app` uses."""
 
     @property
-    def config(self) -> Config: ...  # noqa: D102 - as the queue's
+    def config(self) -> Config: ...  # noqa: D102
 
     @property
     def metrics(self) -> Metrics: ...  # noqa: D102
@@ -26,29 +26,28 @@ class Served(Protocol):
     def health(self) -> Health | None: ...  # noqa: D102
 
 
-def service_app(queue: Served) -> WSGIApplication:
-    """Return a WSGI application with ``/healthz`` and ``/metrics`` of *queue*, which can be mounted anywhere.
+def service_app(queue: MonitoredQueue) -> WSGIApplication:
+    """Return a WSGI application that serves ``/healthz`` and ``/metrics`` for *queue*, which can be mounted anywhere.
 
     Args:
-        queue: A `Queue`. It doesn't have to be started. If its configuration has an ``api_token``, other paths ask for
-            it.
+        queue: A `Queue`, started or not. If it has an ``api_token``, all other paths require that token.
     """
     return HealthApp(
         lambda: health_report(queue.health()),
         make_wsgi_app(queue.metrics.exposed()),
         queue.config.api_token,
-        queue.metrics.requested,
+        queue.metrics.requests,
         format_traceback,
     )
 
 
 def health_report(health: Health | None) -> dict[str, Any]:
-    """Return the JSON object that ``/healthz`` answers with."""
+    """Return the JSON body of ``/healthz``."""
     if health is None:
         return {"healthy": False, "reason": "no worker runs in this process"}
     return {
         "healthy": health.healthy,
-        # The rounds of a loop fail only because of the database.
+        # Only database errors make an iteration of a service fail.
         "database": all(loop.healthy or not loop.failures for loop in health.loops),
         "worker": health.worker,
         "leases": health.leases,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy_brooq.claim import set_lease_end
+from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.util.durations import format_duration
@@ -64,7 +64,7 @@ class Heartbeat(Service):
                 skipped.append(attempt)
             else:
                 attempt.lease_end = lease_end
-                set_lease_end(attempt.claim, until)
+                claim_state(attempt.claim).locked_until = until
         return skipped
 
     def _check_leases(self, attempts: list[Attempt]) -> bool:

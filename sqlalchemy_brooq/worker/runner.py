@@ -1,267 +1,224 @@
-"""Runs a single attempt: enters the consumer's context manager, calls the handler, and settles the result or
-exception.
-
-`policy` decides about the outcome, and the pump or `effects` write it. `executor` decides when an attempt runs, and on
-which thread.
-"""
+"""Runs a single attempt: calls the handler and turns its result or exception into an outcome."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import inspect
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from enum import Enum, auto
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
-from sqlalchemy_brooq import tracing
-from sqlalchemy_brooq.claim import has_effects
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq import payload, tracing
+from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.db.engines import Sources
-from sqlalchemy_brooq.errors import Interruption, InvalidPayload, Signal, delay_of, find_exception
+from sqlalchemy_brooq.errors import Interruption, InvalidPayload, PayloadError, Signal, delay_of, find_exception
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
-from sqlalchemy_brooq.telemetry import logs
-from sqlalchemy_brooq.telemetry.logs import format_traceback
+from sqlalchemy_brooq.telemetry.logs import current_claim, format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.eventloop import run_in_thread
-from sqlalchemy_brooq.worker.results import Results
-from sqlalchemy_brooq.worker.transaction import TransactionRunner
-
-# Interrupts running handlers: cancels the task of an async handler, or raises an exception in the thread of a plain
-# one.
-#
-# The latter is only done with the option ``interrupt="raise"``. Only the handler's own code is interrupted, not the
-# engine's code before and after it.
-
-
-def call(attempt: Attempt, *arguments: Any) -> Any:
-    """Call a plain handler. With ``interrupt="raise"`` an interruption is raised in it."""
-    if attempt.handler.options.interrupt != "raise":
-        return attempt.handler.function(attempt.claim, *arguments)
-    with _interruptible(attempt):
-        return attempt.handler.function(attempt.claim, *arguments)
-
-
-@contextlib.contextmanager
-def _interruptible(attempt: Attempt) -> Iterator[None]:
-    """Raise interruptions of *attempt* in this thread while the block runs, but not after it."""
-    raiser = ThreadRaiser(threading.get_ident())
-    attempt.stop = raiser.throw
-    try:
-        attempt.claim.check()  # it may have been interrupted before
-        yield
-    finally:
-        attempt.stop = None
-        try:
-            raiser.close()
-        except Interruption:  # thrown just before, and raised by Python only now
-            raiser.close()
-            raise
-
-
-class ThreadRaiser:
-    """Raises exceptions in a thread from other threads, until it is closed."""
-
-    def __init__(self, thread: int) -> None:
-        self._thread = ctypes.c_ulong(thread)
-        self._lock = threading.Lock()
-        self._open = True
-
-    def throw(self, _attempt: Attempt, cause: Interruption) -> None:
-        """Raise an exception of the type of *cause* in the thread, as soon as it executes Python code."""
-        with self._lock:
-            if self._open:
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(self._thread, ctypes.py_object(type(cause)))
-
-    def close(self) -> None:
-        """Raise nothing more, and cancel an exception that was not raised yet."""
-        with self._lock:
-            self._open = False
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(self._thread, None)
-
-
-def stop_task(attempt: Attempt, _: Interruption) -> None:
-    """Cancel the task of an async attempt. May be called from any thread."""
-    task = attempt.task
-    if task is None:
-        return
-
-    def cancel() -> None:
-        # Runs in the loop's thread, so the handler can't end between the check and the cancellation.
-        if attempt.stage is Stage.RUNNING or attempt.given_up:
-            task.cancel()
-
-    with contextlib.suppress(RuntimeError):  # the loop is closed
-        task.get_loop().call_soon_threadsafe(cancel)
-
+from sqlalchemy_brooq.worker.transaction import AttemptTransaction
 
 Around = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
 
-
-class Ending(Enum):
-    """Values that are used instead of a handler's result."""
-
-    CUT_OFF = auto()
-    """The handler has not returned."""
-    SETTLED = auto()
-    """`effects` has settled the attempt."""
+_MAX_RESULT_CHARS: Final = 2**23
+"""Maximum length of a result as JSON. A larger one would delay the other outcomes in its batch."""
+_SUPPRESSED_MESSAGE: Final = "the 'around' context manager must not suppress the handler's exception"
 
 
 class Runner:
-    """Runs attempts. Each must be run in a `contextvars` context of its own.
+    """Runs attempts. The caller provides a fresh `contextvars` context for each.
 
     Args:
-        desk: Records what happens to attempts.
-        effects: Settles attempts that write more than their outcome.
-        results: Converts return values to JSON text.
-        around: Returns the consumer's context manager for a handler.
+        tracker: Receives the outcomes.
+        sources: Provides sessions and the JSON serializer.
+        around: Returns a context manager to enter around each handler.
+        run_blocking: Runs a blocking function on behalf of an async handler.
     """
 
     def __init__(
-        self, tracker: AttemptTracker, sources: Sources, around: Around | None = None, run_blocking: Any = run_in_thread
+        self,
+        tracker: AttemptTracker,
+        sources: Sources,
+        around: Around | None = None,
+        run_blocking: Callable[[Callable[[], None]], Awaitable[None]] = run_in_thread,
     ) -> None:
         self._tracker = tracker
-        self._results = Results(sources.serializer)
-        self._effects = TransactionRunner(
-            tracker, self._results, sources.sessions, sources.async_sessions, run_blocking
-        )
+        self._sources = sources
         self._around = around
+        self._run_blocking = run_blocking
 
-    # -- plain handlers
-
-    def called(self, attempt: Attempt) -> None:
-        """Run an attempt with a plain handler, on the calling thread."""
-        text: str | Ending | None = Ending.CUT_OFF
+    def run_sync(self, attempt: Attempt) -> None:
+        """Run a sync handler in the calling thread and settle the attempt."""
         try:
-            _enter(attempt)
-            if self._around is None:
-                text = self._work_plain(attempt)
-            else:
-                with self._surroundings(self._around):
-                    text = self._work_plain(attempt)
-        except BaseException as error:  # noqa: BLE001 - whatever a handler raises is an outcome, SystemExit too
-            self._failed(attempt, error)
+            _enter_context(attempt)
+            outcome = self._execute(attempt) if self._around is None else self._execute_in(self._around, attempt)
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            self._on_error(attempt, error)
         else:
-            self._succeeded(attempt, text)
-        finally:
-            _leave(attempt)
+            self._on_success(attempt, outcome)
 
-    def _work_plain(self, attempt: Attempt) -> str | Ending | None:
-        """Call the handler, and return its result as JSON text; `Ending.SETTLED` if the attempt is settled already."""
-        if attempt.handler.options.transactional:
-            self._effects.transactional(attempt, partial(call, attempt))
-            return Ending.SETTLED
-        with ExitIfForked():
-            result = call(attempt)
-        text = self._results.text(attempt, result)
-        if has_effects(attempt.claim):
-            self._effects.settle_with(attempt, text)
-            return Ending.SETTLED
-        return text
-
-    @staticmethod
-    def _surroundings(make: Around) -> AbstractContextManager[Any]:
-        around = make()
-        if not isinstance(around, AbstractContextManager):
-            raise TypeError(f"around gave {around!r} for a plain handler: it takes a plain context manager")
-        return around
-
-    # -- async def handlers
-
-    async def awaited(self, attempt: Attempt, ended: Callable[[Attempt], object]) -> None:
-        """Run an attempt with an async handler, as a task of its own; at the end call *ended* with the attempt."""
-        text: str | Ending | None = Ending.CUT_OFF
+    async def run_async(self, attempt: Attempt, on_finished: Callable[[Attempt], object]) -> None:
+        """Run an async handler, settle the attempt, and call *on_finished*."""
         try:
-            _enter(attempt)
-            if self._around is None:
-                text = await self._work_async(attempt)
-            else:
-                async with self._async_surroundings(self._around):
-                    text = await self._work_async(attempt)
-        except BaseException as error:  # noqa: BLE001 - as for plain ones; a task's SystemExit would end the loop
-            self._failed(attempt, error)
+            _enter_context(attempt)
+            around = self._around
+            outcome = await (self._aexecute(attempt) if around is None else self._aexecute_in(around, attempt))
+        except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the loop
+            self._on_error(attempt, error)
         else:
-            self._succeeded(attempt, text)
+            self._on_success(attempt, outcome)
         finally:
             attempt.task = None
-            try:
-                _leave(attempt)
-            finally:
-                ended(attempt)
+            on_finished(attempt)
 
-    async def _work_async(self, attempt: Attempt) -> str | Ending | None:
-        """`_work_plain` for an async handler."""
+    def _execute_in(self, around: Around, attempt: Attempt) -> Outcome | None:
+        manager = around()
+        if not isinstance(manager, AbstractContextManager):
+            raise TypeError(f"around must return a sync context manager for a sync handler, got {manager!r}")
+        with manager:
+            return self._execute(attempt)
+        raise RuntimeError(_SUPPRESSED_MESSAGE)
+
+    async def _aexecute_in(self, around: Around, attempt: Attempt) -> Outcome | None:
+        manager = around()
+        if isinstance(manager, AbstractAsyncContextManager):
+            async with manager:
+                return await self._aexecute(attempt)
+        else:
+            with manager:
+                return await self._aexecute(attempt)
+        raise RuntimeError(_SUPPRESSED_MESSAGE)
+
+    def _execute(self, attempt: Attempt) -> Outcome | None:
+        """Call the handler and return its outcome, or ``None`` if an `AttemptTransaction` has settled it."""
         if attempt.handler.options.transactional:
-            await self._effects.atransactional(attempt)
-            return Ending.SETTLED
+            self._run_transaction(attempt, partial(self._call, attempt))
+            return None
+        outcome = self._call(attempt)
+        if claim_state(attempt.claim).close_if_empty():
+            return outcome
+        self._run_transaction(attempt, outcome)
+        return None
+
+    async def _aexecute(self, attempt: Attempt) -> Outcome | None:
+        make_session = self._sources.async_sessions
+        # Registration guarantees that a transactional async handler has an AsyncEngine.
+        if attempt.handler.options.transactional and make_session is not None:
+            await AttemptTransaction(self._tracker, attempt).run_async(make_session(), partial(self._acall, attempt))
+            return None
+        outcome = await self._acall(attempt)
+        if claim_state(attempt.claim).close_if_empty():
+            return outcome
+        if make_session is None:
+            await self._run_blocking(partial(self._run_transaction, attempt, outcome))
+        else:
+            await AttemptTransaction(self._tracker, attempt).run_async(make_session(), outcome)
+        return None
+
+    def _run_transaction(self, attempt: Attempt, outcome: Outcome | Callable[[Session], Outcome]) -> None:
+        AttemptTransaction(self._tracker, attempt).run_sync(self._sources.sessions(), outcome)
+
+    def _call(self, attempt: Attempt, *args: Session) -> Outcome:
         with ExitIfForked():
-            result = await attempt.handler.function(attempt.claim)
-        text = self._results.text(attempt, result)
-        if has_effects(attempt.claim):
-            await self._effects.asettle_with(attempt, text)
-            return Ending.SETTLED
-        return text
+            if attempt.handler.options.interrupt == "raise":
+                with _raise_interruptions(attempt):
+                    result = attempt.handler.function(attempt.claim, *args)
+            else:
+                result = attempt.handler.function(attempt.claim, *args)
+        return self._outcome_for(attempt, result)
 
-    @staticmethod
-    def _async_surroundings(make: Around) -> AbstractAsyncContextManager[Any]:
-        around = make()
-        if isinstance(around, AbstractAsyncContextManager):
-            return around
-        return _as_async(around)
+    async def _acall(self, attempt: Attempt, *args: AsyncSession) -> Outcome:
+        with ExitIfForked():
+            result = await attempt.handler.function(attempt.claim, *args)
+        return self._outcome_for(attempt, result)
 
-    # -- the end of an attempt
+    def _outcome_for(self, attempt: Attempt, result: Any) -> Outcome:
+        """Return the outcome for a handler's return value. A value that cannot be stored is logged and dropped."""
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError("the handler returned a coroutine that was never awaited; declare it with 'async def'")
+        if attempt.handler.options.keep_result:
+            try:
+                return Outcome(Event.DONE, result=self._encode(result))
+            except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything
+                self._tracker.reporter.result_dropped(attempt.claim, error)
+        return SUCCESS
 
-    def _succeeded(self, attempt: Attempt, text: str | Ending | None) -> None:
-        if text is Ending.CUT_OFF:
-            self._failed(attempt, RuntimeError("around swallowed what the handler raised: it must let it pass"))
-        elif text is not Ending.SETTLED and attempt.conclude():
-            self._tracker.settle(attempt, SUCCESS if text is None else Outcome(Event.DONE, result=text))
+    def _encode(self, result: Any) -> str:
+        encoded = payload.encode_payload(result, self._sources.serializer, "the result")
+        if len(encoded) > _MAX_RESULT_CHARS:
+            raise PayloadError(f"the result must be at most {_MAX_RESULT_CHARS} characters of JSON, got {len(encoded)}")
+        return encoded
 
-    def _failed(self, attempt: Attempt, error: BaseException) -> None:
+    def _on_success(self, attempt: Attempt, outcome: Outcome | None) -> None:
+        if outcome is not None and attempt.conclude():
+            self._tracker.settle(attempt, outcome)
+        if attempt.span is not None:
+            attempt.span.end(attempt.outcome)
+
+    def _on_error(self, attempt: Attempt, error: BaseException) -> None:
         claim, options = attempt.claim, attempt.handler.options
-        # Read the error before the attempt is concluded: its methods and properties are the handler's code, and may
-        # never return. Until then the watchdog can still end the attempt.
+        # Inspecting the exception runs application code such as __str__, which may block or raise. Do it before
+        # concluding the attempt, while the watchdog can still time it out.
         try:
             outcome = retry.decide(claim.attempt, claim.requeues, options, error, claim.cause)
-            interrupted = retry.ended_by_interruption(error)
-            said_all = isinstance(error, InvalidPayload) or find_exception(error, Signal)
-            expected = said_all or (claim.cause and interrupted)
+            interrupted = retry.is_interruption(error)
+            deliberate = isinstance(error, InvalidPayload) or find_exception(error, Signal) is not None
             delay = delay_of(error)
-        except BaseException:  # noqa: BLE001 - they may raise anything as well
+        except BaseException:  # noqa: BLE001
             outcome = retry.failure(claim.attempt, claim.requeues, options, error)
-            interrupted, expected, delay = False, None, None
+            interrupted, deliberate, delay = False, False, None
+        expected = deliberate or (interrupted and claim.interrupted)
         trace = None if expected else format_traceback(error, attempt.handler.function)
-        if attempt.span is not None:
-            attempt.span.trace = trace
-        if attempt.conclude():
+
+        concluded = attempt.conclude()
+        if concluded:
             if outcome is None:
                 self._tracker.mark_lost(attempt)
             else:
                 self._tracker.settle(attempt, outcome)
-        elif attempt.given_up or interrupted:
-            return  # if neither, *around* has raised after the outcome was decided, which is logged
-        if trace is not None:
-            self._tracker.reporter.raised(claim, trace)
-        if delay is not None and delay > options.backoff_max:
-            self._tracker.reporter.cut(claim, delay, options.backoff_max)
+        # An error that "around" raises after the attempt's transaction has committed is logged too.
+        if concluded or not (attempt.given_up or interrupted):
+            if trace is not None:
+                self._tracker.reporter.raised(claim, trace)
+            if delay is not None and delay > options.backoff_max:
+                self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
+        if attempt.span is not None:
+            attempt.span.traceback = trace
+            attempt.span.end(attempt.outcome)
 
 
-def _enter(attempt: Attempt) -> None:
-    """Connect log records and spans that are made in this context with the job of *attempt*."""
-    logs.enter(attempt.claim)
+def _enter_context(attempt: Attempt) -> None:
+    """Associate the log records and spans of the current context with the attempt's job."""
+    current_claim.set(attempt.claim)
     if (tracer := tracing.active) is not None:
-        attempt.span = tracer.begin(attempt.claim)
+        attempt.span = tracer.start_span(attempt.claim)
 
 
-def _leave(attempt: Attempt) -> None:
-    if attempt.span is not None:
-        attempt.span.end(attempt.outcome)
+@contextlib.contextmanager
+def _raise_interruptions(attempt: Attempt) -> Iterator[None]:
+    """Raise the attempt's interruptions asynchronously in this thread, but only inside the block."""
+    thread_id = ctypes.c_ulong(threading.get_ident())
+    lock = threading.Lock()
 
+    def throw(_attempt: Attempt, cause: Interruption) -> None:
+        with lock:
+            if attempt.stop is not None:
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(type(cause)))
 
-@contextlib.asynccontextmanager
-async def _as_async(manager: AbstractContextManager[Any]) -> Any:
-    with manager:
+    attempt.stop = throw
+    try:
+        attempt.claim.check()
         yield
+    finally:
+        attempt.stop = None
+        with lock:  # wait for a concurrent throw(), and discard its exception if it is still pending
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, None)

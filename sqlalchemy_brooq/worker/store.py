@@ -12,7 +12,7 @@ from uuid import UUID
 from sqlalchemy import Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
-from sqlalchemy_brooq.claim import Claim, set_meta
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.errors import format_error, is_from_function, is_row_rejected, isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import claim as claim_sql
@@ -222,7 +222,7 @@ class JobStore:
                 error = caught
             claim = Claim(id_, topic, payload, attempt, requeues, priority, created, available, claimed, worker, until)
             if meta is not None:
-                set_meta(claim, meta)
+                claim_state(claim).meta = meta
             claims.append(claim)
             if error is not None:
                 errors[claim] = error

@@ -83,7 +83,7 @@ class Worker:
         self._engine = database.worker_engine(plain=pooler_mode)
         self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
 
-        self._hooks = Hooks(callbacks or {}, metrics.event_dropped)
+        self._hooks = Hooks(callbacks or {}, metrics)
         self._tracker = AttemptTracker(self.name, EventReporter(metrics, self._hooks))
         runner = Runner(self._tracker, database.sources(self._engine), around)
         self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)

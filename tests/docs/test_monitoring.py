@@ -47,9 +47,9 @@ def labels_of_samples() -> dict[str, set[str]]:
     metrics.init_topics(["t"])
     metrics.count_enqueued(lambda _: lambda: None)
     metrics._families.enqueued.labels("t", "true")
-    metrics.deleted("t", 1)
-    metrics.requested("/healthz", "200")
-    metrics.event_dropped("JobDone")
+    metrics.deleted.labels("t").inc(1)
+    metrics.requests.labels("/healthz", "200").inc()
+    metrics.dropped_events.labels("JobDone").inc()
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, Sample("db", {("t", "pending"): 1}))
     metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 1}))
     return {sample.name: set(sample.labels) for family in registry.collect() for sample in family.samples}

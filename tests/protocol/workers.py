@@ -64,12 +64,12 @@ class Stepwise(Executor):
         super().submit(attempts)
 
     def step(self, attempt: Attempt) -> None:
-        self._run_plain(attempt)
+        self._run_sync(attempt)
 
-    def _begin(self, attempts: Sequence[Attempt]) -> None:
+    def _launch(self, attempts: Sequence[Attempt]) -> None:
         pass
 
-    def _follow(self, ready: list[Attempt]) -> Attempt | None:  # noqa: ARG002 - the base class's signature
+    def _take_successor(self, admitted: list[Attempt]) -> Attempt | None:  # noqa: ARG002 - the base class's signature
         return None
 
 

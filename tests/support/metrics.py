@@ -25,8 +25,7 @@ def values(registry: CollectorRegistry, name: str) -> dict[tuple[str, ...], floa
 @pytest.fixture
 def watching(registry: CollectorRegistry, clock: Clock) -> Callable[[], SampleCache]:
     """Make watches whose samples *registry* shows; they live as long as the test."""
-    board = GaugeCollector()
-    registry.register(board)
+    board = GaugeCollector(registry)
     kept: list[SampleCache] = []
 
     def watch() -> SampleCache:

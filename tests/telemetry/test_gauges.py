@@ -8,7 +8,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.telemetry.metrics import FRESH, GaugeCollector, Metrics, SampleCache, SampleKind
+from sqlalchemy_brooq.telemetry.metrics import MAX_SAMPLE_AGE, GaugeCollector, Metrics, SampleCache, SampleKind
 from tests.support.clocks import Clock
 from tests.support.metrics import ages, counted, values
 
@@ -50,7 +50,7 @@ def test_a_topic_without_rows_disappears(registry: CollectorRegistry, watching: 
 def test_what_was_not_sampled_is_not_shown_as_0(
     registry: CollectorRegistry, watching: Callable[[], SampleCache]
 ) -> None:
-    watching().show(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
+    watching().put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
 
     assert values(registry, "brooq_jobs") == {("t", "pending"): 1, ("t", "processing"): 0, ("t", "failed"): 0}
     assert values(registry, "brooq_ready_oldest_age_seconds") == {}
@@ -61,7 +61,7 @@ def test_a_sample_that_grew_old_is_not_shown(
 ) -> None:
     watch = watching()
     watch.put(SampleKind.READY_AGES, ages(t=7))
-    clock.now += FRESH - 1
+    clock.now += MAX_SAMPLE_AGE - 1
     watch.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("t",): 7}
 
@@ -82,10 +82,10 @@ def test_a_sampler_that_ended_shows_nothing(registry: CollectorRegistry, watchin
 
 def test_queues_on_two_databases_are_added_up(registry: CollectorRegistry, watching: Callable[[], SampleCache]) -> None:
     one, other = watching(), watching()
-    one.show(SampleKind.ACTIVE_COUNTS, counted("db1", shared={"pending": 1}, mine={"failed": 2}))
-    other.show(SampleKind.ACTIVE_COUNTS, counted("db2", shared={"pending": 4}, yours={"processing": 5}))
-    one.show(SampleKind.READY_AGES, ages("db1", shared=7, mine=1))
-    other.show(SampleKind.READY_AGES, ages("db2", shared=3))
+    one.put(SampleKind.ACTIVE_COUNTS, counted("db1", shared={"pending": 1}, mine={"failed": 2}))
+    other.put(SampleKind.ACTIVE_COUNTS, counted("db2", shared={"pending": 4}, yours={"processing": 5}))
+    one.put(SampleKind.READY_AGES, ages("db1", shared=7, mine=1))
+    other.put(SampleKind.READY_AGES, ages("db2", shared=3))
 
     jobs = values(registry, "brooq_jobs")
 
@@ -97,9 +97,9 @@ def test_queues_on_one_database_are_not_counted_twice(
     registry: CollectorRegistry, watching: Callable[[], SampleCache], clock: Clock
 ) -> None:
     one, other = watching(), watching()
-    one.show(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 9}, drained={"pending": 1}))
+    one.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 9}, drained={"pending": 1}))
     clock.now += 1
-    other.show(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 8}))
+    other.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 8}))
 
     jobs = values(registry, "brooq_jobs")
 
@@ -110,9 +110,9 @@ def test_queues_on_one_database_are_not_counted_twice(
 def test_a_scrape_tells_every_sampler(registry: CollectorRegistry) -> None:
     seen: list[str] = []
     one = Metrics(registry)
-    one.watch.on_scrape = lambda: seen.append("one")
+    one.samples.on_scrape = lambda: seen.append("one")
     other = Metrics(registry)
-    other.watch.on_scrape = lambda: seen.append("other")
+    other.samples.on_scrape = lambda: seen.append("other")
 
     generate_latest(registry)
 
@@ -120,7 +120,7 @@ def test_a_scrape_tells_every_sampler(registry: CollectorRegistry) -> None:
 
 
 def test_a_registry_that_describes_by_collecting_is_no_scrape() -> None:
-    board, watch = GaugeCollector(), SampleCache()
+    board, watch = GaugeCollector(CollectorRegistry()), SampleCache()
     board.add(watch)
     watch.on_scrape = lambda: pytest.fail("registering looked at the gauges")
 

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.logs import JsonFormatter, TextFormatter, log_to_stderr
 from sqlalchemy_brooq.states import Event, LogEvent
-from sqlalchemy_brooq.worker.events import LEVELS
+from sqlalchemy_brooq.worker.events import LOG_LEVELS
 from tests.support.commands import RunningWorker, has_crashed, render_url
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
@@ -294,7 +294,9 @@ def test_the_page_has_every_event_of_the_code() -> None:
     rows = {cells[0].strip("`"): cells[1] for cells in read_table(page, "event")}
 
     assert set(rows) == {*map(str, Event), *map(str, LogEvent)}
-    assert {event: rows[event] for event in Event} == {event: logging.getLevelName(LEVELS[event]) for event in Event}
+    assert {event: rows[event] for event in Event} == {
+        event: logging.getLevelName(LOG_LEVELS[event]) for event in Event
+    }
 
 
 def test_a_line_of_the_program_s_without_a_job_is_left_as_it_is() -> None:

@@ -66,16 +66,16 @@ def test_every_metric_has_the_name_the_type_and_the_labels_of_the_contract(regis
     metrics = Metrics(registry)
     metrics.count_enqueued(commits.subscribe)
     commits.commit(created=2)
-    metrics.claimed("t", 2)
-    metrics.settled("t", OutcomeLabel.DONE)
-    metrics.attempted("t", 0.5)
-    metrics.requeued("t", "shutdown", 1)
-    metrics.busy("t", 1)
-    metrics.workers(4)
-    metrics.hung("t")
-    metrics.deleted("t", 7)
-    metrics.requested("/metrics", "200")
-    metrics.event_dropped("JobDone")
+    metrics.claimed.labels("t").inc(2)
+    metrics.settled.labels("t", OutcomeLabel.DONE).inc()
+    metrics.durations.labels("t").observe(0.5)
+    metrics.requeued.labels("t", "shutdown").inc(1)
+    metrics.busy.labels("t").inc(1)
+    metrics.workers.inc(4)
+    metrics.hung.labels("t").inc()
+    metrics.deleted.labels("t").inc(7)
+    metrics.requests.labels("/metrics", "200").inc()
+    metrics.dropped_events.labels("JobDone").inc()
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
     metrics.samples.put(SampleKind.READY_AGES, ages(t=1.5))
 
@@ -103,16 +103,16 @@ def test_counters_count_what_they_are_told(registry: CollectorRegistry) -> None:
     commits = Commits()
     metrics.count_enqueued(commits.subscribe)
     commits.commit(created=2, existing=1)
-    metrics.claimed("t", 2)
-    metrics.claimed("u", 3)
-    metrics.settled("t", OutcomeLabel.PRESERVED)
-    metrics.settled("t", OutcomeLabel.LOST)
-    metrics.requeued("t", "lease_expired", 5)
-    metrics.attempted("t", 0.5)
-    metrics.attempted("t", 1.0)
-    metrics.busy("t", 1)
-    metrics.busy("t", 1)
-    metrics.busy("t", -1)
+    metrics.claimed.labels("t").inc(2)
+    metrics.claimed.labels("u").inc(3)
+    metrics.settled.labels("t", OutcomeLabel.PRESERVED).inc()
+    metrics.settled.labels("t", OutcomeLabel.LOST).inc()
+    metrics.requeued.labels("t", "lease_expired").inc(5)
+    metrics.durations.labels("t").observe(0.5)
+    metrics.durations.labels("t").observe(1.0)
+    metrics.busy.labels("t").inc(1)
+    metrics.busy.labels("t").inc(1)
+    metrics.busy.labels("t").inc(-1)
 
     assert values(registry, "brooq_enqueued_total") == {("t", "true"): 2, ("t", "false"): 1}
     assert values(registry, "brooq_claimed_total") == {("t",): 2, ("u",): 3}
@@ -126,11 +126,11 @@ def test_counters_count_what_they_are_told(registry: CollectorRegistry) -> None:
 def test_several_queues_on_one_registry_share_its_metrics(registry: CollectorRegistry) -> None:
     one, other = Metrics(registry), Metrics(registry)
 
-    one.claimed("t", 1)
-    other.claimed("t", 2)
-    one.workers(4)
-    other.workers(3)
-    one.workers(-4)
+    one.claimed.labels("t").inc(1)
+    other.claimed.labels("t").inc(2)
+    one.workers.inc(4)
+    other.workers.inc(3)
+    one.workers.inc(-4)
 
     assert values(registry, "brooq_claimed_total") == {("t",): 3}
     assert values(registry, "brooq_workers") == {(): 3}
@@ -138,8 +138,8 @@ def test_several_queues_on_one_registry_share_its_metrics(registry: CollectorReg
 
 def test_queues_on_two_registries_share_nothing(registry: CollectorRegistry) -> None:
     elsewhere = CollectorRegistry()
-    Metrics(registry).claimed("t", 1)
-    Metrics(elsewhere).claimed("t", 2)
+    Metrics(registry).claimed.labels("t").inc(1)
+    Metrics(elsewhere).claimed.labels("t").inc(2)
 
     assert values(registry, "brooq_claimed_total") == {("t",): 1}
     assert values(elsewhere, "brooq_claimed_total") == {("t",): 2}
@@ -157,7 +157,7 @@ def test_queues_built_at_once_on_many_threads_find_one_set_of_metrics(registry: 
     def build() -> None:
         together.wait()
         built.append(Metrics(registry))
-        built[-1].claimed("t", 1)
+        built[-1].claimed.labels("t").inc(1)
 
     threads = [threading.Thread(target=build) for _ in range(8)]
     for thread in threads:
@@ -172,7 +172,7 @@ def test_queues_built_at_once_on_many_threads_find_one_set_of_metrics(registry: 
 def test_a_registry_that_nobody_holds_any_more_is_let_go() -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
-    metrics.claimed("t", 1)
+    metrics.claimed.labels("t").inc(1)
     left = weakref.ref(registry)
 
     del registry, metrics
@@ -196,7 +196,7 @@ def test_any_topic_that_plain_sql_can_write_is_valid_exposition(
     registry: CollectorRegistry, watching: Callable[[], SampleCache]
 ) -> None:
     hostile = ['a"b', "back\\slash", "line\nbreak", "ünï", "{}", ""]
-    watching().show(SampleKind.READY_AGES, Sample("db", {(topic,): 1.0 for topic in hostile}))
+    watching().put(SampleKind.READY_AGES, Sample("db", {(topic,): 1.0 for topic in hostile}))
 
     families = text_string_to_metric_families(generate_latest(registry).decode())
 
@@ -204,7 +204,7 @@ def test_any_topic_that_plain_sql_can_write_is_valid_exposition(
 
 
 def test_counters_of_served_topics_begin_at_0(registry: CollectorRegistry) -> None:
-    Metrics(registry).serve(["t"])
+    Metrics(registry).init_topics(["t"])
 
     outcomes = values(registry, "brooq_settle_total")
     assert outcomes == {("t", label): 0.0 for label in OutcomeLabel if label is not OutcomeLabel.REQUEUED}
@@ -255,7 +255,7 @@ def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
 def test_what_was_counted_and_what_was_sampled_can_be_asked_for_apart() -> None:
     metrics = Metrics(CollectorRegistry())
     metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
-    metrics.claimed("t", 3)
+    metrics.claimed.labels("t").inc(3)
     scrapes: list[None] = []
     metrics.samples.on_scrape = lambda: scrapes.append(None)
 
@@ -274,17 +274,17 @@ def test_a_handler_never_counts_as_ended_before_it_has_begun(monkeypatch: pytest
     reporter, claim = EventReporter(metrics), cast("Claim", SimpleNamespace(topic="t"))
     lowest, now = 0, 0
 
-    def busy(_topic: str, change: int) -> None:
+    def busy(change: int) -> None:
         nonlocal lowest, now
         now += change
         lowest = min(lowest, now)
 
     def work() -> None:
         for _ in range(20_000):
-            reporter.began([claim])
-            reporter.attempted(claim, 0.0)
+            reporter.handler_started(claim)
+            reporter.handler_finished(claim, 0.0)
 
-    monkeypatch.setattr(metrics, "busy", busy)
+    monkeypatch.setattr(metrics.busy.labels("t"), "inc", busy)
     worker = threading.Thread(target=work)
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)

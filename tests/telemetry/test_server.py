@@ -119,7 +119,7 @@ def test_a_client_that_stalls_blocks_nobody(server: HealthServer) -> None:
 def test_a_client_that_stalls_is_let_go(
     server: HealthServer, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(module._Handler, "timeout", 0.1)
+    monkeypatch.setattr(module._RequestHandler, "timeout", 0.1)
 
     with connected(server) as slow:
         slow.sendall(b"GET /heal")
@@ -142,7 +142,7 @@ def test_what_is_not_http_harms_nothing(server: HealthServer, capfd: pytest.Capt
 
 
 def test_close_ends_every_thread_also_of_clients_that_stall(served: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module._Handler, "timeout", LONG)
+    monkeypatch.setattr(module._RequestHandler, "timeout", LONG)
     server = HealthServer(service_app(served), "127.0.0.1", 0)
     server.start()
     with connected(server), connected(server) as slow:
@@ -184,7 +184,7 @@ def test_close_lets_an_answer_under_way_be_finished() -> None:
 def test_a_client_that_does_not_take_its_answer_can_not_hold_up_the_end(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(module._Handler, "timeout", LONG)
+    monkeypatch.setattr(module._RequestHandler, "timeout", LONG)
     answering = threading.Event()
 
     def huge_app(_: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:

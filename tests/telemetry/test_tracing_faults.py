@@ -27,7 +27,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.telemetry.spans import FORMAT
+from sqlalchemy_brooq.telemetry.spans import PROPAGATOR
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
 from tests.support.spans import SPAN, TRACE, TRACEPARENT, attempts, insert, links
@@ -151,7 +151,7 @@ def test_an_attempt_that_is_not_sampled_runs_as_ever(
         brooq.tracing.disable()
 
     assert exporter.get_finished_spans() == ()
-    noted = get_current_span(FORMAT.extract(committed_jobs(engine)[1].meta)).get_span_context()
+    noted = get_current_span(PROPAGATOR.extract(committed_jobs(engine)[1].meta)).get_span_context()
     assert noted.is_valid
     assert not noted.trace_flags.sampled
 
@@ -210,11 +210,12 @@ class SwitchedOffMeanwhile:
         return brooq.tracing.active if was_on else None
 
 
-@pytest.mark.parametrize("module", ["unit_of_work", "bulk", "worker.running"])
 def test_tracing_that_is_switched_off_meanwhile_breaks_nothing(
-    engine: Engine, make_queue: MakeQueue, provider: TracerProvider, monkeypatch: pytest.MonkeyPatch, module: str
+    engine: Engine, make_queue: MakeQueue, provider: TracerProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"sqlalchemy_brooq.{module}.tracing", SwitchedOffMeanwhile())
+    for name, module in list(sys.modules.items()):
+        if name.startswith("sqlalchemy_brooq.") and vars(module).get("tracing") is brooq.tracing:
+            monkeypatch.setattr(module, "tracing", SwitchedOffMeanwhile())
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
     with Session(engine) as session, session.begin():

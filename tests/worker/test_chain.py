@@ -243,9 +243,9 @@ def test_what_is_chained_after_the_handler_has_returned_is_refused_rather_than_l
 
     run_one(harness, body, transactional=transactional)
 
-    with pytest.raises(brooq.LifecycleError, match=r"chain\(\) came too late: the handler of t .* has returned"):
+    with pytest.raises(brooq.LifecycleError, match=r"chain\(\) was called after the handler of t .* had returned"):
         claims[0].chain(brooq.Job("u"))
-    with pytest.raises(brooq.LifecycleError, match=r"on_success\(\) came too late"):
+    with pytest.raises(brooq.LifecycleError, match=r"on_success\(\) was called after"):
         claims[0].on_success(print)
 
 

@@ -195,7 +195,7 @@ def test_a_fork_of_a_process_with_a_running_queue_does_not_touch_it(database_url
         assert process.wait(WAIT_TIMEOUT) == 0
 
 
-@pytest.mark.parametrize("lock", [claim._adding, claim._interrupting, attempt._concluding, metrics._registering])
+@pytest.mark.parametrize("lock", [claim._lock, attempt._lock, metrics._lock], ids=["claim", "attempt", "metrics"])
 def test_a_lock_that_a_thread_holds_at_the_fork_is_free_in_the_child(lock: threading.Lock) -> None:
     held = threading.Event()
 

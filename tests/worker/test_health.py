@@ -19,14 +19,14 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleKind
-from sqlalchemy_brooq.worker.health import Served, service_app
+from sqlalchemy_brooq.worker.health import MonitoredQueue, service_app
 from sqlalchemy_brooq.worker.service import LoopHealth
 from tests.support.health import HEALTHY, WELL, Reply, StandIn
 
 TOKEN = "s3cr3t-tökén"  # noqa: S105 - a secret to look for
 
 
-def ask(served: Served, path: str = "/healthz", method: str = "GET", **environ: str) -> Reply:
+def ask(served: MonitoredQueue, path: str = "/healthz", method: str = "GET", **environ: str) -> Reply:
     """Ask the application, with the standard library's watch over the rules of WSGI."""
     setup: WSGIEnvironment = {
         "PATH_INFO": path,

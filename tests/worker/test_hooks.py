@@ -12,6 +12,7 @@ from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.uuid7 import new_id
 from sqlalchemy_brooq.worker import events
 from sqlalchemy_brooq.worker.events import EventReporter, Hooks
@@ -23,6 +24,10 @@ EVENTS = [event.value for event in Event]
 
 def event(n: int = 1, name: Event = Event.DONE) -> brooq.JobEvent:
     return brooq.JobEvent(name, new_id(), "t", n)
+
+
+def dropped(metrics: Metrics) -> float:
+    return metrics.registry.get_sample_value("brooq_events_dropped_total", {"event": "JobDone"}) or 0
 
 
 def listening(queue: brooq.Queue) -> list[brooq.JobEvent]:
@@ -190,48 +195,48 @@ def test_a_queue_that_starts_again_tells_again(engine: Engine, make_queue: MakeQ
 
 
 def test_events_that_find_no_room_are_dropped_counted_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
-    dropped: list[str] = []
+    metrics = Metrics(CollectorRegistry())
     begun, go = threading.Event(), threading.Event()
 
     def wait(_: brooq.JobEvent) -> None:
         begun.set()
         go.wait(WAIT_TIMEOUT)
 
-    hooks = Hooks({Event.DONE: [wait]}, dropped.append, capacity=4)
+    hooks = Hooks({Event.DONE: [wait]}, metrics, capacity=4)
     hooks.start()
     hooks.put(event())
     assert begun.wait(WAIT_TIMEOUT)
     for n in range(10):
         hooks.put(event(n))
-    assert dropped == ["JobDone"] * 6
+    assert dropped(metrics) == 6
     go.set()
     hooks.stop(10)
 
     assert [record.getMessage() for record in caplog.records] == [
-        "4 events wait for slow callbacks: until there is room again, further ones are dropped",
-        "6 events were dropped: callbacks are slower than the jobs",
+        "4 events are waiting for slow callbacks; dropping new events",
+        "dropped 6 events due to slow callbacks",
     ]
 
 
 def test_what_waits_at_the_end_is_told_within_its_time_and_then_dropped() -> None:
     heard: list[int] = []
-    dropped: list[str] = []
-    hooks = Hooks({Event.DONE: [lambda one: heard.append(one.attempt)]}, dropped.append)
+    metrics = Metrics(CollectorRegistry())
+    hooks = Hooks({Event.DONE: [lambda one: heard.append(one.attempt)]}, metrics)
     for n in range(3):
         hooks.put(event(n))
     hooks.start()
     hooks.stop(10)
-    assert (heard, dropped) == ([0, 1, 2], [])
+    assert (heard, dropped(metrics)) == ([0, 1, 2], 0)
 
     never = threading.Event()
-    stuck = Hooks({Event.DONE: [lambda _: never.wait(10)]}, dropped.append)
+    stuck = Hooks({Event.DONE: [lambda _: never.wait(10)]}, metrics)
     stuck.start()
     stuck.put(event())
     eventually(lambda: not stuck._waiting)
     stuck.put(event())
     stuck.stop(0.01)
     never.set()
-    assert dropped == ["JobDone"]
+    assert dropped(metrics) == 1
 
 
 def test_a_queue_without_callbacks_has_no_thread_for_them(engine: Engine, make_queue: MakeQueue) -> None:
@@ -244,21 +249,18 @@ def test_a_queue_without_callbacks_has_no_thread_for_them(engine: Engine, make_q
 def test_what_nobody_listens_to_is_not_put_into_words(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    class Quiet:
-        def __getattr__(self, name: str) -> Any:
-            return lambda *_: None
-
     def fail(*_: object) -> None:
         raise AssertionError("it was put into words")
 
     monkeypatch.setattr(events, "JobEvent", fail)
     claim: Any = type("Claim", (), {"topic": "t", "id": new_id(), "attempt": 1})()
-    hooks = Hooks({Event.DEAD: [print]})
+    metrics = Metrics(CollectorRegistry())
+    hooks = Hooks({Event.DEAD: [print]}, metrics)
     with caplog.at_level(logging.ERROR, "sqlalchemy_brooq.worker"):
-        EventReporter(Quiet(), hooks).claimed([claim] * 3)
+        EventReporter(metrics, hooks).claimed([claim] * 3)
 
     with caplog.at_level(logging.DEBUG, "sqlalchemy_brooq.worker"), pytest.raises(AssertionError):
-        EventReporter(Quiet(), hooks).claimed([claim])
+        EventReporter(metrics, hooks).claimed([claim])
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, ou
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.results import Results
 from sqlalchemy_brooq.worker.runner import Runner
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -32,7 +31,7 @@ def test_however_many_jobs_wait_for_a_loop_that_is_gone_each_is_given_back() -> 
     loop = asyncio.new_event_loop()
     loop.close()
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
-    runner = Runner(tracker, cast(Any, None), Results(None))
+    runner = Runner(tracker, cast(Any, None))
     executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=3000)
     handler = Handler("t", handle, HandlerOptions().resolve(Config()), is_async=True)
     claims = [Claim(new_id(), "t", None, 1, 0, 0, NOW, NOW, NOW, "w", NOW) for _ in range(3000)]

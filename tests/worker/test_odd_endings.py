@@ -54,7 +54,7 @@ def test_surroundings_that_swallow_are_a_failure_that_says_so(engine: Engine, ma
     queue.start()
 
     eventually(all_settled(engine))
-    assert "around swallowed" in job_row(engine, job_id)["last_error"]
+    assert "must not suppress" in job_row(engine, job_id)["last_error"]
 
 
 class Raising(logging.Filter):

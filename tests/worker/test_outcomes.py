@@ -96,7 +96,7 @@ def test_retry_later_waits_as_long_as_it_says_up_to_the_limit(
 
     assert found["available_at"] - found["updated_at"] == timedelta(hours=1)
     assert found["last_error"] == "RetryLater: not yet"
-    assert caplog.text.count("RetryLater(2h) was cut to the backoff_max of 1h") == 1
+    assert caplog.text.count("RetryLater(2h) was capped at the backoff_max of 1h") == 1
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
@@ -245,7 +245,7 @@ def test_the_traceback_of_a_failure_is_logged_under_python_s_own_heading(
     (trace,) = [one.getMessage() for one in caplog.records if "attempt 1 raised" in one.getMessage()]
     heading, _, frames = trace.partition("\nTraceback (most recent call last):\n")
     assert heading.endswith("attempt 1 raised")
-    assert frames.startswith(f'  File "{Path(__file__).parent}')  # not with the engine's calls
+    assert frames.startswith(f'  File "{Path(__file__).parents[1]}')  # not with the engine's calls
     assert frames.endswith("\nValueError: no such order")
 
 
@@ -286,7 +286,7 @@ def test_a_result_that_is_huge_is_left_out_and_holds_nobody_up(
     found = run_one(engine, make_queue, "plain", lambda claim: "x" * 2**24, options={"keep_result": True})
 
     assert (found["state"], found["result"]) == ("done", None)
-    assert "at most 8388608 are kept" in caplog.text
+    assert "at most 8388608 characters" in caplog.text
 
 
 def test_a_database_error_shows_the_servers_message_and_no_values(
@@ -326,7 +326,7 @@ def test_a_result_that_can_not_be_stored_leaves_the_job_done_and_an_error_in_the
 
     assert (found["state"], found["result"]) == ("done", None)
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
-    assert "can't be stored; the job is done without it: PayloadError: the result " in record.message
+    assert "its result could not be stored: PayloadError: the result " in record.message
 
 
 def test_a_coroutine_that_a_plain_handler_returns_is_a_failure_not_a_success(

@@ -193,7 +193,7 @@ def test_a_closed_sampler_shows_nothing_and_hears_of_no_scrape(sampler: FakeSamp
         cache.on_scrape()
 
     wake.assert_not_called()
-    assert cache.shown(ACTIVE) is None
+    assert cache.get(ACTIVE) is None
 
 
 def test_a_scrape_ends_the_sleep_of_its_loop(clock: Clock) -> None:

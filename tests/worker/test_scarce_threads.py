@@ -8,16 +8,16 @@ import pytest
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.executor import Threads
+from sqlalchemy_brooq.worker.executor import DaemonThreadPool
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.threads import no_thread_called
+from tests.support.threads import no_thread_called, our_threads
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 def test_work_that_gets_no_thread_waits_for_one_that_there_is(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    threads = Threads("test")
+    threads = DaemonThreadPool("test")
     leave, ran = threading.Event(), threading.Semaphore(0)
 
     def work() -> None:
@@ -34,12 +34,13 @@ def test_work_that_gets_no_thread_waits_for_one_that_there_is(
 
     for _ in range(3):
         assert ran.acquire(timeout=WAIT_TIMEOUT)
-    assert caplog.text.count("only 1 threads can be had") == 1
-    assert threads.close(10)
+    assert caplog.text.count("threads are limited to 1") == 1
+    threads.close(10)
+    assert "brooq-test-0" not in our_threads()
 
 
 def test_threads_are_tried_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    threads = Threads("test")
+    threads = DaemonThreadPool("test")
     with monkeypatch.context() as patch:
         no_thread_called(patch, "brooq-test-0")
         with pytest.raises(RuntimeError, match="new thread"):
@@ -50,7 +51,8 @@ def test_threads_are_tried_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
         threads.submit(lambda: both.wait(WAIT_TIMEOUT))
 
     both.wait(WAIT_TIMEOUT)
-    assert threads.close(10)
+    threads.close(10)
+    assert "brooq-test-0" not in our_threads()
 
 
 def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(

@@ -123,7 +123,7 @@ def test_a_consumer_who_holds_the_row_and_wants_what_the_handler_wrote_is_let_th
 
     found = harness.reaches(meanwhile.job_id, "canceled" if committed else "failed")
     assert harness.labels("t") == ({"lost": 1} if committed else {"failed": 1})
-    assert (found["last_error"] or "").startswith("" if committed else "Standoff")
+    assert (found["last_error"] or "").startswith("" if committed else "LockConflict")
     assert harness.notes() == ([1] if committed else [])
     assert harness.jobs("follow-up") == []
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
@@ -138,11 +138,11 @@ def test_a_row_that_is_held_beyond_the_lease_is_what_the_failure_names(
     with Session(harness.engine) as session:
         assert brooq.cancel(session, meanwhile.job_id)
         meanwhile.returns()
-        eventually(lambda: "until its lease ran out" in caplog.text)
+        eventually(lambda: "until its lease expired" in caplog.text)
         session.rollback()
 
     found = harness.reaches(meanwhile.job_id, "failed")
-    assert "was held by somebody else until its lease ran out" in found["last_error"]
+    assert "was locked by another transaction until its lease expired" in found["last_error"]
     assert harness.notes() == []
 
 

@@ -224,18 +224,17 @@ def test_a_connection_is_not_broken_once_it_is_somebody_elses(
     pool = create_engine(engine.url, pool_size=1, max_overflow=0)
     begun, taken, broken = threading.Event(), threading.Event(), threading.Event()
 
-    def break_late(loan: GuardedSession) -> bool:
+    def break_late(loan: GuardedSession) -> None:
         begun.set()
         taken.wait(0.5)
-        done = break_off(loan)
+        abort(loan)
         broken.set()
-        return done
 
     def handle(claim: brooq.Claim, session: Session) -> None:
         begun.wait(10.0)  # ignores its interruption, and returns in the moment in which it is cut off
 
-    break_off = GuardedSession.break_off
-    monkeypatch.setattr(GuardedSession, "break_off", break_late)
+    abort = GuardedSession.abort
+    monkeypatch.setattr(GuardedSession, "abort", break_late)
     limits: dict[str, Any] = {"attempt_timeout": "50ms", "max_execution_timeout": "100ms", "watchdog_grace": "50ms"}
     queue = make_queue(engine, options={"session_factory": sessionmaker(pool)}, workers=1, max_attempts=1, **limits)
     queue.register("t", handle, brooq.HandlerOptions(transactional=True))

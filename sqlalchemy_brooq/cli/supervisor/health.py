@@ -32,9 +32,9 @@ def crew_app(places: Sequence[Place], totals: Totals, token: str | None) -> WSGI
     """Return the WSGI application with ``/healthz`` and ``/metrics`` of the workers in *places*."""
     own = Metrics(CollectorRegistry())
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Counted(places, totals, own.counted))
+    registry.register(_Counted(places, totals, own.collect_local))
     registry.register(_Sampled(places))
-    return HealthApp(lambda: crew_report(places), make_wsgi_app(registry), token, own.requested, _traceback)
+    return HealthApp(lambda: crew_report(places), make_wsgi_app(registry), token, own.requests, _traceback)
 
 
 class _Counted:
