@@ -159,7 +159,7 @@ class Dispatcher(Service):
     def _on_rejected(self, attempt: Attempt, error: Exception) -> None:
         attempt.rejections += 1
         if attempt.rejections > MAX_REJECTIONS:
-            self._tracker.remove([attempt])
+            self._group.abandon([attempt])  # otherwise the orphan search would requeue it at once
             action = "giving up and letting the lease expire"
         else:
             attempt.outcome = _simplify_outcome(attempt)

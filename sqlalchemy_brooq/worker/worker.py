@@ -106,7 +106,7 @@ class Worker:
             Watchdog(tracker, self._executor.running, connections, config),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store("reaper"), tracker.reporter, self._handlers, config.reaper_period.total_seconds()),
-            Retention(maintenance, config, self._metrics.deleted),
+            Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             Listener(connections, config, self._dispatchers, self.check_leases),
             # Last, so that no job has been claimed if another service fails to start.
