@@ -76,7 +76,7 @@ def recorder() -> Recorder:
 
 
 def non_transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
-    if harness.kind == "plain":
+    if harness.kind == "sync":
 
         def handle(claim: brooq.Claim, order: Order) -> None:
             recorder(claim, order)
@@ -92,7 +92,7 @@ def non_transactional(harness: QueueHarness, recorder: Recorder, **options: Any)
 
 
 def transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
-    if harness.kind == "plain":
+    if harness.kind == "sync":
 
         def handle(claim: brooq.Claim, order: Order, session: Session) -> None:
             write_effect(session, order.number)
@@ -109,7 +109,7 @@ def transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> 
 
 
 def transactional_last(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
-    if harness.kind == "plain":
+    if harness.kind == "sync":
 
         def handle(claim: brooq.Claim, session: Session, order: Order) -> None:
             write_effect(session, order.number)
@@ -141,7 +141,7 @@ def test_handler_receives_typed_payload(make_harness: MakeHarness, recorder: Rec
     (job_id,) = harness.add(Job("t", {**PAYLOAD, "unknown": True}))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert recorder.payloads == [Order(5, [Line(1.5)])]
     assert recorder.raw == [{**PAYLOAD, "unknown": True}]
     assert harness.notes() == ([5] if kind in (transactional, transactional_last) else [])
@@ -156,12 +156,12 @@ def test_invalid_payload_fails_and_names_field(
     (job_id,) = harness.add(Job("t", INVALID_PAYLOAD))
     with caplog.at_level(logging.DEBUG):
         harness.start()
-        found = harness.reaches(job_id, "dead")
+        found = harness.wait_for_state(job_id, "dead")
 
     assert (found["attempts"], found["last_error"]) == (2, LAST_ERROR)
     assert recorder.payloads == harness.notes() == []
     assert SECRET not in caplog.text
-    assert harness.labels("t") == {"failed": 1, "dead": 1}
+    assert harness.outcomes("t") == {"failed": 1, "dead": 1}
 
 
 @kinds
@@ -172,7 +172,7 @@ def test_invalid_payload_logs_no_traceback(
     kind(harness, recorder, max_attempts=1)
     (job_id,) = harness.add(Job("t", INVALID_PAYLOAD))
     harness.start()
-    harness.reaches(job_id, "dead")
+    harness.wait_for_state(job_id, "dead")
     harness.queue.close()
 
     assert f"JobDead: t {job_id} attempt 1: {LAST_ERROR}" in caplog.text
@@ -186,10 +186,10 @@ def test_on_invalid_dead_skips_retries(make_harness: MakeHarness, recorder: Reco
     bad, good = harness.add(Job("t", INVALID_PAYLOAD), Job("t", PAYLOAD))
     harness.start()
 
-    assert harness.reaches(bad, "dead", "failed")["attempts"] == 1
-    harness.reaches(good, "done")
+    assert harness.wait_for_state(bad, "dead", "failed")["attempts"] == 1
+    harness.wait_for_state(good, "done")
     assert (job_row(harness.engine, bad)["state"], job_row(harness.engine, bad)["last_error"]) == ("dead", LAST_ERROR)
-    assert harness.labels("t") == {"dead": 1, "done": 1}
+    assert harness.outcomes("t") == {"dead": 1, "done": 1}
 
 
 def test_typed_payload_in_application_event_loop(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
@@ -283,12 +283,12 @@ def test_unresolved_session_annotation_is_accepted(make_harness: MakeHarness) ->
     async def ahandle(claim: brooq.Claim, session: Unresolved) -> None:
         await session.run_sync(write_effect, 5)  # type: ignore[attr-defined]
 
-    function = handle if harness.kind == "plain" else ahandle
+    function = handle if harness.kind == "sync" else ahandle
     harness.queue.register("t", function, HandlerOptions(transactional=True))
     (job_id,) = harness.add(Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert harness.notes() == [5]
 
 

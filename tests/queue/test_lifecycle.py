@@ -24,7 +24,7 @@ from tests.support.handlers import outlive_lease
 from tests.support.programs import await_line, program
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state, fast_config
 from tests.support.recording import await_statements
-from tests.support.threads import no_thread_called, our_threads
+from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
@@ -69,11 +69,11 @@ def test_building_a_queue_touches_no_database_and_starts_nothing(monkeypatch: py
 
 
 def test_close_leaves_no_thread_and_no_connection(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("plain") for _ in range(20)), *(brooq.Job("async") for _ in range(20)))
+    add_jobs(engine, *(brooq.Job("sync") for _ in range(20)), *(brooq.Job("async") for _ in range(20)))
     worker_engine = create_engine(database_url)
     queue = make_queue(worker_engine)
 
-    @queue.handler("plain")
+    @queue.handler("sync")
     def plain(claim: brooq.Claim) -> None:
         pass
 
@@ -83,9 +83,9 @@ def test_close_leaves_no_thread_and_no_connection(engine: Engine, database_url: 
 
     with queue:
         eventually(all_settled(engine))
-        assert our_threads()
+        assert brooq_threads()
 
-    assert our_threads() == set()
+    assert brooq_threads() == set()
     assert queue.health() is None
     worker_engine.dispose()
     eventually(lambda: clients(engine) == 1)
@@ -165,7 +165,7 @@ def test_a_missing_table_is_one_clear_error(empty_database_url: URL) -> None:
         queue.start()
 
     assert "\n" not in str(caught.value)
-    assert our_threads() == set()
+    assert brooq_threads() == set()
     assert not list(engine.dialect.dispatch.do_connect)  # nothing is left on the consumer's engine
     queue.close()
     engine.dispose()
@@ -181,11 +181,11 @@ def test_a_start_that_gets_no_thread_leaves_nothing_behind(
     queue.on("JobDone", lambda event: None)
 
     with monkeypatch.context() as patch:
-        no_thread_called(patch, name)
+        fail_thread_start(patch, name)
         with pytest.raises(RuntimeError, match="can't start new thread"):
             queue.start()
 
-    assert our_threads() == set()
+    assert brooq_threads() == set()
     assert not list(engine.dialect.dispatch.do_connect)
     queue.start()
     assert queue.stop() == StopReport(0, 0)
@@ -213,7 +213,7 @@ def test_a_queue_that_is_being_closed_can_not_be_started_meanwhile(engine: Engin
         with pytest.raises(brooq.LifecycleError, match="closed"):
             starting.result(WAIT_TIMEOUT)
 
-    assert our_threads() == set()
+    assert brooq_threads() == set()
 
 
 def test_only_postgresql_engines_are_taken() -> None:
@@ -233,7 +233,7 @@ def test_an_engine_that_has_one_connection_for_all_threads_is_refused_at_the_sta
     with pytest.raises(brooq.LifecycleError, match="StaticPool gives all threads the same connection"):
         queue.start()
 
-    assert our_threads() == set()
+    assert brooq_threads() == set()
 
 
 def test_the_workers_own_connections_are_made_like_the_engines(database_url: URL, make_queue: MakeQueue) -> None:
@@ -301,7 +301,7 @@ def test_inside_a_running_loop_async_handlers_run_in_it(engine: Engine, make_que
 
     asyncio.run(main())
     assert count_by_state(engine) == {"done": 1}
-    assert our_threads() == set()
+    assert brooq_threads() == set()
 
 
 def test_a_start_that_is_canceled_leaves_no_worker_behind(engine: Engine, make_queue: MakeQueue) -> None:
@@ -320,7 +320,7 @@ def test_a_start_that_is_canceled_leaves_no_worker_behind(engine: Engine, make_q
         go_on.set()
         with pytest.raises(asyncio.CancelledError):
             await starting
-        await asyncio.to_thread(eventually, lambda: not our_threads())
+        await asyncio.to_thread(eventually, lambda: not brooq_threads())
 
     event.listen(engine, "connect", delay)
     asyncio.run(main())
@@ -348,14 +348,14 @@ def test_a_queue_whose_loop_ended_claims_nothing_and_is_not_healthy(engine: Engi
 def test_an_async_engine_runs_plain_and_async_handlers(
     engine: Engine, async_engine_url: URL, make_queue: MakeQueue
 ) -> None:
-    add_jobs(engine, *(brooq.Job(topic) for topic in ("plain", "async") for _ in range(10)))
+    add_jobs(engine, *(brooq.Job(topic) for topic in ("sync", "async") for _ in range(10)))
     seen: list[str] = []
 
     async def main() -> None:
         async_engine = create_async_engine(async_engine_url)
         queue = make_queue(async_engine)
 
-        @queue.handler("plain")
+        @queue.handler("sync")
         def plain(claim: brooq.Claim) -> None:
             seen.append(claim.topic)
 

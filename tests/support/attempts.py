@@ -38,7 +38,7 @@ def run_one(
     register(harness, body, transactional=transactional)
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
-    found = harness.reaches(job_id, "done", "failed", "canceled", "dead")
-    assert sum(harness.labels("t").values()) == 1
+    found = harness.wait_for_state(job_id, "done", "failed", "canceled", "dead")
+    assert sum(harness.outcomes("t").values()) == 1
     assert (harness.notes() != []) == (transactional and found["state"] == "done")
     return found

@@ -16,7 +16,7 @@ import sqlalchemy_brooq as brooq
 from tests.support.queues import add_jobs
 from tests.support.waiting import eventually
 
-both = pytest.mark.parametrize("kind", ["plain", "async"])
+sync_and_async = pytest.mark.parametrize("kind", ["sync", "async"])
 
 
 def register(queue: brooq.Queue, topic: str, kind: str, body: Callable[[brooq.Claim], Any], **options: Any) -> None:
@@ -26,35 +26,35 @@ def register(queue: brooq.Queue, topic: str, kind: str, body: Callable[[brooq.Cl
         await asyncio.sleep(0)
         return body(claim)
 
-    queue.register(topic, body if kind == "plain" else coroutine, brooq.HandlerOptions(**options))
+    queue.register(topic, body if kind == "sync" else coroutine, brooq.HandlerOptions(**options))
 
 
-class Recorder:
+class BlockingHandler:
     """A handler that goes on until it is interrupted or let go, plain or async, and remembers what it saw."""
 
-    def __init__(self, *, heed: bool = True) -> None:
+    def __init__(self, *, interruptible: bool = True) -> None:
         self.started: list[brooq.Claim] = []
         self.causes: list[BaseException] = []
-        self.leave = threading.Event()
-        self.heed = heed
+        self.release = threading.Event()
+        self.interruptible = interruptible
         self.ended = threading.Semaphore(0)
 
-    def run(self, engine: Engine, queue: brooq.Queue, kind: str = "plain") -> UUID:
+    def run(self, engine: Engine, queue: brooq.Queue, kind: str = "sync") -> UUID:
         """Start *queue* with this handler, and return the id of a job once it is at work on it."""
         (job_id,) = add_jobs(engine, brooq.Job("t"))
-        queue.register("t", self.of(kind))
+        queue.register("t", self.for_kind(kind))
         queue.start()
         eventually(lambda: self.started)
         return job_id
 
-    def of(self, kind: str) -> Callable[[brooq.Claim], Any]:
-        return self.plain if kind == "plain" else self.coroutine
+    def for_kind(self, kind: str) -> Callable[[brooq.Claim], Any]:
+        return self.run_sync if kind == "sync" else self.run_async
 
-    def plain(self, claim: brooq.Claim) -> None:
+    def run_sync(self, claim: brooq.Claim) -> None:
         self.started.append(claim)
         try:
-            while not self.leave.is_set():
-                if self.heed:
+            while not self.release.is_set():
+                if self.interruptible:
                     claim.wait(0.01)
                 else:
                     time.sleep(0.01)
@@ -64,10 +64,10 @@ class Recorder:
         finally:
             self.ended.release()
 
-    async def coroutine(self, claim: brooq.Claim) -> None:
+    async def run_async(self, claim: brooq.Claim) -> None:
         self.started.append(claim)
         try:
-            while not self.leave.is_set():
+            while not self.release.is_set():
                 await asyncio.sleep(0.01)
         except asyncio.CancelledError:
             assert claim.cause is not None

@@ -67,12 +67,12 @@ class QueueHarness:
         self.engine = engine
         self.registry = CollectorRegistry()
         self._loop = LoopThread() if kind == "async" else None
-        self.own: Engine | AsyncEngine
+        self.queue_engine: Engine | AsyncEngine
         if self._loop:
-            self.own = create_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
+            self.queue_engine = create_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
         else:
-            self.own = create_engine(url, **options)
-        self.queue = brooq.Queue(self.own, fast_config(**settings), registry=self.registry, **queue_options)
+            self.queue_engine = create_engine(url, **options)
+        self.queue = brooq.Queue(self.queue_engine, fast_config(**settings), registry=self.registry, **queue_options)
 
     @property
     def loop_thread(self) -> threading.Thread | None:
@@ -82,13 +82,13 @@ class QueueHarness:
     @property
     def sync_engine(self) -> Engine:
         """The engine that events are listened for on."""
-        return self.own.sync_engine if isinstance(self.own, AsyncEngine) else self.own
+        return self.queue_engine.sync_engine if isinstance(self.queue_engine, AsyncEngine) else self.queue_engine
 
     @property
     def async_engine(self) -> AsyncEngine:
         """The engine, where it is an async one."""
-        assert isinstance(self.own, AsyncEngine)
-        return self.own
+        assert isinstance(self.queue_engine, AsyncEngine)
+        return self.queue_engine
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run *work* in the consumer's loop, and return its answer."""
@@ -144,13 +144,13 @@ class QueueHarness:
 
     def close(self) -> None:
         """Close the queue and its engine."""
-        if self._loop and isinstance(self.own, AsyncEngine):
+        if self._loop and isinstance(self.queue_engine, AsyncEngine):
             self._loop.run(self.queue.aclose())
-            self._loop.run(self.own.dispose())
+            self._loop.run(self.queue_engine.dispose())
             self._loop.close()
-        elif isinstance(self.own, Engine):
+        elif isinstance(self.queue_engine, Engine):
             self.queue.close()
-            self.own.dispose()
+            self.queue_engine.dispose()
 
     # -- looking at it from outside
 
@@ -160,7 +160,7 @@ class QueueHarness:
             session.add_all(jobs)
         return [job.id for job in jobs]
 
-    def reaches(self, job_id: UUID, *states: str) -> dict[str, Any]:
+    def wait_for_state(self, job_id: UUID, *states: str) -> dict[str, Any]:
         """Wait until a job is in one of *states*, and return its row."""
         eventually(lambda: job_row(self.engine, job_id)["state"] in states, message=f"{job_row(self.engine, job_id)}")
         return dict(job_row(self.engine, job_id))
@@ -180,7 +180,7 @@ class QueueHarness:
         health = self.queue.health()
         return health is not None and health.leases == 0
 
-    def labels(self, topic: str) -> dict[str, int]:
+    def outcomes(self, topic: str) -> dict[str, int]:
         """Return how many attempts of *topic* ended with which label, once all have ended."""
         eventually(self.settled)
         (family,) = self.registry.restricted_registry(["brooq_settle_total"]).collect()
@@ -200,14 +200,14 @@ class QueueHarness:
 MakeHarness = Callable[..., QueueHarness]
 
 only_async = pytest.mark.parametrize("make_harness", ["async"], indirect=True)
-only_sync = pytest.mark.parametrize("make_harness", ["plain"], indirect=True)
+only_sync = pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
 LEVELS = [None, "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"]
 """What a consumer's engine may isolate."""
 IDLE = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in tr%'"
 """How many transactions are open that nothing happens in."""
 
 
-@pytest.fixture(params=["plain", "async"])
+@pytest.fixture(params=["sync", "async"])
 def make_harness(request: pytest.FixtureRequest, engine: Engine, database_url: URL) -> Iterator[MakeHarness]:
     """A function that builds a queue of a kind on the test's database, which has the consumer's table ``note``."""
     with engine.begin() as connection:

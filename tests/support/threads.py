@@ -7,11 +7,11 @@ import threading
 import pytest
 
 
-def our_threads() -> set[str]:
+def brooq_threads() -> set[str]:
     return {thread.name for thread in threading.enumerate() if thread.name.startswith("brooq")}
 
 
-def no_thread_called(patch: pytest.MonkeyPatch, *names: str) -> None:
+def fail_thread_start(patch: pytest.MonkeyPatch, *names: str) -> None:
     """Let the threads of these names not start, as where the system has no more of them."""
     begin = threading.Thread.start
 

@@ -193,7 +193,7 @@ class Waiting:
             harness.queue.register(f"plain.{n}", self._plain(reaction))
             harness.queue.register(f"async.{n}", self._async(reaction))
         harness.queue.register("raise", self._plain(obey), brooq.HandlerOptions(interrupt="raise"))
-        handler = self._transactional if harness.kind == "plain" else self._atransactional
+        handler = self._transactional if harness.kind == "sync" else self._atransactional
         harness.queue.register("transactional", handler, brooq.HandlerOptions(transactional=True))
         self.topics = sorted(harness.queue.topics)
 

@@ -117,7 +117,7 @@ class Race:
                 self._answer(claim)
             barrier.wait(WAIT_TIMEOUT)
             if lead == 1:
-                self._side.reaches(claim.id, "done", "failed", "canceled")
+                self._side.wait_for_state(claim.id, "done", "failed", "canceled")
             if lead != 0:
                 self._answer(claim)
 
@@ -148,7 +148,7 @@ def test_a_cancel_and_an_outcome_agree_every_time(
         harness.start()
         eventually(lambda: len(race.answers) == JOBS)
 
-    labels = harness.labels("t")
+    labels = harness.outcomes("t")
     states = {job.id: job.state for job in harness.jobs("t")}
     wrong = {job_id for job_id, state in states.items() if not agree(race.answers[job_id], state)}
     assert (len(states), wrong) == (JOBS, set())
@@ -186,13 +186,13 @@ def test_a_job_that_was_canceled_between_its_claim_and_its_handler_leaves_nothin
     (waiting,) = harness.add(brooq.Job("t"))
     harness.start()
     assert running.wait(WAIT_TIMEOUT)
-    harness.reaches(waiting, "processing")
+    harness.wait_for_state(waiting, "processing")
 
     assert cancel(harness.engine, waiting)
     go_on.set()
 
-    assert harness.labels("t") == {"lost": 1}
-    assert (harness.notes(), harness.reaches(waiting, "canceled")["attempts"]) == ([1], 1)
+    assert harness.outcomes("t") == {"lost": 1}
+    assert (harness.notes(), harness.wait_for_state(waiting, "canceled")["attempts"]) == ([1], 1)
 
 
 def test_each_attempt_is_counted_once_whatever_became_of_it(make_harness: MakeHarness) -> None:
@@ -220,6 +220,6 @@ def test_each_attempt_is_counted_once_whatever_became_of_it(make_harness: MakeHa
     harness.start()
 
     eventually(lambda: all(job.state in TERMINAL for job in harness.jobs("t")))
-    assert harness.labels("t") == {"done": 3, "failed": 3, "dead": 1, "canceled": 1, "preserved": 1}
+    assert harness.outcomes("t") == {"done": 3, "failed": 3, "dead": 1, "canceled": 1, "preserved": 1}
     assert harness.notes() == [0, 1, 4]
     assert len(harness.jobs("follow-up")) == 3

@@ -147,7 +147,7 @@ def test_one_object_that_is_chained_again_and_again_is_one_job(
     ids = harness.add(brooq.Job("t"), brooq.Job("t"))
     harness.start()
 
-    assert [harness.reaches(job_id, "done", "failed")["state"] for job_id in ids] == ["done", "done"]
+    assert [harness.wait_for_state(job_id, "done", "failed")["state"] for job_id in ids] == ["done", "done"]
     assert [job.meta["chained_by"] for job in harness.jobs("next")] == [str(ids[0])]
 
 
@@ -195,11 +195,11 @@ def test_a_chained_key_that_a_stranger_is_about_to_write_is_waited_for_in_short_
         eventually(lambda: starts.update(harness.column(WAIT_STARTS)) or len(starts) >= 3)  # type: ignore[func-returns-value]
         assert job_row(harness.engine, job_id)["state"] == "processing"
         session.commit() if committed else session.rollback()
-        harness.reaches(job_id, "done")
+        harness.wait_for_state(job_id, "done")
 
     assert [job.payload for job in harness.jobs("next")] == ["theirs" if committed else "ours"]
     assert 0.1 < longest() < 1.0
-    assert harness.labels("t") == {"done": 1}
+    assert harness.outcomes("t") == {"done": 1}
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
 
 
@@ -224,8 +224,8 @@ def test_a_job_that_is_canceled_while_it_runs_chains_nothing_and_calls_nothing_b
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "canceled")
-    assert harness.labels("t") == {"lost": 1}
+    harness.wait_for_state(job_id, "canceled")
+    assert harness.outcomes("t") == {"lost": 1}
     assert (harness.jobs("next"), harness.notes()) == ([], [])
 
 
@@ -272,7 +272,7 @@ def test_a_result_is_kept_beside_a_chain(make_harness: MakeHarness) -> None:
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    assert harness.reaches(job_id, "done")["result"] == "kept"
+    assert harness.wait_for_state(job_id, "done")["result"] == "kept"
 
 
 @both_kinds_of_handler
@@ -292,7 +292,7 @@ def test_a_result_that_only_the_server_refuses_is_left_out(
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    found = harness.reaches(job_id, "done", "dead")
-    assert (found["state"], found["result"], harness.labels("t")) == ("done", None, {"done": 1})
+    found = harness.wait_for_state(job_id, "done", "dead")
+    assert (found["state"], found["result"], harness.outcomes("t")) == ("done", None, {"done": 1})
     assert len(harness.jobs("next")) == 1
     assert [record for record in caplog.records if record.levelno == logging.ERROR and "result" in record.message]

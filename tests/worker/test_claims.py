@@ -11,7 +11,7 @@ from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
 from tests.support.databases import IN_CURRENT_DATABASE
-from tests.support.handlers import both, register
+from tests.support.handlers import register, sync_and_async
 from tests.support.programs import program
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements
@@ -97,7 +97,7 @@ def test_two_worker_processes_run_each_job_once_whatever_the_engine_isolates(
 
 
 @pytest.mark.parametrize("prefetch", [0, 20])
-@both
+@sync_and_async
 def test_jobs_of_one_transaction_run_in_the_order_in_which_they_were_built(
     engine: Engine, make_queue: MakeQueue, kind: str, prefetch: int
 ) -> None:

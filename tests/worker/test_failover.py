@@ -27,7 +27,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
-from tests.support.handlers import both
+from tests.support.handlers import sync_and_async
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import create_probe_table
 from tests.support.sync_async import QueueHarness
@@ -121,7 +121,7 @@ class Load:
     def __init__(self, url: URL, kind: str) -> None:
         self._url = url
         self._halt = threading.Event()
-        self._thread = threading.Thread(target=self._run if kind == "plain" else self._run_async)
+        self._thread = threading.Thread(target=self._run if kind == "sync" else self._run_async)
         self.committed = 0
         """Transactions that the server has confirmed."""
         self.refused = 0
@@ -217,7 +217,7 @@ def count(engine: Engine, query: str) -> int:
     return -1
 
 
-@both
+@sync_and_async
 def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine: Engine, kind: str) -> None:
     pair.synchronize()
     with Working(kind, engine, pair.url) as harness, Load(pair.url, kind) as load:
@@ -241,7 +241,7 @@ def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine:
     assert count(engine, "SELECT sum(requeues) FROM job") == 0
 
 
-@both
+@sync_and_async
 def test_what_the_standby_had_is_there_after_a_failover(pair: Pair, engine: Engine, kind: str) -> None:
     """The claim of a running job as well: its outcome is written by the worker that made it, to the new primary."""
     with Working(kind, engine, pair.url) as harness:
@@ -261,7 +261,7 @@ def test_what_the_standby_had_is_there_after_a_failover(pair: Pair, engine: Engi
         assert count(engine, "SELECT sum(requeues) FROM job") == 0
 
 
-@both
+@sync_and_async
 def test_a_standby_that_takes_no_writes_is_an_outage(
     pair: Pair, engine: Engine, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -289,9 +289,9 @@ def test_a_standby_that_takes_no_writes_is_an_outage(
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the children of a process")
 def test_a_primary_that_falls_silent_is_left_behind(pair: Pair, engine: Engine) -> None:
     """As when its machine is cut off: nothing is refused, nothing breaks, and no answer comes."""
-    with Working("plain", engine, pair.url, lease="3s", poll_interval="10m") as harness:
+    with Working("sync", engine, pair.url, lease="3s", poll_interval="10m") as harness:
         (first,) = harness.add(brooq.Job("outside"))
-        harness.reaches(first, "done")
+        harness.wait_for_state(first, "done")
         pair.catch_up()
         with silent(pair.primary), disposing(create_engine(pair.standby.url())) as later:
             pair.promote()

@@ -24,7 +24,7 @@ from sqlalchemy_brooq import claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry import metrics
 from sqlalchemy_brooq.worker import attempt
-from tests.support.handlers import both
+from tests.support.handlers import sync_and_async
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -253,7 +253,7 @@ def leave(number: int) -> None:
         raise ValueError("the child fails")
 
 
-@both
+@sync_and_async
 @pytest.mark.parametrize("transactional", [False, True])
 def test_a_child_that_leaves_its_handler_ends_there(
     engine: Engine, make_queue: MakeQueue, kind: str, transactional: bool, capfd: pytest.CaptureFixture[str]
@@ -277,7 +277,7 @@ def test_a_child_that_leaves_its_handler_ends_there(
     async def coroutine(claim: brooq.Claim, *_: object) -> None:
         body(claim)
 
-    queue.register("t", body if kind == "plain" else coroutine, brooq.HandlerOptions(transactional=transactional))
+    queue.register("t", body if kind == "sync" else coroutine, brooq.HandlerOptions(transactional=transactional))
     add_jobs(engine, *(brooq.Job("t", number) for number in range(4)))
     with queue:
         eventually(all_settled(engine))

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
-from tests.support.handlers import Recorder, both
+from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -24,9 +24,9 @@ CANCEL = (
 )
 
 
-@both
+@sync_and_async
 def test_a_long_handler_keeps_its_lease(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE)
     job_id = recorder.run(engine, queue, kind)
 
@@ -38,7 +38,7 @@ def test_a_long_handler_keeps_its_lease(engine: Engine, make_queue: MakeQueue, k
             > first.until + (first.until - job_row(engine, job_id)["claimed_at"])
         )
     )
-    recorder.leave.set()
+    recorder.release.set()
     eventually(all_settled(engine))
 
     found = job_row(engine, job_id)
@@ -46,11 +46,11 @@ def test_a_long_handler_keeps_its_lease(engine: Engine, make_queue: MakeQueue, k
     assert recorder.causes == []
 
 
-@both
+@sync_and_async
 def test_a_handler_hears_that_its_job_was_canceled_from_outside(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE, workers=1)
     job_id = recorder.run(engine, queue, kind)
 
@@ -61,13 +61,13 @@ def test_a_handler_hears_that_its_job_was_canceled_from_outside(
     assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
     assert [type(cause) for cause in recorder.causes] == [brooq.LeaseLost]
     (other,) = add_jobs(engine, brooq.Job("t"))
-    recorder.leave.set()
+    recorder.release.set()
     eventually(lambda: job_row(engine, other)["state"] == "done")  # the slot is free
     assert dict(job_row(engine, job_id)) == canceled
 
 
 def test_a_cancel_in_this_process_is_heard_long_before_the_heartbeat(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, lease="10m", wakeup="poll")
     job_id = recorder.run(engine, queue)
 
@@ -79,7 +79,7 @@ def test_a_cancel_in_this_process_is_heard_long_before_the_heartbeat(engine: Eng
 
 
 def test_a_cancel_in_another_process_is_heard_long_before_the_heartbeat(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, lease="10m")
     job_id = recorder.run(engine, queue)
 
@@ -96,7 +96,7 @@ def test_a_cancel_in_another_process_is_heard_long_before_the_heartbeat(engine: 
 
 
 def test_a_cancel_with_plain_sql_is_noticed_by_the_heartbeat(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE, wakeup="poll")
     job_id = recorder.run(engine, queue)
 
@@ -155,13 +155,13 @@ def test_a_row_that_a_consumer_holds_delays_nobody_else(engine: Engine, make_que
 
 
 def test_an_outcome_whose_row_is_held_is_written_once_the_holder_lets_go(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine)
     job_id = recorder.run(engine, queue)
 
     with engine.begin() as connection:
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": job_id})
-        recorder.leave.set()
+        recorder.release.set()
         assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
         await_statements(queue.worker_engine(), "outcome_id")  # the pump's tries
         assert job_row(engine, job_id)["state"] == "processing"
@@ -173,7 +173,7 @@ def test_an_outcome_whose_row_is_held_is_written_once_the_holder_lets_go(engine:
 def test_a_heartbeat_that_fails_for_a_whole_lease_ends_in_a_lost_lease_and_nothing_written(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, lease="600ms", reaper_period="1h")
     job_id = recorder.run(engine, queue)
 
@@ -222,7 +222,7 @@ def test_an_execution_that_outlived_its_lease_can_not_touch_the_next_one(engine:
 
 @pytest.mark.slow
 def test_a_graceful_drain_keeps_renewing(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine, lease=SHORT_LEASE)
     other = make_queue(engine)  # its reaper would take the job if its lease ran out
     other.register("other", lambda claim: None)
@@ -233,7 +233,7 @@ def test_a_graceful_drain_keeps_renewing(engine: Engine, make_queue: MakeQueue) 
     first = job_row(engine, job_id)["locked_until"]
 
     eventually(lambda: job_row(engine, job_id)["locked_until"] - first > SHORT_LEASE)
-    recorder.leave.set()
+    recorder.release.set()
     stopping.join(WAIT_TIMEOUT)
 
     found = job_row(engine, job_id)

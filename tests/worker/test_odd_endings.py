@@ -13,7 +13,7 @@ from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker import planner
-from tests.support.handlers import both, register
+from tests.support.handlers import register, sync_and_async
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -42,7 +42,7 @@ def test_a_row_that_plain_sql_made_odd_stops_nobody(engine: Engine, make_queue: 
     assert count_by_state(engine) == {"done": 6}
 
 
-@both
+@sync_and_async
 def test_surroundings_that_swallow_are_a_failure_that_says_so(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1, options={"around": lambda: contextlib.suppress(ValueError)})

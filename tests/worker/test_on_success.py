@@ -52,11 +52,11 @@ def test_callbacks_run_in_order_in_the_transaction_that_writes_done(
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    assert harness.reaches(job_id, "done", "failed")["state"] == "done"
+    assert harness.wait_for_state(job_id, "done", "failed")["state"] == "done"
     assert called == ["first", "second", "third"]
     assert harness.notes() == ([1, 11] if transactional else [11])
     assert {job.payload for job in harness.jobs("next")} == {"chained", "from a callback", "added"}
-    assert harness.labels("t") == {"done": 1}
+    assert harness.outcomes("t") == {"done": 1}
 
 
 @only_async
@@ -169,7 +169,7 @@ def test_with_an_async_engine_an_async_handlers_callback_gets_an_async_session_i
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert (seen, harness.notes()) == ([(AsyncSession, True)], [1])
 
 
@@ -190,11 +190,11 @@ def test_with_an_async_engine_a_plain_handlers_callback_gets_a_session_on_a_thre
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
 
-@pytest.mark.parametrize("make_harness", ["plain"], indirect=True)
+@pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
 def test_with_a_plain_engine_an_async_handlers_callback_gets_a_session_on_a_thread_and_may_block(
     make_harness: MakeHarness,
 ) -> None:
@@ -227,8 +227,8 @@ def test_with_a_plain_engine_an_async_handlers_callback_gets_a_session_on_a_thre
     assert blocked.wait(WAIT_TIMEOUT)
     (other_id,) = harness.add(brooq.Job("other"))
 
-    harness.reaches(other_id, "done")
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(other_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert others_ran.is_set()
     assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
@@ -247,7 +247,7 @@ def test_a_callback_of_the_wrong_kind_fails_the_attempt_with_a_word_about_it(
 
     found = run_one(
         harness,
-        lambda claim: claim.on_success(coroutine if harness.kind == "plain" else function),
+        lambda claim: claim.on_success(coroutine if harness.kind == "sync" else function),
         transactional=transactional,
     )
 
@@ -274,7 +274,7 @@ def test_the_surroundings_of_a_handler_are_those_of_its_callbacks(make_harness: 
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert seen == [True]
 
 
@@ -291,6 +291,6 @@ def test_surroundings_that_fail_after_the_commit_are_told_of_and_change_nothing(
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     eventually(lambda: "while leaving" in caplog.text)
-    assert harness.labels("t") == {"done": 1}
+    assert harness.outcomes("t") == {"done": 1}

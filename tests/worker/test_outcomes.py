@@ -16,7 +16,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.exc import IntegrityError
 
 import sqlalchemy_brooq as brooq
-from tests.support.handlers import both, register
+from tests.support.handlers import register, sync_and_async
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -69,7 +69,7 @@ def raising(error: BaseException) -> Any:
     return handle
 
 
-@both
+@sync_and_async
 def test_a_return_is_done(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     found = run_one(engine, make_queue, kind, lambda claim: "ignored")
 
@@ -78,7 +78,7 @@ def test_a_return_is_done(engine: Engine, make_queue: MakeQueue, kind: str) -> N
     assert found["updated_at"] >= found["claimed_at"] >= found["created_at"]
 
 
-@both
+@sync_and_async
 def test_a_failure_is_tried_again_until_the_attempts_are_used_up(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
@@ -87,7 +87,7 @@ def test_a_failure_is_tried_again_until_the_attempts_are_used_up(
     assert (found["state"], found["attempts"], found["last_error"]) == ("dead", 3, "ValueError: no luck")
 
 
-@both
+@sync_and_async
 def test_retry_later_waits_as_long_as_it_says_up_to_the_limit(
     engine: Engine, make_queue: MakeQueue, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -100,7 +100,7 @@ def test_retry_later_waits_as_long_as_it_says_up_to_the_limit(
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-@both
+@sync_and_async
 def test_a_preserved_attempt_is_given_back_and_never_kills(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     calls: list[int] = []
 
@@ -115,14 +115,14 @@ def test_a_preserved_attempt_is_given_back_and_never_kills(engine: Engine, make_
     assert (found["state"], found["attempts"]) == ("done", 1)
 
 
-@both
+@sync_and_async
 def test_a_handler_can_call_its_job_off(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     found = run_one(engine, make_queue, kind, raising(brooq.CancelJob("no longer wanted")))
 
     assert (found["state"], found["attempts"]) == ("canceled", 1)
 
 
-@both
+@sync_and_async
 def test_a_signal_is_found_behind_another_exception(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     def handle(claim: brooq.Claim) -> None:
         try:
@@ -133,7 +133,7 @@ def test_a_signal_is_found_behind_another_exception(engine: Engine, make_queue: 
     assert run_one(engine, make_queue, kind, handle)["state"] == "canceled"
 
 
-@both
+@sync_and_async
 @pytest.mark.parametrize(
     "error",
     [
@@ -191,10 +191,10 @@ class Impatient(brooq.RetryLater):
 class Stuck(Exception):
     def __init__(self) -> None:
         super().__init__()
-        self.leave = threading.Event()
+        self.release = threading.Event()
 
     def __str__(self) -> str:
-        self.leave.wait(WAIT_TIMEOUT)
+        self.release.wait(WAIT_TIMEOUT)
         return "at last"
 
 
@@ -207,7 +207,7 @@ def endless() -> BaseException:
     return error
 
 
-@both
+@sync_and_async
 @pytest.mark.parametrize(
     ("error", "text"),
     [(Leaving(), "Leaving: (its __str__ raised SystemExit)"), (endless(), "ValueError: later")],
@@ -221,7 +221,7 @@ def test_an_error_that_can_not_be_read_is_recorded_all_the_same(
     assert (found["state"], found["last_error"]) == ("dead", text)
 
 
-@both
+@sync_and_async
 @pytest.mark.parametrize("error", [Secretive, Impatient])
 def test_an_error_whose_attributes_raise_is_a_failure_like_any_other_and_frees_its_slot(
     engine: Engine, make_queue: MakeQueue, kind: str, error: type[Exception], caplog: pytest.LogCaptureFixture
@@ -236,7 +236,7 @@ def test_an_error_whose_attributes_raise_is_a_failure_like_any_other_and_frees_i
     assert "raise error" in caplog.text  # the traceback
 
 
-@both
+@sync_and_async
 def test_the_traceback_of_a_failure_is_logged_under_python_s_own_heading(
     engine: Engine, make_queue: MakeQueue, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -274,7 +274,7 @@ def test_an_error_whose_text_takes_forever_is_ended_by_the_ceiling(engine: Engin
     queue.start()
 
     eventually(all_settled(engine))
-    error.leave.set()
+    error.release.set()
 
     found = job_row(engine, job_id)
     assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "MaxExecutionExceeded")
@@ -283,7 +283,7 @@ def test_an_error_whose_text_takes_forever_is_ended_by_the_ceiling(engine: Engin
 def test_a_result_that_is_huge_is_left_out_and_holds_nobody_up(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    found = run_one(engine, make_queue, "plain", lambda claim: "x" * 2**24, options={"keep_result": True})
+    found = run_one(engine, make_queue, "sync", lambda claim: "x" * 2**24, options={"keep_result": True})
 
     assert (found["state"], found["result"]) == ("done", None)
     assert "at most 8388608 characters" in caplog.text
@@ -300,7 +300,7 @@ def test_a_database_error_shows_the_servers_message_and_no_values(
             for _ in range(2):
                 connection.execute(text("INSERT INTO card VALUES (:card)"), {"card": "4111" * 4})
 
-    found = run_one(engine, make_queue, "plain", handle)
+    found = run_one(engine, make_queue, "sync", handle)
 
     assert found["last_error"].startswith(IntegrityError.__name__)
     assert "duplicate key value violates unique constraint" in found["last_error"]
@@ -308,14 +308,14 @@ def test_a_database_error_shows_the_servers_message_and_no_values(
     assert "card_pkey" in caplog.text  # the traceback is there
 
 
-@both
+@sync_and_async
 def test_a_result_is_kept_where_the_handler_opted_in(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     found = run_one(engine, make_queue, kind, lambda claim: {"sum": [1, None]}, options={"keep_result": True})
 
     assert found["result"] == {"sum": [1, None]}
 
 
-@both
+@sync_and_async
 @pytest.mark.parametrize(
     "result", [object(), float("nan"), "\x00", {1, 2}, b"bytes"], ids=lambda value: type(value).__name__
 )
@@ -334,7 +334,7 @@ def test_a_coroutine_that_a_plain_handler_returns_is_a_failure_not_a_success(
 ) -> None:
     async def forgotten() -> None: ...
 
-    found = run_one(engine, make_queue, "plain", lambda claim: forgotten())
+    found = run_one(engine, make_queue, "sync", lambda claim: forgotten())
 
     assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "TypeError")
 
@@ -437,7 +437,7 @@ def test_requeues_bring_a_job_no_closer_to_death(engine: Engine, make_queue: Mak
     assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 9, 7)
 
 
-@both
+@sync_and_async
 def test_each_job_has_a_context_of_its_own_made_from_the_hosts(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:

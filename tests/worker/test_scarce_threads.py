@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.executor import DaemonThreadPool
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.threads import no_thread_called, our_threads
+from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
@@ -25,7 +25,7 @@ def test_work_that_gets_no_thread_waits_for_one_that_there_is(
         ran.release()
 
     threads.submit(work)
-    no_thread_called(monkeypatch, "brooq-test-1")
+    fail_thread_start(monkeypatch, "brooq-test-1")
 
     threads.submit(ran.release)
     threads.submit(ran.release)
@@ -36,13 +36,13 @@ def test_work_that_gets_no_thread_waits_for_one_that_there_is(
         assert ran.acquire(timeout=WAIT_TIMEOUT)
     assert caplog.text.count("threads are limited to 1") == 1
     threads.close(10)
-    assert "brooq-test-0" not in our_threads()
+    assert "brooq-test-0" not in brooq_threads()
 
 
 def test_threads_are_tried_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
     threads = DaemonThreadPool("test")
     with monkeypatch.context() as patch:
-        no_thread_called(patch, "brooq-test-0")
+        fail_thread_start(patch, "brooq-test-0")
         with pytest.raises(RuntimeError, match="new thread"):
             threads.submit(lambda: None)
     both = threading.Barrier(3)
@@ -52,7 +52,7 @@ def test_threads_are_tried_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
 
     both.wait(WAIT_TIMEOUT)
     threads.close(10)
-    assert "brooq-test-0" not in our_threads()
+    assert "brooq-test-0" not in brooq_threads()
 
 
 def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(
@@ -68,7 +68,7 @@ def test_jobs_for_which_there_is_no_thread_are_given_back_and_run_later(
         pass
 
     with pytest.MonkeyPatch.context() as patch:
-        no_thread_called(patch, "brooq-handler-0")
+        fail_thread_start(patch, "brooq-handler-0")
         queue.start()
         eventually(lambda: caplog.text.count("can't start new thread") >= 2)
         eventually(lambda: job_row(engine, other[0])["state"] == "done")
@@ -89,7 +89,7 @@ def test_a_worker_that_gets_no_thread_for_its_listener_runs_no_job(
     ran: list[brooq.Claim] = []
     queue = make_queue(engine)
     queue.register("t", ran.append)
-    no_thread_called(monkeypatch, "brooq-listener")
+    fail_thread_start(monkeypatch, "brooq-listener")
 
     for _ in range(5):
         with pytest.raises(RuntimeError, match="new thread"):

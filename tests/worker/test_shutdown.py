@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
 import sqlalchemy_brooq as brooq
-from tests.support.handlers import Recorder, both
+from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.programs import await_line, program
 from tests.support.proxies import muted
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
@@ -20,15 +20,15 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 pytestmark = pytest.mark.usefixtures("engine_kind")
 
 
-@both
+@sync_and_async
 def test_an_interrupted_handler_that_obeys_is_given_back_as_if_nothing_had_been(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     before = job_row(engine, job_id)
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, shutdown_grace="50ms")
-    queue.register("t", recorder.of(kind))
+    queue.register("t", recorder.for_kind(kind))
     queue.start()
     eventually(lambda: recorder.started)
 
@@ -64,7 +64,7 @@ def test_an_interrupted_handler_that_returns_has_succeeded(engine: Engine, make_
 def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine, shutdown_grace="50ms", lease="2s")
     job_id = recorder.run(engine, queue)
 
@@ -80,7 +80,7 @@ def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
     other.start()
     eventually(all_settled(engine))  # its lease ran out by itself
     assert job_row(engine, job_id)["requeues"] == 1
-    recorder.leave.set()
+    recorder.release.set()
     assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
     assert job_row(engine, job_id)["attempts"] == 2
     eventually(lambda: queue.metrics.registry.get_sample_value("brooq_worker_busy", {"topic": "t"}) == 0)
@@ -90,7 +90,7 @@ def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
 def test_handlers_are_told_of_the_shutdown_in_time_although_the_server_is_silent(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
-    recorder = Recorder()
+    recorder = BlockingHandler()
     with muted(engine.url) as (url, silent):
         queue = make_queue(create_engine(url, poolclass=NullPool), lease="2m", shutdown_grace="100ms")
         recorder.run(engine, queue)
@@ -110,7 +110,7 @@ def test_ctrl_c_while_a_queue_stops_ends_the_grace_period_and_leaves_no_thread(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
     before = set(threading.enumerate())
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, shutdown_grace="60s")
     job_id = recorder.run(engine, queue)
 
@@ -136,7 +136,7 @@ def test_a_worker_that_drains_can_still_be_asked_how_it_is(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine)
     recorder.run(engine, queue)
     stopping = threading.Thread(target=queue.stop)
@@ -144,7 +144,7 @@ def test_a_worker_that_drains_can_still_be_asked_how_it_is(
     eventually(lambda: "is stopping; 1 running handler" in caplog.text)
 
     health = queue.health()
-    recorder.leave.set()
+    recorder.release.set()
     stopping.join(WAIT_TIMEOUT)
 
     assert health is not None
@@ -153,7 +153,7 @@ def test_a_worker_that_drains_can_still_be_asked_how_it_is(
 
 
 def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine)
     recorder.run(engine, queue)
     threads = [threading.Thread(target=queue.stop) for _ in range(2)]
@@ -163,7 +163,7 @@ def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queu
     for thread in threads:
         thread.join(0.2)  # one that didn't wait would long be over
     assert all(thread.is_alive() for thread in threads)
-    recorder.leave.set()
+    recorder.release.set()
     for thread in threads:
         thread.join(WAIT_TIMEOUT)
 
@@ -173,11 +173,11 @@ def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queu
 
 def test_in_the_consumers_loop_jobs_are_given_back_too(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
-    recorder = Recorder()
+    recorder = BlockingHandler()
 
     async def main() -> None:
         queue = make_queue(engine, shutdown_grace="50ms")
-        queue.register("t", recorder.coroutine)
+        queue.register("t", recorder.run_async)
         async with queue:
             while len(recorder.started) < 3:
                 await asyncio.sleep(0.01)
@@ -192,8 +192,8 @@ def test_in_the_consumers_loop_jobs_are_given_back_too(engine: Engine, make_queu
 def test_when_a_program_fails_and_its_loop_ends_the_job_is_given_back(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
-    recorder = Recorder()
-    queue.register("t", recorder.coroutine)
+    recorder = BlockingHandler()
+    queue.register("t", recorder.run_async)
 
     async def main() -> None:
         await queue.astart()
@@ -255,7 +255,7 @@ IGNORING = """
 @pytest.mark.parametrize(
     ("prefix", "sleep"),
     [("", "time.sleep(0.01)"), ("async ", "await __import__('asyncio').sleep(0.01)"), ("async ", "time.sleep(1000)")],
-    ids=["plain", "async", "blocked loop"],
+    ids=["sync", "async", "blocked loop"],
 )
 def test_a_handler_that_ignores_everything_does_not_keep_the_process_alive(
     engine: Engine, database_url: URL, prefix: str, sleep: str

@@ -13,21 +13,21 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from tests.support.handlers import Recorder, both
+from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.usefixtures("engine_kind")
 
 
-@both
+@sync_and_async
 def test_an_attempt_that_runs_too_long_is_interrupted_and_fails(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
-    recorder = Recorder()
+    recorder = BlockingHandler()
     queue = make_queue(engine, attempt_timeout="200ms", max_attempts=1)
-    queue.register("t", recorder.of(kind))
+    queue.register("t", recorder.for_kind(kind))
 
     queue.start()
 
@@ -38,7 +38,7 @@ def test_an_attempt_that_runs_too_long_is_interrupted_and_fails(
     assert [type(cause) for cause in recorder.causes] == [brooq.AttemptTimeout]
 
 
-@both
+@sync_and_async
 def test_a_handlers_own_timeout_error_is_its_own(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
@@ -50,7 +50,7 @@ def test_a_handlers_own_timeout_error_is_its_own(engine: Engine, make_queue: Mak
         async with asyncio.timeout(0.05):
             await asyncio.sleep(10)
 
-    queue.register("t", plain if kind == "plain" else coroutine)
+    queue.register("t", plain if kind == "sync" else coroutine)
     queue.start()
 
     eventually(all_settled(engine))
@@ -138,9 +138,9 @@ def test_a_deaf_handler_that_returns_late_is_done_and_was_told_and_counted_as_hu
 ) -> None:
     registry = CollectorRegistry()
     deaf, other = add_jobs(engine, brooq.Job("deaf"), brooq.Job("other"))
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine, registry=registry, workers=2, watchdog_grace="200ms", lease=SHORT_LEASE)
-    queue.register("deaf", recorder.plain, brooq.HandlerOptions(attempt_timeout="100ms"))
+    queue.register("deaf", recorder.run_sync, brooq.HandlerOptions(attempt_timeout="100ms"))
     queue.register("other", lambda claim: None)
     queue.start()
     eventually(lambda: job_row(engine, other)["state"] == "done")
@@ -151,7 +151,7 @@ def test_a_deaf_handler_that_returns_late_is_done_and_was_told_and_counted_as_hu
     assert (health.healthy, health.busy, health.hung) == (True, 1, 1)
     first = job_row(engine, deaf)["locked_until"]
     eventually(lambda: job_row(engine, deaf)["locked_until"] - first > SHORT_LEASE)
-    recorder.leave.set()
+    recorder.release.set()
     eventually(all_settled(engine))
 
     found = job_row(engine, deaf)
@@ -160,7 +160,7 @@ def test_a_deaf_handler_that_returns_late_is_done_and_was_told_and_counted_as_hu
     assert told == ["AttemptTimedOut", "HandlerHung"]
 
 
-@both
+@sync_and_async
 def test_the_ceiling_is_written_while_a_deaf_handler_goes_on(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     ends: list[int] = []
@@ -181,7 +181,7 @@ def test_the_ceiling_is_written_while_a_deaf_handler_goes_on(engine: Engine, mak
             ends.append(claim.attempt)
 
     queue = make_queue(engine, workers=2, attempt_timeout="100ms", max_execution_timeout="300ms")
-    queue.register("t", plain if kind == "plain" else coroutine)
+    queue.register("t", plain if kind == "sync" else coroutine)
     queue.start()
 
     found = eventually(lambda: (r := job_row(engine, job_id))["state"] == "done" and r)
@@ -196,34 +196,34 @@ def test_the_ceiling_is_written_while_a_deaf_handler_goes_on(engine: Engine, mak
 
 def test_the_ceiling_on_the_last_attempt_is_the_end(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine, attempt_timeout="50ms", max_execution_timeout="100ms", max_attempts=1)
-    queue.register("t", recorder.plain)
+    queue.register("t", recorder.run_sync)
     queue.start()
 
     eventually(all_settled(engine))
     assert job_row(engine, job_id)["state"] == "dead"
-    recorder.leave.set()
+    recorder.release.set()
 
 
 def test_all_slots_hung_is_unhealthy(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine, workers=2, attempt_timeout="50ms", watchdog_grace="50ms")
-    queue.register("t", recorder.plain)
+    queue.register("t", recorder.run_sync)
     queue.start()
 
     eventually(lambda: (h := queue.health()) is not None and h.hung == 2 and not h.healthy)
-    recorder.leave.set()
+    recorder.release.set()
     eventually(lambda: (h := queue.health()) is not None and h.healthy)
 
 
 def test_a_hung_handler_uses_up_an_attempt_when_its_worker_stops(engine: Engine, make_queue: MakeQueue) -> None:
     hangs, deaf = add_jobs(engine, brooq.Job("hangs"), brooq.Job("deaf"))
-    recorder = Recorder(heed=False)
+    recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine, workers=2, watchdog_grace="50ms", shutdown_grace=0, lease="30s")
-    queue.register("hangs", recorder.plain, brooq.HandlerOptions(attempt_timeout="50ms", max_attempts=1))
-    queue.register("deaf", recorder.plain)
+    queue.register("hangs", recorder.run_sync, brooq.HandlerOptions(attempt_timeout="50ms", max_attempts=1))
+    queue.register("deaf", recorder.run_sync)
     queue.start()
     eventually(lambda: (h := queue.health()) is not None and (h.hung, h.leases) == (1, 2))
 
@@ -235,7 +235,7 @@ def test_a_hung_handler_uses_up_an_attempt_when_its_worker_stops(engine: Engine,
     assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 1, 0)
     assert found["last_error"].startswith("AttemptTimeout: the handler ignored its attempt_timeout")
     assert job_row(engine, deaf)["state"] == "processing"  # until its lease expires
-    recorder.leave.set()
+    recorder.release.set()
 
 
 def test_with_interrupt_raise_a_computing_handler_is_interrupted(engine: Engine, make_queue: MakeQueue) -> None:

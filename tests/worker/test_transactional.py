@@ -40,12 +40,12 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
     found = {}
     for name, n in numbers.items():
         (job,) = harness.jobs(f"case.{n}")
-        harness.reaches(job.id, "done", "failed", "canceled")
+        harness.wait_for_state(job.id, "done", "failed", "canceled")
         (job,) = harness.jobs(f"case.{n}")
         error = job.last_error or ""
         if SECRET not in error:
             error = error[: len(cases[name].error)]
-        found[name] = (job.state, error, n in notes, harness.labels(f"case.{n}"))
+        found[name] = (job.state, error, n in notes, harness.outcomes(f"case.{n}"))
     return found
 
 
@@ -92,9 +92,9 @@ def test_an_async_session_refuses_to_end_its_transaction_as_well(make_harness: M
     harness.start()
 
     for job_id in ids:
-        assert harness.reaches(job_id, "failed", "done")["last_error"].startswith("TransactionMisused")
+        assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("TransactionMisused")
     assert harness.notes() == []
-    assert harness.labels("t") == {"failed": len(deeds)}
+    assert harness.outcomes("t") == {"failed": len(deeds)}
 
 
 async def _connection_committed(session: AsyncSession) -> None:
@@ -117,7 +117,7 @@ def test_no_transaction_is_open_before_the_handler_begins_to_write(make_harness:
     assert running.wait(WAIT_TIMEOUT)
     eventually(lambda: harness.scalar(IDLE) == 0)  # the engine's own transactions are short
     go_on.set()
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
 
 
 def test_the_fence_is_the_last_statement_before_the_commit(make_harness: MakeHarness) -> None:
@@ -140,7 +140,7 @@ def test_the_fence_is_the_last_statement_before_the_commit(make_harness: MakeHar
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert harness.notes() == [1]
     assert [len(harness.jobs(topic)) for topic in ("added", "chained")] == [1, 2]
     (ours,) = [statement for statement in at_the_end if "INSERT INTO note" in statement or "outcome" in statement]
@@ -165,7 +165,7 @@ def test_jobs_that_a_handler_adds_exist_if_its_job_is_done(make_harness: MakeHar
     harness = make_harness(workers=1, level=level, max_attempts=1)
 
     def handle(claim: brooq.Claim, session: Session) -> None:
-        first, second = brooq.Job("plain", claim.payload), brooq.Job("keyed", claim.payload, idempotency_key="k")
+        first, second = brooq.Job("sync", claim.payload), brooq.Job("keyed", claim.payload, idempotency_key="k")
         session.add_all([first, second])
         session.add(again := brooq.Job("keyed", "again", idempotency_key="k"))
         session.flush()
@@ -177,8 +177,8 @@ def test_jobs_that_a_handler_adds_exist_if_its_job_is_done(make_harness: MakeHar
     ids = harness.add(brooq.Job("t", "bad"), brooq.Job("t", "first"), brooq.Job("t", "second"))
     harness.start()
 
-    assert [harness.reaches(job_id, "done", "dead")["state"] for job_id in ids] == ["dead", "done", "done"]
-    assert [job.payload for job in harness.jobs("plain")] == ["first", "second"]
+    assert [harness.wait_for_state(job_id, "done", "dead")["state"] for job_id in ids] == ["dead", "done", "done"]
+    assert [job.payload for job in harness.jobs("sync")] == ["first", "second"]
     assert [job.payload for job in harness.jobs("keyed")] == ["first"]
 
 
@@ -197,7 +197,7 @@ def test_what_a_handler_enqueues_is_run_at_once(make_harness: MakeHarness) -> No
 def test_the_consumers_own_sessions_are_lent(make_harness: MakeHarness) -> None:
     factory = sessionmaker(autobegin=False, info={"whose": "the consumer's"})
     harness = make_harness(queue_options={"session_factory": factory})
-    factory.configure(bind=harness.own)
+    factory.configure(bind=harness.queue_engine)
     seen: list[str] = []
 
     def handle(_: brooq.Claim, session: Session) -> None:
@@ -208,5 +208,5 @@ def test_the_consumers_own_sessions_are_lent(make_harness: MakeHarness) -> None:
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert (seen, harness.notes()) == (["the consumer's"], [1])

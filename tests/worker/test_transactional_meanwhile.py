@@ -51,9 +51,9 @@ class Meanwhile:
         """Check that it had no effect but the one label, and that the next job is run."""
         self.returns()
         (other,) = self.harness.add(brooq.Job("innocent"))
-        self.harness.reaches(other, "done")  # in the only slot, which the first one has left
+        self.harness.wait_for_state(other, "done")  # in the only slot, which the first one has left
         assert self.harness.notes() == [2]
-        assert self.harness.labels("t") == labels
+        assert self.harness.outcomes("t") == labels
         assert self.harness.jobs("follow-up") == []
 
 
@@ -82,8 +82,8 @@ def test_a_cancel_that_is_not_committed_yet_is_waited_for(make_harness: MakeHarn
     if committed:
         meanwhile.leaves_nothing({"lost": 1})
     else:
-        harness.reaches(meanwhile.job_id, "done")
-        assert (harness.notes(), harness.labels("t")) == ([1], {"done": 1})
+        harness.wait_for_state(meanwhile.job_id, "done")
+        assert (harness.notes(), harness.outcomes("t")) == ([1], {"done": 1})
         assert len(harness.jobs("follow-up")) == 1
 
 
@@ -99,8 +99,8 @@ def test_a_row_that_a_consumer_has_locked_is_waited_for_without_an_error(
         assert job_row(harness.engine, meanwhile.job_id)["state"] == "processing"
         assert harness.scalar(LOCKED_OUT) == 0
 
-    found = harness.reaches(meanwhile.job_id, "done")
-    assert (found["attempts"], harness.notes(), harness.labels("t")) == (1, [1], {"done": 1})
+    found = harness.wait_for_state(meanwhile.job_id, "done")
+    assert (found["attempts"], harness.notes(), harness.outcomes("t")) == (1, [1], {"done": 1})
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
@@ -121,8 +121,8 @@ def test_a_consumer_who_holds_the_row_and_wants_what_the_handler_wrote_is_let_th
         wanting.result(WAIT_TIMEOUT)
         session.commit() if committed else session.rollback()
 
-    found = harness.reaches(meanwhile.job_id, "canceled" if committed else "failed")
-    assert harness.labels("t") == ({"lost": 1} if committed else {"failed": 1})
+    found = harness.wait_for_state(meanwhile.job_id, "canceled" if committed else "failed")
+    assert harness.outcomes("t") == ({"lost": 1} if committed else {"failed": 1})
     assert (found["last_error"] or "").startswith("" if committed else "LockConflict")
     assert harness.notes() == ([1] if committed else [])
     assert harness.jobs("follow-up") == []
@@ -141,7 +141,7 @@ def test_a_row_that_is_held_beyond_the_lease_is_what_the_failure_names(
         eventually(lambda: "until its lease expired" in caplog.text)
         session.rollback()
 
-    found = harness.reaches(meanwhile.job_id, "failed")
+    found = harness.wait_for_state(meanwhile.job_id, "failed")
     assert "was locked by another transaction until its lease expired" in found["last_error"]
     assert harness.notes() == []
 
@@ -172,7 +172,7 @@ def test_nothing_of_a_job_whose_lease_was_lost_commits(make_harness: MakeHarness
 def test_nothing_of_a_job_that_went_on_to_its_max_execution_timeout_commits(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
     meanwhile = Meanwhile(harness, attempt_timeout="2s", max_execution_timeout="2500ms")
-    found = harness.reaches(meanwhile.job_id, "failed")
+    found = harness.wait_for_state(meanwhile.job_id, "failed")
     assert found["last_error"].startswith("MaxExecutionExceeded")
 
     meanwhile.leaves_nothing({"failed": 1})
@@ -193,10 +193,10 @@ def test_a_statement_that_an_interruption_breaks_off_leaves_nothing_behind(make_
     job_id, other = harness.add(brooq.Job("t"), brooq.Job("innocent"))
     harness.start()
 
-    assert harness.reaches(job_id, "failed")["last_error"].startswith("AttemptTimeout")
-    harness.reaches(other, "done")
+    assert harness.wait_for_state(job_id, "failed")["last_error"].startswith("AttemptTimeout")
+    harness.wait_for_state(other, "done")
     assert harness.notes() == [2]
-    assert harness.labels("t") == {"failed": 1}
+    assert harness.outcomes("t") == {"failed": 1}
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(ASLEEP) == 0)
 
@@ -218,5 +218,5 @@ def test_a_raising_interruption_rolls_back_what_the_handler_wrote(make_harness: 
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    assert harness.reaches(job_id, "failed", "done")["last_error"].startswith("AttemptTimeout")
-    assert (harness.notes(), harness.labels("t")) == ([], {"failed": 1})
+    assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("AttemptTimeout")
+    assert (harness.notes(), harness.outcomes("t")) == ([], {"failed": 1})

@@ -68,10 +68,10 @@ def test_a_commit_that_fails_is_a_failed_attempt_and_the_effect_is_there_once(
 
     harness.start()
 
-    found = harness.reaches(job_id, "done", "dead")
+    found = harness.wait_for_state(job_id, "done", "dead")
     assert (found["state"], found["attempts"], commits.acted) == ("done", 2, 1)
     assert found["last_error"].startswith("OperationalError")
-    assert (harness.notes(), harness.labels("t")) == ([1], {"failed": 1, "done": 1})
+    assert (harness.notes(), harness.outcomes("t")) == ([1], {"failed": 1, "done": 1})
 
 
 @pytest.mark.parametrize("outage", [False, True])
@@ -91,8 +91,8 @@ def test_a_commit_whose_answer_is_lost_is_found_out_about(make_harness: MakeHarn
 
     harness.start()
 
-    found = harness.reaches(job_id, "done", "dead")
-    assert (harness.notes(), harness.labels("t"), commits.acted) == ([1], {"done": 1}, 1)
+    found = harness.wait_for_state(job_id, "done", "dead")
+    assert (harness.notes(), harness.outcomes("t"), commits.acted) == ([1], {"done": 1}, 1)
     assert (found["state"], found["attempts"]) == ("done", 1)
 
 
@@ -113,8 +113,8 @@ def test_a_task_that_is_canceled_during_the_commit_has_succeeded(
 
     harness.start()
 
-    found = harness.reaches(job_id, "done", "dead")
-    eventually(lambda: harness.labels("t") == {"done": 1})
+    found = harness.wait_for_state(job_id, "done", "dead")
+    eventually(lambda: harness.outcomes("t") == {"done": 1})
     assert (found["state"], found["attempts"], harness.notes(), commits.acted) == ("done", 1, [1], 1)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
@@ -138,8 +138,8 @@ def test_what_a_handler_raises_counts_although_its_connection_is_dead(make_harne
     job_id, other = harness.add(brooq.Job("t"), brooq.Job("innocent"))
     harness.start()
 
-    assert harness.reaches(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
-    harness.reaches(other, "done")
+    assert harness.wait_for_state(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
+    harness.wait_for_state(other, "done")
     assert harness.notes() == [2]
 
 

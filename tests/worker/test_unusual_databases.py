@@ -30,7 +30,7 @@ def test_a_listener_may_set_something_on_each_new_connection(make_harness: MakeH
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    harness.reaches(job_id, "done")
+    harness.wait_for_state(job_id, "done")
     assert zones == ["Asia/Tokyo"]
 
 
