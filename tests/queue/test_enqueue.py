@@ -1,4 +1,4 @@
-"""The queue's own doors: transactions of its own, on any engine."""
+"""The queue's methods that enqueue and cancel in their own transaction."""
 
 from __future__ import annotations
 
@@ -14,13 +14,11 @@ from sqlalchemy_brooq.producer import notify
 from tests.support.queues import MakeQueue
 from tests.support.recording import capture_statements
 
-levels = pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"])
+isolation_levels = pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"])
 
 
-@levels
-def test_begin_commits_jobs_and_writes_together_or_not_at_all(
-    database_url: URL, make_queue: MakeQueue, level: str
-) -> None:
+@isolation_levels
+def test_begin_commits_jobs_and_writes_atomically(database_url: URL, make_queue: MakeQueue, level: str) -> None:
     engine = create_engine(database_url, isolation_level=level)
     queue = make_queue(engine)
     with queue.begin() as session:
@@ -41,8 +39,8 @@ def test_begin_commits_jobs_and_writes_together_or_not_at_all(
     engine.dispose()
 
 
-@levels
-def test_the_async_doors_do_the_same(database_url: URL, make_queue: MakeQueue, level: str) -> None:
+@isolation_levels
+def test_async_methods_match_sync_methods(database_url: URL, make_queue: MakeQueue, level: str) -> None:
     async def main() -> None:
         engine = create_async_engine(database_url, isolation_level=level)
         queue = make_queue(engine)
@@ -66,10 +64,8 @@ def test_the_async_doors_do_the_same(database_url: URL, make_queue: MakeQueue, l
     asyncio.run(main())
 
 
-@levels
-def test_enqueue_and_cancel_have_transactions_of_their_own(
-    database_url: URL, make_queue: MakeQueue, level: str
-) -> None:
+@isolation_levels
+def test_enqueue_and_cancel_commit_their_own_transaction(database_url: URL, make_queue: MakeQueue, level: str) -> None:
     engine = create_engine(database_url, isolation_level=level)
     queue = make_queue(engine)
 
@@ -82,7 +78,7 @@ def test_enqueue_and_cancel_have_transactions_of_their_own(
     engine.dispose()
 
 
-WATCH_LEVELS = """
+RECORD_ISOLATION_LEVEL = """
     CREATE TABLE level (name text);
     CREATE FUNCTION note_level() RETURNS trigger LANGUAGE plpgsql AS
         $$ BEGIN INSERT INTO level VALUES (current_setting('transaction_isolation')); RETURN NEW; END $$;
@@ -92,7 +88,7 @@ WATCH_LEVELS = """
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
 @pytest.mark.parametrize("default", ["read committed", "repeatable read", "serializable"])
-def test_enqueue_is_read_committed_and_one_statement_where_that_is_enough(
+def test_enqueue_uses_read_committed_and_one_statement(
     engine: Engine,
     database_url: URL,
     make_queue: MakeQueue,
@@ -100,9 +96,9 @@ def test_enqueue_is_read_committed_and_one_statement_where_that_is_enough(
     driver: str,
     default: str,
 ) -> None:
-    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)  # only the first one is announced
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)  # only the first job sends a notification
     with engine.begin() as connection:
-        connection.execute(text(WATCH_LEVELS))
+        connection.execute(text(RECORD_ISOLATION_LEVEL))
         connection.execute(
             text(f"ALTER DATABASE {database_url.database} SET default_transaction_isolation = '{default}'")
         )
@@ -110,52 +106,52 @@ def test_enqueue_is_read_committed_and_one_statement_where_that_is_enough(
     jobs = [brooq.Job("t", idempotency_key=key) for key in (None, "K", None, "K")]
 
     async def enqueue_async() -> tuple[list[brooq.Enqueued], list[str]]:
-        own = create_async_engine(url)
-        queue = make_queue(own)
-        answers = [await queue.aenqueue(jobs[0])]
-        with capture_statements(own.sync_engine) as statements:
-            answers += [await queue.aenqueue(job) for job in jobs[1:]]
-        await own.dispose()
-        return answers, statements
+        producer_engine = create_async_engine(url)
+        queue = make_queue(producer_engine)
+        results = [await queue.aenqueue(jobs[0])]
+        with capture_statements(producer_engine.sync_engine) as statements:
+            results += [await queue.aenqueue(job) for job in jobs[1:]]
+        await producer_engine.dispose()
+        return results, statements
 
     def enqueue() -> tuple[list[brooq.Enqueued], list[str]]:
-        own = create_engine(url)
-        queue = make_queue(own)
-        answers = [queue.enqueue(jobs[0])]
-        with capture_statements(own) as statements:
-            answers += [queue.enqueue(job) for job in jobs[1:]]
-        own.dispose()
-        return answers, statements
+        producer_engine = create_engine(url)
+        queue = make_queue(producer_engine)
+        results = [queue.enqueue(jobs[0])]
+        with capture_statements(producer_engine) as statements:
+            results += [queue.enqueue(job) for job in jobs[1:]]
+        producer_engine.dispose()
+        return results, statements
 
-    answers, statements = asyncio.run(enqueue_async()) if driver == "asyncpg" else enqueue()
+    results, statements = asyncio.run(enqueue_async()) if driver == "asyncpg" else enqueue()
 
-    assert [answer.created for answer in answers] == [True, True, True, False]
-    assert answers[3].id == answers[1].id
-    assert len(statements) == 4  # three that insert, one that finds
+    assert [result.created for result in results] == [True, True, True, False]
+    assert results[3].id == results[1].id
+    assert len(statements) == 4  # three inserts and one lookup
     with engine.connect() as connection:
         assert set(connection.scalars(text("SELECT name FROM level"))) == {"read committed"}
 
 
-def test_a_quiet_enqueue_opens_no_transaction(
+def test_throttled_enqueue_uses_autocommit(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)
     queue = make_queue(engine)
-    open_ones: list[bool] = []
+    in_transaction: list[bool] = []
 
-    def note(connection: Connection, *_: Any) -> None:
-        open_ones.append(not connection.connection.dbapi_connection.autocommit)  # type: ignore[union-attr]
+    def record(connection: Connection, *_: Any) -> None:
+        in_transaction.append(not connection.connection.dbapi_connection.autocommit)  # type: ignore[union-attr]
 
-    event.listen(engine, "before_cursor_execute", note)
+    event.listen(engine, "before_cursor_execute", record)
     for _ in range(3):
         queue.enqueue(brooq.Job("t"))
     queue.enqueue(brooq.Job("other"))
 
-    in_transactions = [True, True, True]  # the job, its wake-up, and once what the server's default is
-    assert open_ones == [*in_transactions, False, False, True, True]
+    first_enqueue = [True, True, True]  # the insert, the notification, and a one-time query of the isolation level
+    assert in_transaction == [*first_enqueue, False, False, True, True]
 
 
-def test_the_wrong_kind_of_engine_is_told_the_right_door(database_url: URL, make_queue: MakeQueue) -> None:
+def test_wrong_engine_type_error_names_right_method(database_url: URL, make_queue: MakeQueue) -> None:
     engine, async_engine = create_engine(database_url), create_async_engine(database_url)
     with pytest.raises(brooq.LifecycleError, match=r"await aenqueue\(\)"):
         make_queue(async_engine).enqueue(brooq.Job("t"))
@@ -163,7 +159,7 @@ def test_the_wrong_kind_of_engine_is_told_the_right_door(database_url: URL, make
         asyncio.run(make_queue(engine).aenqueue(brooq.Job("t")))
 
 
-def test_an_engine_derived_from_a_url_that_can_not_connect_names_the_way_out(make_queue: MakeQueue) -> None:
+def test_derived_engine_connection_error_suggests_worker_engine(make_queue: MakeQueue) -> None:
     engine = create_async_engine("postgresql+asyncpg://u:secret@127.0.0.1:1/nowhere")
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
@@ -174,7 +170,7 @@ def test_an_engine_derived_from_a_url_that_can_not_connect_names_the_way_out(mak
     assert "secret" not in str(caught.value)
 
 
-def test_a_door_of_the_queues_takes_jobs_alone(engine: Engine, make_queue: MakeQueue) -> None:
+def test_enqueue_rejects_non_job(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     with (

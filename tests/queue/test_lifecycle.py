@@ -1,4 +1,4 @@
-"""Building, starting, stopping and closing a queue: in every order, and with nothing left over."""
+"""Creating, starting, stopping and closing a queue."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
-def clients(engine: Engine, name: str = "%") -> int:
-    """Return how many clients the test's database has; within one transaction the answer would never change."""
+def count_clients(engine: Engine, name: str = "%") -> int:
+    """Count the database's clients in a new transaction, because pg_stat_activity is cached within one."""
     with engine.connect() as connection:
-        found = connection.execute(
+        result = connection.execute(
             text(
                 "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
                 " AND backend_type = 'client backend' AND application_name LIKE :name"
             ),
             {"name": name},
         )
-        return int(found.scalar_one())
+        return int(result.scalar_one())
 
 
 @pytest.mark.slow
-def test_importing_it_imports_no_driver_and_starts_nothing() -> None:
+def test_import_loads_no_driver_and_starts_no_thread() -> None:
     code = """
         import sys, threading, signal
         before = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
@@ -54,7 +54,7 @@ def test_importing_it_imports_no_driver_and_starts_nothing() -> None:
     subprocess.run([sys.executable, "-W", "error", "-c", textwrap.dedent(code)], check=True)
 
 
-def test_building_a_queue_touches_no_database_and_starts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_constructor_has_no_side_effects(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUEUE_WORKERS", "7")
     engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
     before = threading.active_count()
@@ -68,13 +68,13 @@ def test_building_a_queue_touches_no_database_and_starts_nothing(monkeypatch: py
     queue.close()
 
 
-def test_close_leaves_no_thread_and_no_connection(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
+def test_close_leaves_no_thread_or_connection(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("sync") for _ in range(20)), *(brooq.Job("async") for _ in range(20)))
     worker_engine = create_engine(database_url)
     queue = make_queue(worker_engine)
 
     @queue.handler("sync")
-    def plain(claim: brooq.Claim) -> None:
+    def sync(claim: brooq.Claim) -> None:
         pass
 
     @queue.handler("async")
@@ -88,18 +88,16 @@ def test_close_leaves_no_thread_and_no_connection(engine: Engine, database_url: 
     assert brooq_threads() == set()
     assert queue.health() is None
     worker_engine.dispose()
-    eventually(lambda: clients(engine) == 1)
+    eventually(lambda: count_clients(engine) == 1)
 
 
-def test_stop_gives_back_what_was_claimed_ahead_and_lets_a_running_handler_finish(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_stop_releases_prefetched_jobs_and_drains_running_handler(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(6)))
-    started, leave = threading.Event(), threading.Event()
+    started, finish = threading.Event(), threading.Event()
 
     def handle(claim: brooq.Claim) -> None:
         started.set()
-        leave.wait(WAIT_TIMEOUT)
+        finish.wait(WAIT_TIMEOUT)
 
     queue = make_queue(engine, workers=1, prefetch=5)
     queue.register("t", handle)
@@ -109,15 +107,15 @@ def test_stop_gives_back_what_was_claimed_ahead_and_lets_a_running_handler_finis
     with ThreadPoolExecutor(1) as pool:
         stopping = pool.submit(queue.stop)
         eventually(lambda: count_by_state(engine) == {"processing": 1, "pending": 5})
-        leave.set()
+        finish.set()
 
     assert stopping.result() == StopReport(0, 0)
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT state, attempts, requeues FROM job ORDER BY state")).all()
-    assert [tuple(found) for found in rows] == [("done", 1, 0)] + [("pending", 0, 0)] * 5
+    assert [tuple(row) for row in rows] == [("done", 1, 0)] + [("pending", 0, 0)] * 5
 
 
-def test_stop_and_close_are_harmless_in_any_order(engine: Engine, make_queue: MakeQueue) -> None:
+def test_stop_and_close_are_idempotent(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     assert queue.stop() is None
     queue.start()
@@ -130,7 +128,7 @@ def test_stop_and_close_are_harmless_in_any_order(engine: Engine, make_queue: Ma
         queue.start()
 
 
-def test_a_worker_has_a_new_identity_at_every_start(engine: Engine, make_queue: MakeQueue) -> None:
+def test_each_start_gets_new_worker_name(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     names = set()
     for _ in range(3):
@@ -144,7 +142,7 @@ def test_a_worker_has_a_new_identity_at_every_start(engine: Engine, make_queue: 
     assert all(f":{os.getpid()}:" in name for name in names)
 
 
-def test_starting_twice_is_an_error_and_changes_nothing(engine: Engine, make_queue: MakeQueue) -> None:
+def test_second_start_raises(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.start()
 
@@ -156,7 +154,7 @@ def test_starting_twice_is_an_error_and_changes_nothing(engine: Engine, make_que
     assert health.healthy
 
 
-def test_a_missing_table_is_one_clear_error(empty_database_url: URL) -> None:
+def test_missing_table_raises_schema_mismatch(empty_database_url: URL) -> None:
     engine = create_engine(empty_database_url)
     queue = brooq.Queue(engine, fast_config(), registry=CollectorRegistry())
     queue.register("t", lambda claim: None)
@@ -166,13 +164,13 @@ def test_a_missing_table_is_one_clear_error(empty_database_url: URL) -> None:
 
     assert "\n" not in str(caught.value)
     assert brooq_threads() == set()
-    assert not list(engine.dialect.dispatch.do_connect)  # nothing is left on the consumer's engine
+    assert not list(engine.dialect.dispatch.do_connect)  # no listener remains on the application's engine
     queue.close()
     engine.dispose()
 
 
 @pytest.mark.parametrize("name", ["brooq-loop", "brooq-hooks", "brooq-heartbeat", "brooq-sampler"])
-def test_a_start_that_gets_no_thread_leaves_nothing_behind(
+def test_failed_thread_start_is_cleaned_up(
     database_url: URL, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     engine = create_engine(database_url)
@@ -192,15 +190,15 @@ def test_a_start_that_gets_no_thread_leaves_nothing_behind(
     engine.dispose()
 
 
-def test_a_queue_that_is_being_closed_can_not_be_started_meanwhile(engine: Engine, make_queue: MakeQueue) -> None:
+def test_start_during_close_raises(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t"))
-    started, leave = threading.Event(), threading.Event()
+    started, finish = threading.Event(), threading.Event()
     queue = make_queue(engine)
 
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
         started.set()
-        leave.wait(WAIT_TIMEOUT)
+        finish.wait(WAIT_TIMEOUT)
 
     queue.start()
     assert started.wait(WAIT_TIMEOUT)
@@ -208,7 +206,7 @@ def test_a_queue_that_is_being_closed_can_not_be_started_meanwhile(engine: Engin
         closing = pool.submit(queue.close)
         eventually(lambda: "closed" in repr(queue))
         starting = pool.submit(queue.start)
-        leave.set()
+        finish.set()
         closing.result(WAIT_TIMEOUT)
         with pytest.raises(brooq.LifecycleError, match="closed"):
             starting.result(WAIT_TIMEOUT)
@@ -216,7 +214,7 @@ def test_a_queue_that_is_being_closed_can_not_be_started_meanwhile(engine: Engin
     assert brooq_threads() == set()
 
 
-def test_only_postgresql_engines_are_taken() -> None:
+def test_requires_postgresql_engine() -> None:
     with pytest.raises(TypeError, match="sqlite"):
         brooq.Queue(create_engine("sqlite://"))
     with pytest.raises(TypeError, match="not str"):
@@ -224,7 +222,7 @@ def test_only_postgresql_engines_are_taken() -> None:
 
 
 @pytest.mark.parametrize("make", [create_engine, create_async_engine])
-def test_an_engine_that_has_one_connection_for_all_threads_is_refused_at_the_start(
+def test_static_pool_is_rejected_at_start(
     database_url: URL, make_queue: MakeQueue, make: Callable[..., Engine | AsyncEngine]
 ) -> None:
     engine = make(database_url, poolclass=StaticPool)
@@ -236,7 +234,7 @@ def test_an_engine_that_has_one_connection_for_all_threads_is_refused_at_the_sta
     assert brooq_threads() == set()
 
 
-def test_the_workers_own_connections_are_made_like_the_engines(database_url: URL, make_queue: MakeQueue) -> None:
+def test_private_connections_inherit_engine_settings(database_url: URL, make_queue: MakeQueue) -> None:
     engine = create_engine(database_url, connect_args={"application_name": "shop"})
     connected: list[object] = []
     event.listen(engine, "connect", lambda connection, record: connected.append(connection))
@@ -244,35 +242,35 @@ def test_the_workers_own_connections_are_made_like_the_engines(database_url: URL
     queue.register("t", lambda claim: None)
 
     with queue:
-        eventually(lambda: clients(engine, "shop") >= 3)
+        eventually(lambda: count_clients(engine, "shop") >= 3)
 
     assert len(connected) >= 3
     engine.dispose()
 
 
 @pytest.mark.slow
-def test_handlers_that_take_every_pooled_connection_stop_nothing(database_url: URL, make_queue: MakeQueue) -> None:
+def test_exhausted_pool_does_not_block_worker(database_url: URL, make_queue: MakeQueue) -> None:
     engine = create_engine(database_url, pool_size=2, max_overflow=0, pool_timeout=0.5)
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    together = threading.Barrier(3)
+    barrier = threading.Barrier(3)
 
     def handle(claim: brooq.Claim) -> None:
         with engine.connect() as connection:
             connection.execute(text("SELECT 1"))
-            together.wait(WAIT_TIMEOUT)
+            barrier.wait(WAIT_TIMEOUT)
             outlive_lease(claim, claim.wait)
 
     observer = create_engine(database_url)
     queue = make_queue(engine, workers=2, lease=SHORT_LEASE)
     queue.register("t", handle)
     queue.start()
-    together.wait(WAIT_TIMEOUT)
-    together.wait(WAIT_TIMEOUT)
+    barrier.wait(WAIT_TIMEOUT)
+    barrier.wait(WAIT_TIMEOUT)
     eventually(all_settled(observer))
 
     with observer.connect() as connection:
         rows = connection.execute(text("SELECT state, attempts, requeues FROM job")).all()
-    assert {tuple(found) for found in rows} == {("done", 1, 0)}
+    assert {tuple(row) for row in rows} == {("done", 1, 0)}
     queue.close()
     observer.dispose()
     engine.dispose()
@@ -281,7 +279,7 @@ def test_handlers_that_take_every_pooled_connection_stop_nothing(database_url: U
 # -- event loops
 
 
-def test_inside_a_running_loop_async_handlers_run_in_it(engine: Engine, make_queue: MakeQueue) -> None:
+def test_async_handlers_use_running_loop(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t"))
     loops: list[object] = []
 
@@ -304,20 +302,20 @@ def test_inside_a_running_loop_async_handlers_run_in_it(engine: Engine, make_que
     assert brooq_threads() == set()
 
 
-def test_a_start_that_is_canceled_leaves_no_worker_behind(engine: Engine, make_queue: MakeQueue) -> None:
+def test_canceled_astart_stops_worker(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
-    connecting, go_on = threading.Event(), threading.Event()
+    connecting, proceed = threading.Event(), threading.Event()
 
     def delay(_connection: object, _record: object) -> None:
         connecting.set()
-        go_on.wait(WAIT_TIMEOUT)
+        proceed.wait(WAIT_TIMEOUT)
 
     async def main() -> None:
         starting = asyncio.create_task(queue.astart())
         await asyncio.to_thread(connecting.wait, 30)
         starting.cancel()
         await asyncio.sleep(0.1)
-        go_on.set()
+        proceed.set()
         with pytest.raises(asyncio.CancelledError):
             await starting
         await asyncio.to_thread(eventually, lambda: not brooq_threads())
@@ -328,24 +326,24 @@ def test_a_start_that_is_canceled_leaves_no_worker_behind(engine: Engine, make_q
     assert queue.health() is None
 
 
-def test_a_queue_whose_loop_ended_claims_nothing_and_is_not_healthy(engine: Engine, make_queue: MakeQueue) -> None:
+def test_closed_event_loop_stops_claims_and_fails_health_check(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("t")
     async def handle(claim: brooq.Claim) -> None: ...
 
-    asyncio.run(queue.astart())  # and nobody awaits astop()
+    asyncio.run(queue.astart())  # the loop closes without astop()
     add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
 
-    eventually(lambda: (h := queue.health()) is not None and not h.healthy)
-    await_statements(engine, "guard_limit")  # the reaper goes on
+    eventually(lambda: (health := queue.health()) is not None and not health.healthy)
+    await_statements(engine, "guard_limit")  # the reaper keeps running
     assert count_by_state(engine) == {"pending": 3}
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0
     queue.stop()
 
 
-def test_an_async_engine_runs_plain_and_async_handlers(
+def test_async_engine_runs_sync_and_async_handlers(
     engine: Engine, async_engine_url: URL, make_queue: MakeQueue
 ) -> None:
     add_jobs(engine, *(brooq.Job(topic) for topic in ("sync", "async") for _ in range(10)))
@@ -356,7 +354,7 @@ def test_an_async_engine_runs_plain_and_async_handlers(
         queue = make_queue(async_engine)
 
         @queue.handler("sync")
-        def plain(claim: brooq.Claim) -> None:
+        def sync(claim: brooq.Claim) -> None:
             seen.append(claim.topic)
 
         @queue.handler("async")
@@ -374,24 +372,24 @@ def test_an_async_engine_runs_plain_and_async_handlers(
     assert count_by_state(engine) == {"done": 20}
 
 
-def test_a_handler_that_blocks_its_loop_keeps_its_lease(engine: Engine, make_queue: MakeQueue) -> None:
+def test_handler_blocking_event_loop_keeps_lease(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, lease=SHORT_LEASE)
 
     @queue.handler("t")
     async def handle(claim: brooq.Claim) -> None:
-        outlive_lease(claim, time.sleep)  # the fault itself
+        outlive_lease(claim, time.sleep)  # blocks the event loop
 
     queue.start()
     eventually(all_settled(engine))
 
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)
 
 
 # -- run()
 
-RUN = """
+WORKER_SCRIPT = """
     import logging, signal, sys, time
     import sqlalchemy as sa
     import sqlalchemy_brooq as brooq
@@ -412,24 +410,24 @@ RUN = """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_run_gives_interrupted_jobs_back_and_ends(engine: Engine, database_url: URL, number: signal.Signals) -> None:
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+def test_run_releases_interrupted_jobs_on_signal(engine: Engine, database_url: URL, signum: signal.Signals) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
-    with program(RUN, database_url, "100ms") as process:
+    with program(WORKER_SCRIPT, database_url, "100ms") as process:
         await_line(process, "started")
-        process.send_signal(number)
+        process.send_signal(signum)
         out, _ = process.communicate(timeout=WAIT_TIMEOUT)
 
     assert process.returncode == 0
     assert "abandoned=0" in out
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"], found["requeues"], found["last_error"]) == ("pending", 0, 0, None)
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"], row["last_error"]) == ("pending", 0, 0, None)
 
 
 @pytest.mark.slow
-def test_a_second_signal_ends_the_grace_period(engine: Engine, database_url: URL) -> None:
+def test_second_signal_skips_grace_period(engine: Engine, database_url: URL) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
-    with program(RUN, database_url, "10m") as process:
+    with program(WORKER_SCRIPT, database_url, "10m") as process:
         await_line(process, "started")
         process.send_signal(signal.SIGTERM)
         await_line(process, "is stopping")
@@ -440,7 +438,7 @@ def test_a_second_signal_ends_the_grace_period(engine: Engine, database_url: URL
     assert job_row(engine, job_id)["state"] == "pending"
 
 
-def test_run_is_for_the_main_thread(engine: Engine, make_queue: MakeQueue) -> None:
+def test_run_requires_main_thread(engine: Engine, make_queue: MakeQueue) -> None:
     errors: list[BaseException] = []
 
     def run() -> None:

@@ -1,25 +1,25 @@
-"""Clocks of the tests' own: one that stands still until it is moved, and one that tells the wrong time."""
+"""A manually advanced clock, and code that skews the wall clock of a subprocess."""
 
 from __future__ import annotations
 
 import pytest
 
-#: The drivers are imported first: they look values up by the class that they know. All of ours sees the other clock.
+#: The drivers are imported first, because they look up adapters by the real datetime class.
 WRONG_CLOCK = """
 import datetime, time
 import alembic, click, prometheus_client, psycopg, sqlalchemy.dialects.postgresql.psycopg, sqlalchemy.orm
 
-right = time.time, time.time_ns, datetime.datetime
+real = time.time, time.time_ns, datetime.datetime
 shift = {shift}
 
-class AnyMoment(type):
+class DatetimeMeta(type):
     def __instancecheck__(cls, value):
-        return isinstance(value, right[2])
+        return isinstance(value, real[2])
 
-class WrongMoment(right[2], metaclass=AnyMoment):
+class SkewedDatetime(real[2], metaclass=DatetimeMeta):
     @classmethod
     def now(cls, tz=None):
-        return right[2].now(tz) + datetime.timedelta(seconds=shift)
+        return real[2].now(tz) + datetime.timedelta(seconds=shift)
 
     @classmethod
     def utcnow(cls):
@@ -33,10 +33,10 @@ def jump(seconds):
     global shift
     shift += seconds
 
-time.time = lambda: right[0]() + shift
-time.time_ns = lambda: right[1]() + round(shift * 1e9)
+time.time = lambda: real[0]() + shift
+time.time_ns = lambda: real[1]() + round(shift * 1e9)
 time.jump = jump
-datetime.datetime = WrongMoment
+datetime.datetime = SkewedDatetime
 """
 
 

@@ -1,7 +1,4 @@
-"""Hosts on one machine: Linux network namespaces at one bridge, each with a cable that can be pulled out.
-
-Needs root, iproute2, and a kernel that lets us. Everything has a name of its own, and is gone afterwards.
-"""
+"""Simulated hosts: Linux network namespaces on one bridge. Requires root and iproute2."""
 
 from __future__ import annotations
 
@@ -22,22 +19,22 @@ class Host:
     """A network namespace."""
 
     namespace: str
-    cable: str
-    """The bridge's end of what connects it."""
+    interface: str
+    """The bridge's end of the veth pair."""
 
     @property
-    def within(self) -> tuple[str, ...]:
-        """What goes before a command to run it on this host; its process id is the command's."""
+    def prefix(self) -> tuple[str, ...]:
+        """The prefix that runs a command on this host, keeping its process id."""
         return "ip", "netns", "exec", self.namespace
 
     @contextmanager
-    def cut_off(self) -> Iterator[None]:
-        """Let nothing through to it or from it; nobody is told."""
-        _ip("link", "set", self.cable, "down")
+    def partitioned(self) -> Iterator[None]:
+        """Silently drop all traffic to and from this host."""
+        _ip("link", "set", self.interface, "down")
         try:
             yield
         finally:
-            _ip("link", "set", self.cable, "up")
+            _ip("link", "set", self.interface, "up")
 
 
 @dataclass(frozen=True)
@@ -53,45 +50,47 @@ class Network:
 def network() -> Iterator[Network]:
     """Two hosts that reach this machine, and that can be cut off."""
     if shutil.which("ip") is None:
-        pytest.skip("hosts are network namespaces, and need ip from iproute2")
+        pytest.skip("network namespaces require ip from iproute2")
     if os.geteuid() != 0:
-        pytest.skip("hosts are network namespaces, and only root can make them")
+        pytest.skip("network namespaces require root")
     with ExitStack() as stack:
         try:
-            made = _made(stack)
+            created = _create_network(stack)
         except subprocess.CalledProcessError as error:
-            pytest.skip(f"hosts are network namespaces, and can't be made here: {error.stderr.strip()}")
-        yield made
+            pytest.skip(f"cannot create network namespaces: {error.stderr.strip()}")
+        yield created
 
 
-def _made(stack: ExitStack) -> Network:
+def _create_network(stack: ExitStack) -> Network:
     name = f"bq{token_hex(4)}"
-    # Of the addresses that are set apart for tests of networks.
+    # 198.18.0.0/15 is reserved for network tests.
     prefix = f"198.{SystemRandom().choice((18, 19))}.{SystemRandom().randrange(256)}"
     _ip("link", "add", name, "type", "bridge")
     stack.callback(_ip, "link", "del", name)
     _ip("address", "add", f"{prefix}.1/24", "dev", name)
     _ip("link", "set", name, "up")
-    first, second = (_host(stack, name, letter, f"{prefix}.{number}/24") for number, letter in enumerate("ab", 2))
+    first, second = (
+        _create_host(stack, name, letter, f"{prefix}.{number}/24") for number, letter in enumerate("ab", 2)
+    )
     return Network(f"{prefix}.1", f"{prefix}.0/24", (first, second))
 
 
-def _host(stack: ExitStack, bridge: str, letter: str, address: str) -> Host:
+def _create_host(stack: ExitStack, bridge: str, letter: str, address: str) -> Host:
     host = Host(f"{bridge}{letter}", f"{bridge}{letter}")
     _ip("netns", "add", host.namespace)
     stack.callback(_ip, "netns", "del", host.namespace)
-    _ip("link", "add", host.cable, "type", "veth", "peer", "name", "eth0", "netns", host.namespace)
-    # The other end is gone only when the kernel has cleared away the namespace, some time later.
-    stack.callback(_ip, "link", "del", host.cable)
-    _ip("link", "set", host.cable, "master", bridge, "up")
-    for words in (
+    _ip("link", "add", host.interface, "type", "veth", "peer", "name", "eth0", "netns", host.namespace)
+    # Delete it explicitly, because the kernel removes a namespace asynchronously.
+    stack.callback(_ip, "link", "del", host.interface)
+    _ip("link", "set", host.interface, "master", bridge, "up")
+    for arguments in (
         ["address", "add", address, "dev", "eth0"],
         ["link", "set", "eth0", "up"],
         ["link", "set", "lo", "up"],
     ):
-        _ip("-n", host.namespace, *words)
+        _ip("-n", host.namespace, *arguments)
     return host
 
 
-def _ip(*words: str) -> None:
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
+def _ip(*arguments: str) -> None:
+    subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True)

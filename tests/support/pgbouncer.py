@@ -1,4 +1,4 @@
-"""A real PgBouncer in transaction mode, before a server of its own whose log tells what reached it."""
+"""A real PgBouncer in transaction mode, in front of a server that logs every statement."""
 
 from __future__ import annotations
 
@@ -21,13 +21,11 @@ from tests.support.commands import free_port
 from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
 
-PROGRAM: Final = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
-SESSIONS: Final = 3
-"""Server sessions that all clients share; fewer than a worker has connections."""
+EXECUTABLE: Final = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
+POOL_SIZE: Final = 3
+"""The pool size, which is smaller than a worker's number of connections."""
 
-needs_pgbouncer = pytest.mark.skipif(
-    PROGRAM is None, reason="there is no pgbouncer: install Debian's package of that name"
-)
+needs_pgbouncer = pytest.mark.skipif(EXECUTABLE is None, reason="pgbouncer is not installed")
 
 _SETTINGS: Final = """
 [databases]
@@ -44,9 +42,9 @@ logfile = {home}/pgbouncer.log
 ignore_startup_parameters = extra_float_digits
 """
 
-#: A statement in the server's log, of either protocol, with the values that may follow it.
-_LOGGED: Final = re.compile(
-    r"^> LOG:  (?P<how>statement|execute [^:]+): (?P<text>.*(?:\n\t.*)*)"
+#: A logged statement of the simple or extended protocol, with its parameters.
+_LOGGED_STATEMENT: Final = re.compile(
+    r"^> LOG:  (?P<protocol>statement|execute [^:]+): (?P<text>.*(?:\n\t.*)*)"
     r"(?:\n> DETAIL:  [Pp]arameters: (?P<values>.*))?$",
     re.MULTILINE,
 )
@@ -54,7 +52,7 @@ _VALUE: Final = re.compile(r"(\$\d+) = ('(?:[^']|'')*'|NULL)")
 
 
 @dataclass(frozen=True)
-class Pooled:
+class PooledServer:
     """A server behind a pooler."""
 
     server: LocalPostgres
@@ -62,47 +60,52 @@ class Pooled:
 
     @property
     def url(self) -> URL:
-        """The server's address by way of the pooler."""
+        """The URL that connects through the pooler."""
         return URL.create("postgresql+psycopg", "postgres", host="127.0.0.1", port=self.port, database="postgres")
 
     @property
     def direct(self) -> URL:
-        """The server's own address."""
+        """The URL that bypasses the pooler."""
         return self.server.url()
 
-    def statements(self, begin: int = 0) -> list[tuple[str, str]]:
-        """Return the statements that have reached the server from *begin* on, with their values; and how each one
-        came.
-        """
-        log = self.server.log.read_text()[begin:]
-        return [(found["how"], _with_values(found["text"], found["values"])) for found in _LOGGED.finditer(log)]
+    def statements(self, offset: int = 0) -> list[tuple[str, str]]:
+        """Return (protocol, statement with inlined parameters) for each statement logged after *offset*."""
+        log = self.server.log.read_text()[offset:]
+        return [
+            (matched["protocol"], _with_values(matched["text"], matched["values"]))
+            for matched in _LOGGED_STATEMENT.finditer(log)
+        ]
 
 
 def _with_values(statement: str, values: str | None) -> str:
-    found = dict(_VALUE.findall(values or ""))
-    return re.sub(r"\$\d+", lambda name: found.get(name[0], name[0]), statement)
+    matched = dict(_VALUE.findall(values or ""))
+    return re.sub(r"\$\d+", lambda name: matched.get(name[0], name[0]), statement)
 
 
 @contextmanager
-def pgbouncer() -> Iterator[Pooled]:
-    """Start a server and a pooler before it."""
-    assert PROGRAM is not None
+def pgbouncer() -> Iterator[PooledServer]:
+    """Start a server and a pooler in front of it."""
+    assert EXECUTABLE is not None
     settings = {"log_statement": "all", "log_line_prefix": "> ", "max_connections": "50"}
     with LocalPostgres(durable=False, settings=settings) as server:
         port = free_port()
         home = server.directory / "pooler"
         home.mkdir()
-        (home / "ini").write_text(_SETTINGS.format(directory=server.directory, port=port, sessions=SESSIONS, home=home))
+        (home / "ini").write_text(
+            _SETTINGS.format(directory=server.directory, port=port, sessions=POOL_SIZE, home=home)
+        )
         for path in (home / "ini", home):
             chown_to_server_user(path)
         user = server_user()
-        with subprocess.Popen([PROGRAM, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **user) as pooler:
+        with subprocess.Popen([EXECUTABLE, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **user) as pooler:
             try:
-                eventually(lambda: "process up" in _text(home / "pgbouncer.log"), message="the pooler didn't start")
-                yield Pooled(server, port)
+                eventually(
+                    lambda: "process up" in _read_if_exists(home / "pgbouncer.log"), message="the pooler didn't start"
+                )
+                yield PooledServer(server, port)
             finally:
                 pooler.send_signal(signal.SIGQUIT)
 
 
-def _text(path: Path) -> str:
+def _read_if_exists(path: Path) -> str:
     return path.read_text() if path.exists() else ""

@@ -1,4 +1,4 @@
-"""Small programs that a test runs in processes of their own, and that never outlive it."""
+"""Run Python code in a subprocess that never outlives the test."""
 
 from __future__ import annotations
 
@@ -14,13 +14,10 @@ Program = subprocess.Popen[str]
 
 
 @contextmanager
-def program(code: str, url: URL, *arguments: str, within: Sequence[str] = ()) -> Iterator[Program]:
-    """Run Python *code* with a database's URL and *arguments*; what is left of it at the end is killed.
-
-    *within* is what goes before the command, such as that of a network namespace.
-    """
+def program(code: str, url: URL, *arguments: str, prefix: Sequence[str] = ()) -> Iterator[Program]:
+    """Run *code* with the URL and *arguments* in ``sys.argv``, and kill it on exit. *prefix* precedes the command."""
     command = [
-        *within,
+        *prefix,
         sys.executable,
         "-c",
         textwrap.dedent(code),
@@ -34,7 +31,7 @@ def program(code: str, url: URL, *arguments: str, within: Sequence[str] = ()) ->
             process.kill()
 
 
-def await_line(process: Program, part: str) -> None:
-    """Read what *process* prints up to a line with *part*."""
+def await_line(process: Program, fragment: str) -> None:
+    """Read the output of *process* up to a line that contains *fragment*."""
     assert process.stdout is not None
-    assert any(part in line for line in process.stdout), f"{part!r} never came"
+    assert any(fragment in line for line in process.stdout), f"{fragment!r} was not printed"

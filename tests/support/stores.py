@@ -1,4 +1,4 @@
-"""A worker that is nothing but its statements: what tests of single statements send them by."""
+"""Fixtures for testing the worker's statements without a worker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LEASE: Final = timedelta(seconds=30)
 
 @pytest.fixture
 def private(engine: Engine) -> Iterator[PrivateConnection]:
-    """A worker's own connection."""
+    """A private connection, like those of a worker."""
     connection = PrivateConnection(engine)
     yield connection
     connection.close()
@@ -27,7 +27,7 @@ def private(engine: Engine) -> Iterator[PrivateConnection]:
 
 @pytest.fixture
 def store(private: PrivateConnection) -> JobStore:
-    """The pump's statements, as the worker ``w1``."""
+    """The store of a worker called ``w1``."""
     return JobStore(private, "w1", LEASE, 10.0)
 
 

@@ -1,4 +1,4 @@
-"""Who gets which job, and in which order: the claim's promises, with real workers."""
+"""Exclusivity and order of claims, with real workers."""
 
 from __future__ import annotations
 
@@ -19,22 +19,20 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 @pytest.mark.slow
-def test_three_workers_of_eight_slots_run_each_of_3000_jobs_once_and_never_two_at_a_moment(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_competing_workers_run_each_job_once(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", n) for n in range(3000)))
-    guard = threading.Lock()
+    lock = threading.Lock()
     running: set[UUID] = set()
     runs: Counter[UUID] = Counter()
     overlaps: list[UUID] = []
 
     def handle(claim: brooq.Claim) -> None:
-        with guard:
+        with lock:
             runs[claim.id] += 1
             if claim.id in running:
                 overlaps.append(claim.id)
             running.add(claim.id)
-        with guard:
+        with lock:
             running.discard(claim.id)
 
     for _ in range(3):
@@ -50,7 +48,7 @@ def test_three_workers_of_eight_slots_run_each_of_3000_jobs_once_and_never_two_a
         assert connection.scalar(text("SELECT count(*) FROM job WHERE attempts <> 1 OR requeues <> 0")) == 0
 
 
-WORKER = """
+WORKER_SCRIPT = """
     import sys
     import sqlalchemy as sa
     import sqlalchemy_brooq as brooq
@@ -74,13 +72,16 @@ WORKER = """
 
 
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"])
-def test_two_worker_processes_run_each_job_once_whatever_the_engine_isolates(
+def test_worker_processes_run_each_job_once_at_any_isolation_level(
     engine: Engine, database_url: URL, level: str
 ) -> None:
     add_jobs(engine, brooq.Job("one"), brooq.Job("other"))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE runs (job_id uuid)"))
-    with program(WORKER, database_url, level, "one") as one, program(WORKER, database_url, level, "other") as other:
+    with (
+        program(WORKER_SCRIPT, database_url, level, "one") as one,
+        program(WORKER_SCRIPT, database_url, level, "other") as other,
+    ):
         eventually(all_settled(engine))  # both are up
         add_jobs(engine, *(brooq.Job("t", n) for n in range(500)))
         eventually(all_settled(engine))
@@ -98,7 +99,7 @@ def test_two_worker_processes_run_each_job_once_whatever_the_engine_isolates(
 
 @pytest.mark.parametrize("prefetch", [0, 20])
 @sync_and_async
-def test_jobs_of_one_transaction_run_in_the_order_in_which_they_were_built(
+def test_jobs_of_one_transaction_run_in_creation_order(
     engine: Engine, make_queue: MakeQueue, kind: str, prefetch: int
 ) -> None:
     jobs = [brooq.Job("fifo", n) for n in range(50)]
@@ -113,7 +114,7 @@ def test_jobs_of_one_transaction_run_in_the_order_in_which_they_were_built(
     assert seen == list(range(50))
 
 
-def test_a_higher_priority_goes_first(engine: Engine, make_queue: MakeQueue) -> None:
+def test_higher_priority_runs_first(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", n % 5 - 2, priority=n % 5 - 2) for n in range(25)))
     seen: list[int] = []
     queue = make_queue(engine, workers=1)
@@ -125,28 +126,28 @@ def test_a_higher_priority_goes_first(engine: Engine, make_queue: MakeQueue) -> 
     assert seen == sorted(seen, reverse=True)
 
 
-def test_a_topic_that_no_handler_serves_stays_untouched(engine: Engine, make_queue: MakeQueue) -> None:
-    strangers = add_jobs(engine, *(brooq.Job("b") for _ in range(20)))
-    (mine,) = add_jobs(engine, brooq.Job("a"))
-    before = [job_row(engine, job_id) for job_id in strangers]
+def test_topic_without_handler_is_untouched(engine: Engine, make_queue: MakeQueue) -> None:
+    unhandled = add_jobs(engine, *(brooq.Job("b") for _ in range(20)))
+    (handled,) = add_jobs(engine, brooq.Job("a"))
+    before = [job_row(engine, job_id) for job_id in unhandled]
     first = make_queue(engine)
     first.register("a", lambda claim: None)
 
     first.start()
-    eventually(lambda: job_row(engine, mine)["state"] == "done")
-    for which in ("(want)s", "guard_limit"):
-        await_statements(engine, which)  # claims, and the reaper's rounds
+    eventually(lambda: job_row(engine, handled)["state"] == "done")
+    for fragment in ("(want)s", "guard_limit"):
+        await_statements(engine, fragment)  # wait for claims and for the reaper
 
-    assert [job_row(engine, job_id) for job_id in strangers] == before
+    assert [job_row(engine, job_id) for job_id in unhandled] == before
     second = make_queue(engine)
     second.register("b", lambda claim: None)
     second.start()
     eventually(all_settled(engine))
-    assert {job_row(engine, job_id)["attempts"] for job_id in strangers} == {1}
+    assert {job_row(engine, job_id)["attempts"] for job_id in unhandled} == {1}
 
 
 @pytest.mark.slow
-def test_every_topic_of_a_backlog_is_served_though_one_is_huge(engine: Engine, make_queue: MakeQueue) -> None:
+def test_large_backlog_does_not_starve_other_topics(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("huge", n) for n in range(2000)))
     add_jobs(engine, *(brooq.Job(f"small.{n}") for n in range(10)))
     order: list[str] = []
@@ -160,9 +161,7 @@ def test_every_topic_of_a_backlog_is_served_though_one_is_huge(engine: Engine, m
     assert max(order.index(topic) for topic in set(order)) < 200
 
 
-def test_a_scheduled_job_runs_when_its_time_has_come_by_the_database_clock(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_scheduled_job_waits_for_available_at(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t", delay="300ms"))
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
@@ -170,11 +169,11 @@ def test_a_scheduled_job_runs_when_its_time_has_come_by_the_database_clock(
     queue.start()
 
     eventually(all_settled(engine))
-    found = job_row(engine, job_id)
-    assert found["claimed_at"] >= found["available_at"] >= found["created_at"]
+    row = job_row(engine, job_id)
+    assert row["claimed_at"] >= row["available_at"] >= row["created_at"]
 
 
-def test_a_job_inserted_with_plain_sql_runs(engine: Engine, make_queue: MakeQueue) -> None:
+def test_job_inserted_with_raw_sql_runs(engine: Engine, make_queue: MakeQueue) -> None:
     seen: list[object] = []
     queue = make_queue(engine)
     queue.register("email.send", lambda claim: seen.append(claim.payload))
@@ -187,7 +186,7 @@ def test_a_job_inserted_with_plain_sql_runs(engine: Engine, make_queue: MakeQueu
     assert seen == [{"to": "ada"}]
 
 
-def test_an_expired_lease_of_a_dead_worker_is_requeued_and_run(engine: Engine, make_queue: MakeQueue) -> None:
+def test_expired_lease_is_requeued(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(
@@ -202,19 +201,17 @@ def test_an_expired_lease_of_a_dead_worker_is_requeued_and_run(engine: Engine, m
     queue.start()
 
     eventually(all_settled(engine))
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"], found["requeues"], found["last_error"]) == ("done", 2, 1, None)
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"], row["last_error"]) == ("done", 2, 1, None)
 
 
-def test_no_connection_of_a_worker_is_in_a_transaction_while_a_handler_runs(
-    database_url: URL, engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_no_transaction_stays_open_during_handler(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    inside, leave = threading.Barrier(5), threading.Event()
+    inside, finish = threading.Barrier(5), threading.Event()
 
     def handle(claim: brooq.Claim) -> None:
         inside.wait(WAIT_TIMEOUT)
-        leave.wait(WAIT_TIMEOUT)
+        finish.wait(WAIT_TIMEOUT)
 
     worker_engine = create_engine(database_url, connect_args={"application_name": "worker"})
     queue = make_queue(worker_engine, workers=4)
@@ -222,17 +219,17 @@ def test_no_connection_of_a_worker_is_in_a_transaction_while_a_handler_runs(
     queue.start()
     inside.wait(WAIT_TIMEOUT)
     try:
-        # Its loops go on with transactions of their own: those that had begun by now end while the handlers run.
+        # The services keep opening short transactions, so check only those that have already started.
         with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             now = connection.scalar(text("SELECT now()"))
             workers = (
                 f"SELECT count(*) FROM pg_stat_activity WHERE application_name = 'worker' AND {IN_CURRENT_DATABASE}"
             )
             assert connection.scalar(text(workers)) >= 2
-            begun = text(f"{workers} AND xact_start < :now")
-            eventually(lambda: connection.scalar(begun, {"now": now}) == 0)
+            older_transactions = text(f"{workers} AND xact_start < :now")
+            eventually(lambda: connection.scalar(older_transactions, {"now": now}) == 0)
     finally:
-        leave.set()
+        finish.set()
     eventually(all_settled(engine))
     queue.close()
     worker_engine.dispose()

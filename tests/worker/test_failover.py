@@ -1,7 +1,4 @@
-"""Failover: the server dies under load, its standby is promoted, and the same worker goes on there.
-
-Two real servers with streaming replication, and a URL that names both.
-"""
+"""Failover between two real servers with streaming replication, using a URL that lists both."""
 
 from __future__ import annotations
 
@@ -35,8 +32,8 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.slow
 
-CATCH_UP = 5.0
-"""Seconds after the promotion within which everything is as it was before."""
+RECOVERY_TIMEOUT = 5.0
+"""Seconds after the promotion within which the worker must have recovered."""
 
 HELD = "SELECT count(*) FROM job WHERE topic = 'held' AND state = 'processing'"
 DONE = "SELECT count(*) FROM job WHERE state = 'done'"
@@ -45,36 +42,36 @@ PROBE = text("INSERT INTO probe (job_id) VALUES (:job_id)")
 
 
 @dataclass(frozen=True)
-class Pair:
+class Cluster:
     """A primary and its standby."""
 
     primary: LocalPostgres
     standby: LocalPostgres
     url: URL
-    """Leads to whichever of them takes writes."""
-    first_url: URL
-    """Leads to the primary while it lives, and then to the standby, whether that takes writes or not."""
+    """Connects to whichever server is writable."""
+    any_host_url: URL
+    """Connects to the first reachable server, even if it is read-only."""
 
     def synchronize(self) -> None:
-        """From now on a commit waits until the standby has it."""
-        ask(self.primary, "ALTER SYSTEM SET synchronous_standby_names = '*'")
-        ask(self.primary, "SELECT pg_reload_conf()")
+        """Enable synchronous replication."""
+        query_server(self.primary, "ALTER SYSTEM SET synchronous_standby_names = '*'")
+        query_server(self.primary, "SELECT pg_reload_conf()")
         state = "SELECT sync_state = 'sync' FROM pg_stat_replication"
-        eventually(lambda: ask(self.primary, state), message="replication is not synchronous")
+        eventually(lambda: query_server(self.primary, state), message="replication is not synchronous")
 
     def catch_up(self) -> None:
-        """Wait until the standby has all that is committed now."""
-        position = ask(self.primary, "SELECT pg_current_wal_flush_lsn()")
+        """Wait until the standby has replayed all commits so far."""
+        position = query_server(self.primary, "SELECT pg_current_wal_flush_lsn()")
         reached = f"SELECT pg_last_wal_replay_lsn() >= '{position}'"
-        eventually(lambda: ask(self.standby, reached), message="the standby didn't catch up")
+        eventually(lambda: query_server(self.standby, reached), message="the standby didn't catch up")
 
     def promote(self) -> None:
-        """Let the standby take writes; returns when it does."""
-        assert ask(self.standby, "SELECT pg_promote()")
+        """Promote the standby and wait until it is writable."""
+        assert query_server(self.standby, "SELECT pg_promote()")
 
 
-def ask(server: LocalPostgres, query: str) -> Any:
-    """Return the first value of the answer of *server*, if there is one."""
+def query_server(server: LocalPostgres, query: str) -> Any:
+    """Run *query* on *server* and return the first value, if any."""
     with psycopg.connect(server.url().set(drivername="postgresql").render_as_string(), autocommit=True) as connection:
         cursor = connection.execute(query.encode())
         first = cursor.fetchone() if cursor.description else None
@@ -90,7 +87,7 @@ def disposing(engine: Engine) -> Iterator[Engine]:
 
 
 @pytest.fixture
-def pair() -> Iterator[Pair]:
+def cluster() -> Iterator[Cluster]:
     ports = free_port(), free_port()
     options: dict[str, Any] = {"durable": False, "listen_addresses": "127.0.0.1"}
     with (
@@ -100,41 +97,38 @@ def pair() -> Iterator[Pair]:
         migrate(primary.url())
         hosts = "&".join(f"host=127.0.0.1:{port}" for port in ports)
         url = make_url(f"postgresql+psycopg://postgres@/postgres?{hosts}&connect_timeout=2")
-        pair = Pair(primary, standby, url.update_query_dict({"target_session_attrs": "read-write"}), url)
-        pair.catch_up()
-        yield pair
+        cluster = Cluster(primary, standby, url.update_query_dict({"target_session_attrs": "read-write"}), url)
+        cluster.catch_up()
+        yield cluster
 
 
 @pytest.fixture
-def engine(pair: Pair) -> Iterator[Engine]:
-    with disposing(create_engine(pair.url, pool_pre_ping=True)) as engine:
+def engine(cluster: Cluster) -> Iterator[Engine]:
+    with disposing(create_engine(cluster.url, pool_pre_ping=True)) as engine:
         create_probe_table(engine)
         yield engine
 
 
-class Load:
-    """A producer on a thread of its own: one transaction with two jobs after the other, until it is ended.
-
-    A transaction whose answer it didn't get is sent again with the same keys, as it may have been lost.
-    """
+class LoadGenerator:
+    """A thread that keeps enqueuing two jobs per transaction, and retries failed commits with the same keys."""
 
     def __init__(self, url: URL, kind: str) -> None:
         self._url = url
-        self._halt = threading.Event()
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run if kind == "sync" else self._run_async)
         self.committed = 0
         """Transactions that the server has confirmed."""
-        self.refused = 0
+        self.failed = 0
 
     def __enter__(self) -> Self:
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.end()
+        self.stop()
 
-    def end(self) -> None:
-        self._halt.set()
+    def stop(self) -> None:
+        self._stopping.set()
         self._thread.join()
 
     def _jobs(self) -> list[brooq.Job]:
@@ -142,13 +136,13 @@ class Load:
 
     def _run(self) -> None:
         engine = create_engine(self._url, pool_pre_ping=True)
-        while not self._halt.wait(0.002):
+        while not self._stopping.wait(0.002):
             try:
                 with Session(engine) as session, session.begin():
                     session.add_all(self._jobs())
                 self.committed += 1
             except OperationalError:
-                self.refused += 1
+                self.failed += 1
         engine.dispose()
 
     def _run_async(self) -> None:
@@ -156,14 +150,14 @@ class Load:
 
     async def _produce(self) -> None:
         engine = create_async_engine(_async(self._url), pool_pre_ping=True)
-        while not self._halt.is_set():
+        while not self._stopping.is_set():
             await asyncio.sleep(0.002)
             try:
                 async with AsyncSession(engine) as session, session.begin():
                     session.add_all(self._jobs())
                 self.committed += 1
             except OperationalError:
-                self.refused += 1
+                self.failed += 1
         await engine.dispose()
 
 
@@ -171,13 +165,13 @@ def _async(url: URL) -> URL:
     return url.set(drivername="postgresql+psycopg_async")
 
 
-class Working(QueueHarness):
-    """A worker that handles the load's two topics, and ``held``: a job of that runs until it is let go."""
+class FailoverHarness(QueueHarness):
+    """A worker for the generated load, and for ``held`` jobs, which run until `release` is set."""
 
     def __init__(self, kind: str, engine: Engine, url: URL, **settings: str) -> None:
-        # A lease of a minute, so that nothing here is the reaper's doing.
+        # A long lease keeps the reaper out of these tests.
         super().__init__(kind, engine, url, {"pool_pre_ping": True}, {}, {"lease": "60s", **settings})
-        self.let_go = threading.Event()
+        self.release = threading.Event()
         self.transactional("inside", lambda claim, session: session.execute(PROBE, {"job_id": claim.id}))
         self.ordinary("outside", lambda claim: None)
         self.queue.register("held", self._aheld if kind == "async" else self._held)
@@ -187,14 +181,14 @@ class Working(QueueHarness):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.let_go.set()
+        self.release.set()
         self.close()
 
     def _held(self, _: brooq.Claim) -> None:
-        self.let_go.wait(WAIT_TIMEOUT)
+        self.release.wait(WAIT_TIMEOUT)
 
     async def _aheld(self, _: brooq.Claim) -> None:
-        await asyncio.to_thread(self.let_go.wait, 60)
+        await asyncio.to_thread(self.release.wait, 60)
 
     @property
     def is_healthy(self) -> bool:
@@ -204,37 +198,37 @@ class Working(QueueHarness):
 
     @property
     def failures(self) -> int:
-        """In how many rounds in a row the pump has failed."""
+        """The dispatcher's consecutive failures."""
         health = self.queue.health()
         assert health is not None
         return next(loop.failures for loop in health.loops if loop.name == "dispatcher")
 
 
 def count(engine: Engine, query: str) -> int:
-    """Return the one number that *query* has; -1 while there is no server."""
+    """Return the result of a count query, or -1 if no server is reachable."""
     with suppress(OperationalError), engine.connect() as connection:
         return int(connection.scalar(text(query)))
     return -1
 
 
 @sync_and_async
-def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine: Engine, kind: str) -> None:
-    pair.synchronize()
-    with Working(kind, engine, pair.url) as harness, Load(pair.url, kind) as load:
+def test_worker_survives_failover_under_load(cluster: Cluster, engine: Engine, kind: str) -> None:
+    cluster.synchronize()
+    with FailoverHarness(kind, engine, cluster.url) as harness, LoadGenerator(cluster.url, kind) as load:
         eventually(lambda: count(engine, DONE) > 200)
-        assert load.refused == 0
+        assert load.failed == 0
 
-        pair.primary.kill()
-        eventually(lambda: not harness.is_healthy and load.refused)
+        cluster.primary.kill()
+        eventually(lambda: not harness.is_healthy and load.failed)
         confirmed = load.committed
-        pair.promote()
+        cluster.promote()
         promoted = time.monotonic()
-        eventually(lambda: load.committed > confirmed + 20, CATCH_UP)
-        load.end()
-        left = CATCH_UP - (time.monotonic() - promoted)
-        eventually(lambda: count(engine, UNFINISHED) == 0, left, "it didn't catch up")
-        eventually(lambda: harness.is_healthy, CATCH_UP)
-    # Every transaction that was confirmed, and nothing twice.
+        eventually(lambda: load.committed > confirmed + 20, RECOVERY_TIMEOUT)
+        load.stop()
+        remaining = RECOVERY_TIMEOUT - (time.monotonic() - promoted)
+        eventually(lambda: count(engine, UNFINISHED) == 0, remaining, "the worker did not catch up")
+        eventually(lambda: harness.is_healthy, RECOVERY_TIMEOUT)
+    # Every confirmed transaction is present exactly once.
     assert count(engine, "SELECT count(*) FROM job") == 2 * load.committed
     assert count(engine, "SELECT count(*) FROM probe") == load.committed
     assert count(engine, "SELECT count(DISTINCT job_id) FROM probe") == load.committed
@@ -242,71 +236,71 @@ def test_the_same_worker_goes_on_after_a_failover_under_load(pair: Pair, engine:
 
 
 @sync_and_async
-def test_what_the_standby_had_is_there_after_a_failover(pair: Pair, engine: Engine, kind: str) -> None:
-    """The claim of a running job as well: its outcome is written by the worker that made it, to the new primary."""
-    with Working(kind, engine, pair.url) as harness:
+def test_replicated_jobs_and_claims_survive_failover(cluster: Cluster, engine: Engine, kind: str) -> None:
+    """The original worker settles its running job on the new primary."""
+    with FailoverHarness(kind, engine, cluster.url) as harness:
         (running,) = harness.add(brooq.Job("held"))
         eventually(lambda: count(engine, HELD) == 1)
         waiting = harness.add(*(brooq.Job("outside", delay="1s") for _ in range(50)))
-        pair.catch_up()
+        cluster.catch_up()
 
-        pair.primary.kill()
+        cluster.primary.kill()
         eventually(lambda: not harness.is_healthy)
-        harness.let_go.set()
-        pair.promote()
+        harness.release.set()
+        cluster.promote()
 
-        eventually(lambda: count(engine, UNFINISHED) == 0, CATCH_UP, "it didn't catch up")
+        eventually(lambda: count(engine, UNFINISHED) == 0, RECOVERY_TIMEOUT, "the worker did not catch up")
         assert count(engine, "SELECT count(*) FROM job") == 1 + len(waiting)
         assert job_row(engine, running)["attempts"] == 1
         assert count(engine, "SELECT sum(requeues) FROM job") == 0
 
 
 @sync_and_async
-def test_a_standby_that_takes_no_writes_is_an_outage(
-    pair: Pair, engine: Engine, kind: str, caplog: pytest.LogCaptureFixture
+def test_read_only_standby_is_treated_as_outage(
+    cluster: Cluster, engine: Engine, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The URL leads to it as soon as the primary is dead, and the worker is connected long before the promotion."""
-    with Working(kind, engine, pair.first_url) as harness:
+    """The worker connects to the standby as soon as the primary dies, well before the promotion."""
+    with FailoverHarness(kind, engine, cluster.any_host_url) as harness:
         (running,) = harness.add(brooq.Job("held"))
         eventually(lambda: count(engine, HELD) == 1)
-        pair.catch_up()
+        cluster.catch_up()
 
-        pair.primary.kill()
-        eventually(lambda: harness.failures >= 5, message="the pump has no trouble")
+        cluster.primary.kill()
+        eventually(lambda: harness.failures >= 5, message="the dispatcher did not fail")
         assert not harness.is_healthy
-        harness.let_go.set()
+        harness.release.set()
         eventually(lambda: "read-only transaction" in caplog.text)
         assert len(caplog.records) <= 50
-        pair.promote()
+        cluster.promote()
         (later,) = harness.add(brooq.Job("inside"))
 
-        eventually(lambda: job_row(engine, later)["state"] == "done", CATCH_UP)
-        eventually(lambda: job_row(engine, running)["state"] == "done", CATCH_UP)
+        eventually(lambda: job_row(engine, later)["state"] == "done", RECOVERY_TIMEOUT)
+        eventually(lambda: job_row(engine, running)["state"] == "done", RECOVERY_TIMEOUT)
         assert job_row(engine, running)["attempts"] == 1
-        eventually(lambda: harness.is_healthy, CATCH_UP)
+        eventually(lambda: harness.is_healthy, RECOVERY_TIMEOUT)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the children of a process")
-def test_a_primary_that_falls_silent_is_left_behind(pair: Pair, engine: Engine) -> None:
-    """As when its machine is cut off: nothing is refused, nothing breaks, and no answer comes."""
-    with Working("sync", engine, pair.url, lease="3s", poll_interval="10m") as harness:
+@pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
+def test_worker_leaves_unresponsive_primary(cluster: Cluster, engine: Engine) -> None:
+    """Simulates a network partition: connections stay open but get no response."""
+    with FailoverHarness("sync", engine, cluster.url, lease="3s", poll_interval="10m") as harness:
         (first,) = harness.add(brooq.Job("outside"))
         harness.wait_for_state(first, "done")
-        pair.catch_up()
-        with silent(pair.primary), disposing(create_engine(pair.standby.url())) as later:
-            pair.promote()
+        cluster.catch_up()
+        with frozen(cluster.primary), disposing(create_engine(cluster.standby.url())) as later:
+            cluster.promote()
             with Session(later, expire_on_commit=False) as session, session.begin():
-                session.add(hinted := brooq.Job("outside"))  # a commit in this process: the pump looks at once
+                session.add(hinted := brooq.Job("outside"))  # a local commit wakes the dispatcher
 
-            eventually(lambda: job_row(later, hinted.id)["state"] == "done", 15, "the pump is stuck")
-            ask(pair.standby, "INSERT INTO job (topic) VALUES ('outside'); NOTIFY brooq, 'outside'")
+            eventually(lambda: job_row(later, hinted.id)["state"] == "done", 15, "the dispatcher is stuck")
+            query_server(cluster.standby, "INSERT INTO job (topic) VALUES ('outside'); NOTIFY brooq, 'outside'")
             done = f"{DONE} AND topic = 'outside'"
             eventually(lambda: count(later, done) == 3, 15, "the listener is stuck")
-            eventually(lambda: harness.is_healthy, 15, "a loop is stuck")
+            eventually(lambda: harness.is_healthy, 15, "a service is stuck")
 
 
 @contextmanager
-def silent(server: LocalPostgres) -> Iterator[None]:
+def frozen(server: LocalPostgres) -> Iterator[None]:
     """Freeze all processes of *server*."""
     children = Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split()
     processes = [server.pid, *map(int, children)]

@@ -1,4 +1,4 @@
-"""Outages of the database: the same process goes on, says little, and catches up."""
+"""A worker survives database outages and lost responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
 @pytest.fixture
-def engine(postgres_server: LocalPostgres) -> Iterator[Engine]:
+def dedicated_engine(postgres_server: LocalPostgres) -> Iterator[Engine]:
+    """An engine for a server that the test may stop or reconfigure."""
     migrate(postgres_server.url())
     engine = create_engine(postgres_server.url(), pool_pre_ping=True)
     yield engine
@@ -40,21 +41,21 @@ def is_healthy(queue: brooq.Queue) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["fast", "immediate"])
-def test_a_worker_outlives_a_server_that_is_away_and_catches_up(
+def test_worker_recovers_from_server_outage(
     postgres_server: LocalPostgres,
-    engine: Engine,
+    dedicated_engine: Engine,
     make_queue: MakeQueue,
     caplog: pytest.LogCaptureFixture,
     mode: str,
 ) -> None:
-    (running,) = add_jobs(engine, brooq.Job("long"))
-    started, leave = threading.Event(), threading.Event()
-    queue = make_queue(engine, lease="60s")
+    (running,) = add_jobs(dedicated_engine, brooq.Job("long"))
+    started, finish = threading.Event(), threading.Event()
+    queue = make_queue(dedicated_engine, lease="60s")
 
     @queue.handler("long")
     def long(claim: brooq.Claim) -> None:
         started.set()
-        leave.wait(WAIT_TIMEOUT)
+        finish.wait(WAIT_TIMEOUT)
 
     queue.register("quick", lambda claim: None)
     queue.start()
@@ -63,24 +64,24 @@ def test_a_worker_outlives_a_server_that_is_away_and_catches_up(
     postgres_server.stop(mode)  # type: ignore[arg-type]
     with caplog.at_level(logging.INFO):
         eventually(lambda: not is_healthy(queue), timeout=5)
-        leave.set()  # its outcome can't be written now, and must not be lost
+        finish.set()  # its outcome can't be written now, and must not be lost
         caplog.clear()
         threading.Event().wait(10)  # the outage itself
         lines = len(caplog.records)
     postgres_server.start()
-    ids = add_jobs(engine, *(brooq.Job("quick") for _ in range(5)))
+    ids = add_jobs(dedicated_engine, *(brooq.Job("quick") for _ in range(5)))
 
-    eventually(lambda: all(job_row(engine, job_id)["state"] == "done" for job_id in ids), timeout=5)
+    eventually(lambda: all(job_row(dedicated_engine, job_id)["state"] == "done" for job_id in ids), timeout=5)
     eventually(lambda: is_healthy(queue), timeout=5)
-    found = eventually(lambda: (r := job_row(engine, running))["state"] == "done" and r, timeout=5)
-    assert (found["attempts"], found["requeues"]) == (1, 0)
+    row = eventually(lambda: (r := job_row(dedicated_engine, running))["state"] == "done" and r, timeout=5)
+    assert (row["attempts"], row["requeues"]) == (1, 0)
     assert lines <= 50
 
 
-def test_a_storm_of_terminated_connections_loses_nothing(engine: Engine, make_queue: MakeQueue) -> None:
-    ids = add_jobs(engine, *(brooq.Job("t", n) for n in range(300)))
+def test_terminated_connections_lose_no_jobs(dedicated_engine: Engine, make_queue: MakeQueue) -> None:
+    ids = add_jobs(dedicated_engine, *(brooq.Job("t", n) for n in range(300)))
     runs: list[UUID] = []
-    queue = make_queue(engine, workers=8, lease="2s")
+    queue = make_queue(dedicated_engine, workers=8, lease="2s")
 
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
@@ -88,26 +89,26 @@ def test_a_storm_of_terminated_connections_loses_nothing(engine: Engine, make_qu
         runs.append(claim.id)
 
     queue.start()
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        while not all_settled(engine)():
+    with dedicated_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        while not all_settled(dedicated_engine)():
             connection.execute(TERMINATE)
             threading.Event().wait(0.1)
 
-    assert count_by_state(engine) == {"done": 300}
+    assert count_by_state(dedicated_engine) == {"done": 300}
     assert set(runs) == set(ids)
     eventually(lambda: is_healthy(queue), timeout=5)
 
 
 @pytest.mark.slow
-def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
+def test_read_only_database_is_treated_as_outage(dedicated_engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(dedicated_engine)
     queue.register("t", lambda claim: None)
     queue.start()
-    admin = create_engine(engine.url, isolation_level="AUTOCOMMIT")
+    admin = create_engine(dedicated_engine.url, isolation_level="AUTOCOMMIT")
     with admin.connect() as connection:
-        add_jobs(engine, brooq.Job("t"))
-        eventually(all_settled(engine))
-        # Every session from now on is as on a standby; those that are open are closed.
+        add_jobs(dedicated_engine, brooq.Job("t"))
+        eventually(all_settled(dedicated_engine))
+        # Make new sessions read-only, as on a standby, and close the existing ones.
         connection.execute(text("ALTER ROLE postgres SET default_transaction_read_only = on"))
         connection.execute(TERMINATE)
         eventually(lambda: not is_healthy(queue), timeout=10)
@@ -121,17 +122,15 @@ def test_a_read_only_database_is_an_outage_like_any_other(engine: Engine, make_q
 
 
 @pytest.mark.slow
-def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
+def test_orphans_are_released_immediately(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The statement committed, and nobody here knows of its jobs: without help they would wait for their lease's
-    end.
-    """
+    """Without orphan recovery, these jobs would wait for their leases to expire."""
     monkeypatch.setattr(dispatcher, "ORPHAN_SEARCH_WINDOW", 2_400)  # the second search would come after ten minutes
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     queue = make_queue(engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
-    lose_next_answer(queue)
+    lose_next_response(queue)
 
     queue.start()
 
@@ -141,44 +140,42 @@ def test_a_claim_whose_answer_was_lost_is_given_back_at_once(
 
 
 @pytest.mark.slow
-def test_a_claim_whose_answer_was_lost_is_given_back_after_an_outage_of_any_length(
-    postgres_server: LocalPostgres, engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+def test_orphans_are_released_after_long_outage(
+    postgres_server: LocalPostgres, dedicated_engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "ORPHAN_SEARCH_WINDOW", 0.2)
-    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    queue = make_queue(engine, workers=4, lease="10m")
+    add_jobs(dedicated_engine, *(brooq.Job("t") for _ in range(4)))
+    queue = make_queue(dedicated_engine, workers=4, lease="10m")
     queue.register("t", lambda claim: None)
-    away = threading.Event()
+    stopped = threading.Event()
 
     def stop() -> None:
         postgres_server.stop("fast")
-        away.set()
+        stopped.set()
 
-    lose_next_answer(queue, meanwhile=stop)
+    lose_next_response(queue, before_error=stop)
     queue.start()
-    assert away.wait(WAIT_TIMEOUT)
+    assert stopped.wait(WAIT_TIMEOUT)
     threading.Event().wait(0.5)
     postgres_server.start()
 
-    eventually(all_settled(engine))
-    with engine.connect() as connection:
+    eventually(all_settled(dedicated_engine))
+    with dedicated_engine.connect() as connection:
         assert connection.execute(text("SELECT DISTINCT attempts, requeues FROM job")).all() == [(1, 0)]
 
 
 @pytest.mark.slow
-def test_a_claim_whose_answer_was_lost_and_that_can_not_be_given_back_stops_no_other(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_rejected_orphan_release_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, lease="10m")
     queue.register("t", lambda claim: None)
 
-    def refuse() -> None:
+    def add_constraint() -> None:
         with engine.begin() as connection:
             connection.execute(text("ALTER TABLE job ADD CHECK (state <> 'pending' OR attempts > 0) NOT VALID"))
             connection.execute(text("ALTER TABLE job ALTER attempts SET DEFAULT 1"))
 
-    lose_next_answer(queue, meanwhile=refuse)
+    lose_next_response(queue, before_error=add_constraint)
     queue.start()
     eventually(lambda: count_by_state(engine) == {"processing": 1})
     add_jobs(engine, brooq.Job("t"))
@@ -187,7 +184,7 @@ def test_a_claim_whose_answer_was_lost_and_that_can_not_be_given_back_stops_no_o
 
 
 @pytest.mark.slow
-def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
+def test_orphans_are_released_at_shutdown(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
@@ -200,7 +197,7 @@ def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
         eventually(lambda: "is stopping" in caplog.text)
 
     with caplog.at_level("INFO"):
-        lose_next_answer(queue, meanwhile=stop)
+        lose_next_response(queue, before_error=stop)
         queue.start()
         eventually(lambda: stopping.ident is not None)
         stopping.join()
@@ -209,7 +206,7 @@ def test_a_worker_that_stops_gives_back_what_it_has_claimed_without_an_answer(
 
 
 @pytest.mark.slow
-def test_what_one_pump_claims_is_not_given_back_by_a_search_of_the_other(engine: Engine, make_queue: MakeQueue) -> None:
+def test_orphan_search_spares_claims_of_other_dispatcher(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     runs: list[UUID] = []
     searches: list[str] = []
@@ -226,10 +223,10 @@ def test_what_one_pump_claims_is_not_given_back_by_a_search_of_the_other(engine:
         if "unknown AS" in statement:
             searches.append(statement)
             if len(searches) == 1:
-                running.wait(0.5)  # for the other pump, which must not search and claim meanwhile
+                running.wait(0.5)  # the other dispatcher must not search or claim meanwhile
 
     event.listen(engine, "before_cursor_execute", delay)
-    lose_next_answer(queue)
+    lose_next_response(queue)
     queue.start()
 
     eventually(all_settled(engine))
@@ -237,13 +234,13 @@ def test_what_one_pump_claims_is_not_given_back_by_a_search_of_the_other(engine:
     assert len(runs) == 4
 
 
-def test_an_outcome_whose_answer_was_lost_is_counted_as_written(engine: Engine, make_queue: MakeQueue) -> None:
+def test_outcome_with_lost_response_counts_as_written(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, workers=1, lease="10m")
 
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
-        lose_next_answer(queue)
+        lose_next_response(queue)
 
     queue.start()
 
@@ -254,8 +251,8 @@ def test_an_outcome_whose_answer_was_lost_is_counted_as_written(engine: Engine, 
     assert job_row(engine, job_id)["attempts"] == 1
 
 
-def lose_next_answer(queue: brooq.Queue, meanwhile: Callable[[], None] = lambda: None) -> None:
-    """Let the next statement of the pump's that changes a row commit, and its answer be lost on the way."""
+def lose_next_response(queue: brooq.Queue, before_error: Callable[[], None] = lambda: None) -> None:
+    """Let the dispatcher's next write commit, but lose its response."""
     source = queue.worker_engine()
 
     def lose(connection: object, cursor: object, statement: str, *_: object) -> None:
@@ -263,7 +260,7 @@ def lose_next_answer(queue: brooq.Queue, meanwhile: Callable[[], None] = lambda:
             cursor_rows = getattr(cursor, "rowcount", 0)
             if cursor_rows:
                 event.remove(source, "after_cursor_execute", lose)
-                meanwhile()
-                raise ConnectionError("the answer is lost")
+                before_error()
+                raise ConnectionError("the response was lost")
 
     event.listen(source, "after_cursor_execute", lose)

@@ -1,4 +1,4 @@
-"""Behind a real PgBouncer in transaction mode: the whole worker works, and keeps nothing in a session."""
+"""The worker runs behind a real PgBouncer in transaction mode without using session state."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker import planner
 from tests.support.commands import RunningWorker, render_url
 from tests.support.doc_pages import PageRunner
-from tests.support.pgbouncer import SESSIONS, Pooled, needs_pgbouncer, pgbouncer
+from tests.support.pgbouncer import POOL_SIZE, PooledServer, needs_pgbouncer, pgbouncer
 from tests.support.processes import ROOT
 from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import eventually, job_row
 
 pytestmark = needs_pgbouncer
 
-#: What the page says, for psycopg and for asyncpg.
+#: The engine options recommended in docs/protocol-to/pgbouncer.md.
 PSYCOPG: dict[str, Any] = {"connect_args": {"prepare_threshold": None}}
 ASYNCPG: dict[str, Any] = {
     "connect_args": {
@@ -41,26 +41,26 @@ ASYNCPG: dict[str, Any] = {
     "poolclass": NullPool,
 }
 
-#: What lives in a session: of statements, as their values stand in the log.
+#: Matches logged statements that create or use session state.
 SESSION_STATE = re.compile(
     r"^\s*(SET\s+(?!LOCAL\b|TRANSACTION\b)|RESET\b|LISTEN\b|UNLISTEN\b|PREPARE\b|DEALLOCATE\b|DISCARD\b|LOAD\b)"
     r"|\bWITH\s+HOLD\b|\bCREATE\s+(LOCAL\s+|GLOBAL\s+)?TEMP|\bpg_(try_)?advisory_(lock|unlock)\b"
     r"|\bset_config\((?!.*,\s*('t'|'on'|true)\s*\))",
     re.IGNORECASE,
 )
-#: What asyncpg does by itself when it looks up a type, and what PgBouncer does because it spells its encoding oddly.
-ASYNCPGS_OWN = re.compile(r"set_config\('jit'|SET client_encoding=")
+#: Sent by asyncpg for type introspection, and by PgBouncer to match asyncpg's spelling of the encoding.
+ASYNCPG_INTERNAL = re.compile(r"set_config\('jit'|SET client_encoding=")
 
 
 @pytest.fixture(scope="module")
-def pooled() -> Iterator[Pooled]:
+def pooled() -> Iterator[PooledServer]:
     with pgbouncer() as pooled:
         yield pooled
 
 
 @pytest.fixture
-def engine(pooled: Pooled) -> Iterator[Engine]:
-    """An engine that goes past the pooler, to look and to prepare; the table is empty."""
+def engine(pooled: PooledServer) -> Iterator[Engine]:
+    """A direct engine for setup and assertions, with an empty job table."""
     migrate(pooled.direct)
     engine = create_engine(pooled.direct)
     with engine.begin() as connection:
@@ -88,31 +88,31 @@ def engine(pooled: Pooled) -> Iterator[Engine]:
         ("UPDATE job SET state = 'done'", False),
     ],
 )
-def test_what_counts_as_session_state(statement: str, is_session_state: bool) -> None:
+def test_session_state_pattern(statement: str, is_session_state: bool) -> None:
     assert bool(SESSION_STATE.search(statement)) is is_session_state
 
 
-def keeps_nothing(pooled: Pooled, begin: int, kind: str = "psycopg") -> None:
-    """Fail where a statement used what lives in a session, but for what the consumer's own driver does."""
+def assert_no_session_state(pooled: PooledServer, begin: int, kind: str = "psycopg") -> None:
+    """Assert that no statement used session state, except those that asyncpg sends by itself."""
     statements = pooled.statements(begin)
-    assert len(statements) > 100, "the log has not all statements"
-    kept = {statement for _, statement in statements if SESSION_STATE.search(statement)}
-    prepared = {how for how, _ in statements if how not in {"statement", "execute <unnamed>"}}
+    assert len(statements) > 100, "the log is incomplete"
+    stateful = {statement for _, statement in statements if SESSION_STATE.search(statement)}
+    prepared = {protocol for protocol, _ in statements if protocol not in {"statement", "execute <unnamed>"}}
     if kind == "asyncpg":
-        kept = {statement for statement in kept if not ASYNCPGS_OWN.search(statement)}
-        prepared = {how for how in prepared if "__asyncpg_" not in how}
-    assert (kept, prepared) == (set(), set())
+        stateful = {statement for statement in stateful if not ASYNCPG_INTERNAL.search(statement)}
+        prepared = {protocol for protocol in prepared if "__asyncpg_" not in protocol}
+    assert (stateful, prepared) == (set(), set())
 
 
 @pytest.fixture
-def consumers(pooled: Pooled) -> Iterator[Callable[..., Any]]:
-    """A function that makes engines on the pooler, as a consumer would."""
+def make_engine(pooled: PooledServer) -> Iterator[Callable[..., Any]]:
+    """A factory for application engines that connect through the pooler."""
     made: list[Engine] = []
 
     def make(kind: str = "psycopg", **options: Any) -> Engine | AsyncEngine:
         url = pooled.url.set(drivername=f"postgresql+{kind}")
         if kind != "psycopg":
-            # A loop that has ended leaves nothing in a pool that nobody could close.
+            # NullPool, because pooled connections cannot be closed after their event loop has.
             return create_async_engine(url, **{"poolclass": NullPool, **(ASYNCPG if kind == "asyncpg" else PSYCOPG)})
         engine = create_engine(url, **(options or PSYCOPG))
         made.append(engine)
@@ -124,30 +124,30 @@ def consumers(pooled: Pooled) -> Iterator[Callable[..., Any]]:
 
 
 def produce(engine: Engine | AsyncEngine, jobs: Callable[[], list[brooq.Job]]) -> None:
-    """Enqueue in a few transactions, in the ways that there are."""
+    """Enqueue jobs in five transactions, in bulk and through the session."""
     if isinstance(engine, Engine):
-        for one in range(5):
+        for n in range(5):
             with Session(engine) as session, session.begin():
                 brooq.enqueue_many(session, jobs())
-                session.add(brooq.Job("plain", idempotency_key=f"key {one}"))
+                session.add(brooq.Job("sync", idempotency_key=f"key {n}"))
         return
 
-    async def asyncs() -> None:
-        for one in range(5):
+    async def produce_async() -> None:
+        for n in range(5):
             async with AsyncSession(engine) as session, session.begin():
                 await brooq.aenqueue_many(session, jobs())
-                session.add(brooq.Job("plain", idempotency_key=f"key {one}"))
+                session.add(brooq.Job("sync", idempotency_key=f"key {n}"))
         await engine.dispose()
 
-    asyncio.run(asyncs())
+    asyncio.run(produce_async())
 
 
-def serve(queue: brooq.Queue, engine: Engine | AsyncEngine) -> None:
+def register_handlers(queue: brooq.Queue, engine: Engine | AsyncEngine) -> None:
     """Register handlers of every kind."""
     failed: set[object] = set()
 
-    @queue.handler("plain", keep_result=True)
-    def plain(claim: brooq.Claim) -> int:
+    @queue.handler("sync", keep_result=True)
+    def sync(claim: brooq.Claim) -> int:
         claim.on_success(lambda session: session.execute(text("INSERT INTO probe (note) VALUES ('called')")))
         return 1
 
@@ -178,36 +178,38 @@ def serve(queue: brooq.Queue, engine: Engine | AsyncEngine) -> None:
 
 
 def jobs() -> list[brooq.Job]:
-    topics = {"plain": 20, "asynchronous": 10, "again": 5, "transactional": 10}
+    topics = {"sync": 20, "asynchronous": 10, "again": 5, "transactional": 10}
     return [brooq.Job(topic) for topic, number in topics.items() for _ in range(number)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg_async", "asyncpg"])
-def test_the_whole_worker_works_and_keeps_nothing_in_a_session(
+def test_worker_uses_no_session_state(
     make_queue: MakeQueue,
-    pooled: Pooled,
+    pooled: PooledServer,
     engine: Engine,
-    consumers: Callable[..., Any],
+    make_engine: Callable[..., Any],
     caplog: pytest.LogCaptureFixture,
     kind: str,
 ) -> None:
-    worker_side = consumers(kind)
+    worker_engine = make_engine(kind)
     registry = CollectorRegistry()
-    queue = make_queue(worker_side, registry=registry, workers=6, wakeup="poll", retention_ttl_canceled="1ms")
-    serve(queue, worker_side)
-    expired, old = expire_one(engine), cancel_one(engine)
+    queue = make_queue(worker_engine, registry=registry, workers=6, wakeup="poll", retention_ttl_canceled="1ms")
+    register_handlers(queue, worker_engine)
+    expired, old = insert_expired_job(engine), insert_old_canceled_job(engine)
     begin = len(pooled.server.log.read_text())
 
     with caplog.at_level(logging.WARNING), queue:
-        producers = [threading.Thread(target=produce, args=(consumers(kind), jobs)) for _ in range(2)]
+        producers = [threading.Thread(target=produce, args=(make_engine(kind), jobs)) for _ in range(2)]
         for producer in producers:
             producer.start()
         for producer in producers:
             producer.join()
-        eventually(lambda: count_by_state(engine) == {"done": 2 * 5 * 45 + 5 + 100 + 1}, message="not all was done")
+        eventually(
+            lambda: count_by_state(engine) == {"done": 2 * 5 * 45 + 5 + 100 + 1}, message="some jobs did not finish"
+        )
         eventually(lambda: not exists(engine, old), message="retention deleted nothing")
-        eventually(lambda: registry.get_sample_value("brooq_jobs", {"topic": "plain", "state": "pending"}) is not None)
+        eventually(lambda: registry.get_sample_value("brooq_jobs", {"topic": "sync", "state": "pending"}) is not None)
         health = queue.health()
     queue.close()
 
@@ -217,23 +219,23 @@ def test_the_whole_worker_works_and_keeps_nothing_in_a_session(
     assert job_row(engine, expired)["requeues"] == 1
     with engine.connect() as connection:
         attempts = connection.execute(text("SELECT topic, max(attempts - requeues) FROM job GROUP BY topic"))
-        assert dict(attempts.all()) == {"plain": 1, "asynchronous": 1, "chained": 1, "transactional": 1, "again": 2}
+        assert dict(attempts.all()) == {"sync": 1, "asynchronous": 1, "chained": 1, "transactional": 1, "again": 2}
         notes = connection.execute(text("SELECT note, count(*) FROM probe GROUP BY note"))
         assert dict(notes.all()) == {"called": 206, "transactional": 100}
-    keeps_nothing(pooled, begin, kind)
+    assert_no_session_state(pooled, begin, kind)
 
 
-def expire_one(engine: Engine) -> Any:
-    """Let a job be there whose worker died."""
+def insert_expired_job(engine: Engine) -> Any:
+    """Insert a job whose worker has died."""
     statement = """INSERT INTO job (topic, state, attempts, claimed_at, locked_by, locked_until)
-    VALUES ('plain', 'processing', 1, now() - interval '1 h', 'gone', now() - interval '1 s') RETURNING id"""
+    VALUES ('sync', 'processing', 1, now() - interval '1 h', 'gone', now() - interval '1 s') RETURNING id"""
     with engine.begin() as connection:
         return connection.scalar(text(statement))
 
 
-def cancel_one(engine: Engine) -> Any:
-    """Let a job be there that is over for long."""
-    statement = """INSERT INTO job (topic, state, updated_at) VALUES ('plain', 'canceled', now() - interval '1 h')
+def insert_old_canceled_job(engine: Engine) -> Any:
+    """Insert a job that was canceled an hour ago."""
+    statement = """INSERT INTO job (topic, state, updated_at) VALUES ('sync', 'canceled', now() - interval '1 h')
     RETURNING id"""
     with engine.begin() as connection:
         return connection.scalar(text(statement))
@@ -245,10 +247,10 @@ def exists(engine: Engine, job_id: Any) -> bool:
 
 
 @pytest.mark.slow
-def test_a_cancel_reaches_the_running_handler_and_a_stop_gives_its_job_back(
-    make_queue: MakeQueue, engine: Engine, consumers: Callable[..., Any]
+def test_cancel_and_shutdown_interrupt_handlers(
+    make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]
 ) -> None:
-    queue = make_queue(consumers(), wakeup="poll", lease=SHORT_LEASE, shutdown_grace="0")
+    queue = make_queue(make_engine(), wakeup="poll", lease=SHORT_LEASE, shutdown_grace="0")
     causes: list[str] = []
 
     @queue.handler("nap")
@@ -270,15 +272,15 @@ def test_a_cancel_reaches_the_running_handler_and_a_stop_gives_its_job_back(
 
 
 @pytest.mark.slow
-def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
+def test_listen_falls_back_to_polling(
     make_queue: MakeQueue,
-    pooled: Pooled,
+    pooled: PooledServer,
     engine: Engine,
-    consumers: Callable[..., Any],
+    make_engine: Callable[..., Any],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    # Also without the setting: what a session prepared or set is no longer relied on.
-    queue = make_queue(consumers(poolclass=NullPool), workers=6)
+    # The engine allows prepared statements, so the worker has to disable them itself.
+    queue = make_queue(make_engine(poolclass=NullPool), workers=6)
     queue.handler("t")(lambda _: None)
     start = len(pooled.server.log.read_text())
 
@@ -297,39 +299,39 @@ def test_a_worker_left_at_listen_notices_says_so_and_works_by_polling(
     assert health is not None
     assert health.healthy, health
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
-    keeps_nothing(pooled, begin)
-    # Not even before it knew: this would have stayed in a session of other clients.
+    assert_no_session_state(pooled, begin)
+    # Not even before the fallback: the setting would leak into other clients' sessions.
     assert "plan_cache_mode" not in pooled.server.log.read_text()[start:]
 
 
 @pytest.mark.slow
-def test_a_worker_whose_own_connections_go_past_the_pooler_is_woken_at_once(
-    make_queue: MakeQueue, engine: Engine, consumers: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+def test_direct_worker_engine_receives_notifications(
+    make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planner, "FAST_POLL_WINDOW", 0.0)  # or it might find the second job by itself
-    behind = consumers()
-    queue = make_queue(behind, options={"worker_engine": engine}, poll_interval="1h")
+    monkeypatch.setattr(planner, "FAST_POLL_WINDOW", 0.0)  # otherwise fast polling could find the second job
+    pooled_engine = make_engine()
+    queue = make_queue(pooled_engine, options={"worker_engine": engine}, poll_interval="1h")
     queue.handler("t")(lambda _: None)
 
     with queue:
-        eventually(lambda: heard(engine) == 1)
-        with Session(behind) as session, session.begin():
+        eventually(lambda: count_listeners(engine) == 1)
+        with Session(pooled_engine) as session, session.begin():
             session.add(brooq.Job("t"))
         eventually(lambda: count_by_state(engine) == {"done": 1})
-        # Its own commits it hears of anyway, so one of somebody else's.
+        # Local commits wake the worker anyway, so simulate another process.
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
             connection.execute(text("SELECT pg_notify('brooq', 't')"))
         eventually(lambda: count_by_state(engine) == {"done": 2})
 
 
-def heard(engine: Engine) -> int:
+def count_listeners(engine: Engine) -> int:
     with engine.connect() as connection:
-        asked = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_notify%' OR query LIKE 'LISTEN%'"
-        return int(connection.execute(text(asked)).scalar_one())
+        query = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_notify%' OR query LIKE 'LISTEN%'"
+        return int(connection.execute(text(query)).scalar_one())
 
 
-SHOP = """
+APPLICATION = """
 import os
 
 import sqlalchemy_brooq as brooq
@@ -342,13 +344,11 @@ queue.handler("t", transactional=True)(lambda claim, session: None)
 
 
 @pytest.mark.slow
-def test_the_command_works_behind_it_also_with_several_processes(
-    tmp_path: Path, pooled: Pooled, engine: Engine
-) -> None:
-    (tmp_path / "shop.py").write_text(SHOP)
+def test_run_command_with_multiple_processes(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
+    (tmp_path / "shop.py").write_text(APPLICATION)
     begin = len(pooled.server.log.read_text())
     with RunningWorker(
-        *("shop:queue", "--processes", "2", "--workers", str(2 * SESSIONS)),
+        *("shop:queue", "--processes", "2", "--workers", str(2 * POOL_SIZE)),
         cwd=tmp_path,
         DATABASE_URL=render_url(pooled.url),
         QUEUE_WAKEUP="poll",
@@ -360,10 +360,10 @@ def test_the_command_works_behind_it_also_with_several_processes(
 
         assert worker.end() == 0
         assert "ERROR" not in worker.err
-    keeps_nothing(pooled, begin)
+    assert_no_session_state(pooled, begin)
 
 
 @pytest.mark.slow
-def test_the_page_about_it_works_as_it_is_written(tmp_path: Path, pooled: Pooled, engine: Engine) -> None:
+def test_documentation_page(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
     with PageRunner(tmp_path, pooled.url) as reader:
-        reader.run(ROOT / "docs/how-to/pgbouncer.md")
+        reader.run(ROOT / "docs/protocol-to/pgbouncer.md")

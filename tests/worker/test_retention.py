@@ -1,4 +1,4 @@
-"""Retention: what is old and ended goes, oldest first; everything else stays."""
+"""Retention deletes expired terminal jobs, oldest first, and nothing else."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.waiting import eventually
 TTL = timedelta(days=30)
 
 
-def old_jobs(engine: Engine, state: str, count: int, days: int = 60) -> list[UUID]:
+def insert_old_jobs(engine: Engine, state: str, count: int, days: int = 60) -> list[UUID]:
     lease = "'w', now(), now()" if state == "processing" else "NULL, NULL, NULL"
     with engine.begin() as connection:
         rows = connection.execute(
@@ -42,7 +42,7 @@ def old_jobs(engine: Engine, state: str, count: int, days: int = 60) -> list[UUI
         return [id_ for (id_,) in rows][::-1]  # oldest first
 
 
-def retention(engine: Engine, batch: int = 10, deleted: Counter[str] | None = None, **settings: Any) -> Retention:
+def make_retention(engine: Engine, batch: int = 10, deleted: Counter[str] | None = None, **settings: Any) -> Retention:
     counts = Counter[str]() if deleted is None else deleted
 
     def count(topic: str, number: int) -> None:
@@ -56,27 +56,27 @@ def single_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "MAX_BATCHES", 1)
 
 
-def test_old_terminal_rows_go_and_active_ones_stay_however_old(engine: Engine) -> None:
+def test_only_terminal_jobs_are_deleted(engine: Engine) -> None:
     for state in JobState:
-        old_jobs(engine, state, 25, days=700)
+        insert_old_jobs(engine, state, 25, days=700)
     deleted: Counter[str] = Counter()
 
-    retention(engine, deleted=deleted).run_once()
+    make_retention(engine, deleted=deleted).run_once()
 
     assert count_by_state(engine) == {"pending": 25, "processing": 25, "failed": 25}
     assert deleted == {"t": 75}
 
 
-def test_young_rows_stay(engine: Engine) -> None:
-    old_jobs(engine, "done", 5, days=29)
+def test_recent_jobs_are_kept(engine: Engine) -> None:
+    insert_old_jobs(engine, "done", 5, days=29)
 
-    retention(engine).run_once()
+    make_retention(engine).run_once()
 
     assert count_by_state(engine) == {"done": 5}
 
 
-def test_a_replay_stays_as_long_as_its_original_so_that_it_is_replayed_only_once(engine: Engine) -> None:
-    (original,) = old_jobs(engine, "dead", 1)
+def test_replay_is_kept_as_long_as_original(engine: Engine) -> None:
+    (original,) = insert_old_jobs(engine, "dead", 1)
     with engine.begin() as connection:
         replay = api.replay(connection, original)
         connection.execute(
@@ -84,17 +84,17 @@ def test_a_replay_stays_as_long_as_its_original_so_that_it_is_replayed_only_once
             {"id": original},
         )
 
-    retention(engine, retention_ttl_dead="0").run_once()
+    make_retention(engine, retention_ttl_dead="0").run_once()
 
     with engine.begin() as connection:
         assert api.replay(connection, original) == (replay.id, False)
-    retention(engine).run_once()
-    retention(engine).run_once()
+    make_retention(engine).run_once()
+    make_retention(engine).run_once()
     assert count_by_state(engine) == {}
 
 
-def test_a_meta_that_plain_sql_has_written_stops_nothing(engine: Engine) -> None:
-    old_jobs(engine, "done", 4)
+def test_malformed_meta_is_tolerated(engine: Engine) -> None:
+    insert_old_jobs(engine, "done", 4)
     metas = ("[1]", '{"replays": "two"}', '{"replays": {"id": 1}}', "null")
     with engine.begin() as connection:
         for job_id, meta in zip(connection.scalars(text("SELECT id FROM job")).all(), metas, strict=True):
@@ -102,35 +102,35 @@ def test_a_meta_that_plain_sql_has_written_stops_nothing(engine: Engine) -> None
                 text("UPDATE job SET meta = CAST(:meta AS jsonb) WHERE id = :id"), {"meta": meta, "id": job_id}
             )
 
-    retention(engine).run_once()
+    make_retention(engine).run_once()
 
     assert count_by_state(engine) == {}
 
 
-@pytest.mark.parametrize("held", [False, True])
-def test_a_moment_that_python_does_not_have_stops_nothing(database_url: URL, engine: Engine, *, held: bool) -> None:
-    first, *_ = old_jobs(engine, "done", 3)
+@pytest.mark.parametrize("protected", [False, True])
+def test_out_of_range_timestamp_is_tolerated(database_url: URL, engine: Engine, *, protected: bool) -> None:
+    first, *_ = insert_old_jobs(engine, "done", 3)
     with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET updated_at = '0001-01-01Z'"))  # in America, that is before Christ
+        connection.execute(text("UPDATE job SET updated_at = '0001-01-01Z'"))  # still 1 BC in New York
         connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
-        connection.execute(text("INSERT INTO ref SELECT :id WHERE :held"), {"id": first, "held": held})
-    american = create_engine(database_url, connect_args={"options": "-c timezone=America/New_York"})
+        connection.execute(text("INSERT INTO ref SELECT :id WHERE :held"), {"id": first, "held": protected})
+    new_york = create_engine(database_url, connect_args={"options": "-c timezone=America/New_York"})
 
-    retention(american).run_once()
+    make_retention(new_york).run_once()
 
-    american.dispose()
-    assert count_by_state(engine) == ({"done": 1} if held else {})
+    new_york.dispose()
+    assert count_by_state(engine) == ({"done": 1} if protected else {})
 
 
-def test_one_row_that_a_foreign_key_holds_stops_nothing_else(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
-    ids = old_jobs(engine, "done", 50)
+def test_referenced_job_is_skipped_and_logged_once(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    ids = insert_old_jobs(engine, "done", 50)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE ref (job_id uuid CONSTRAINT ref_to_job REFERENCES job (id))"))
         connection.execute(text("INSERT INTO ref VALUES (:id)"), {"id": ids[0]})
     deleted: Counter[str] = Counter()
-    sweeper = retention(engine, deleted=deleted)
+    service = make_retention(engine, deleted=deleted)
 
-    sweeper.run_once()
+    service.run_once()
 
     with engine.connect() as connection:
         assert connection.execute(text("SELECT id FROM job")).scalars().all() == [ids[0]]
@@ -140,33 +140,33 @@ def test_one_row_that_a_foreign_key_holds_stops_nothing_else(engine: Engine, cap
     assert "ref_to_job" in warnings[0]
     assert str(ids[0]) in warnings[0]
     caplog.clear()
-    sweeper.run_once()
-    assert not caplog.records  # said once
+    service.run_once()
+    assert not caplog.records  # logged only once
 
 
 @pytest.mark.slow
-def test_more_held_rows_than_any_batch_end_the_round_all_the_same(
+def test_many_referenced_jobs_are_skipped_on_private_connection(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ids = old_jobs(engine, "done", 300)
+    ids = insert_old_jobs(engine, "done", 300)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
         connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:250]})
-    own = PrivateConnection(engine)
+    private = PrivateConnection(engine)
 
-    sweeper = Retention(
-        partial(own.transaction, limit=10.0), fast_config(retention_batch=20), lambda topic, count: None
+    service = Retention(
+        partial(private.transaction, limit=10.0), fast_config(retention_batch=20), lambda topic, count: None
     )
-    sweeper.run_once()
-    sweeper.run_once()
+    service.run_once()
+    service.run_once()
 
     assert count_by_state(engine) == {"done": 250}
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
-    own.close()
+    private.close()
 
 
-def test_rows_that_a_trigger_keeps_stop_nothing_else(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
-    ids = old_jobs(engine, "done", 50)
+def test_jobs_protected_by_trigger_are_skipped(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    ids = insert_old_jobs(engine, "done", 50)
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET topic = 'kept' WHERE id = ANY (:ids)"), {"ids": ids[:20]})
         connection.execute(
@@ -178,7 +178,7 @@ def test_rows_that_a_trigger_keeps_stop_nothing_else(engine: Engine, caplog: pyt
             )
         )
 
-    retention(engine, batch=8).run_once()
+    make_retention(engine, batch=8).run_once()
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[:20])
@@ -186,99 +186,101 @@ def test_rows_that_a_trigger_keeps_stop_nothing_else(engine: Engine, caplog: pyt
     assert " is kept" in warning
 
 
-def test_a_row_whose_reference_somebody_holds_is_left_soon(engine: Engine) -> None:
-    ids = old_jobs(engine, "done", 5)
+def test_job_with_locked_reference_is_skipped(engine: Engine) -> None:
+    ids = insert_old_jobs(engine, "done", 5)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id) ON DELETE CASCADE)"))
         connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids})
 
-    with engine.begin() as consumer:
-        consumer.execute(text("UPDATE ref SET job_id = job_id WHERE job_id = :id"), {"id": ids[2]})
-        consumer.execute(text("SELECT 1 FROM ref WHERE job_id = :id FOR UPDATE"), {"id": ids[2]})
-        retention(engine).run_once()
+    with engine.begin() as other:
+        other.execute(text("UPDATE ref SET job_id = job_id WHERE job_id = :id"), {"id": ids[2]})
+        other.execute(text("SELECT 1 FROM ref WHERE job_id = :id FOR UPDATE"), {"id": ids[2]})
+        make_retention(engine).run_once()
         with engine.connect() as connection:
             assert connection.execute(text("SELECT id FROM job")).scalars().all() == [ids[2]]
 
 
-def test_a_whole_batch_of_held_rows_does_not_hide_the_others(engine: Engine) -> None:
-    ids = old_jobs(engine, "done", 50)
+def test_full_batch_of_referenced_jobs_does_not_hide_others(engine: Engine) -> None:
+    ids = insert_old_jobs(engine, "done", 50)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
         connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:25]})
 
-    retention(engine, batch=10).run_once()
+    make_retention(engine, batch=10).run_once()
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[:25])
 
 
-def test_a_row_that_somebody_holds_is_left_for_the_next_round(engine: Engine) -> None:
-    ids = old_jobs(engine, "dead", 5)
-    sweeper = retention(engine)
+def test_locked_job_is_deleted_in_next_iteration(engine: Engine) -> None:
+    ids = insert_old_jobs(engine, "dead", 5)
+    service = make_retention(engine)
 
     with engine.begin() as connection:
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": ids[2]})
-        sweeper.run_once()
+        service.run_once()
     assert count_by_state(engine) == {"dead": 1}
-    sweeper.run_once()
+    service.run_once()
 
     assert count_by_state(engine) == {}
 
 
 @pytest.mark.usefixtures("single_batch")
-def test_the_oldest_go_first(engine: Engine) -> None:
-    ids = old_jobs(engine, "canceled", 20)
+def test_oldest_jobs_are_deleted_first(engine: Engine) -> None:
+    ids = insert_old_jobs(engine, "canceled", 20)
 
-    retention(engine, batch=5).run_once()
+    make_retention(engine, batch=5).run_once()
 
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[5:])
 
 
-def test_a_row_is_due_when_its_time_is_over_and_not_just_then(engine: Engine) -> None:
-    old_jobs(engine, "done", 2)
-    due = {"ttl": TTL, "batch": 10, **START_CURSOR}
+def test_ttl_boundary_is_exclusive(engine: Engine) -> None:
+    insert_old_jobs(engine, "done", 2)
+    parameters = {"ttl": TTL, "batch": 10, **START_CURSOR}
 
     with engine.begin() as connection:
         first, second = connection.execute(text("SELECT id FROM job ORDER BY id")).scalars()
-        connection.execute(text("UPDATE job SET updated_at = now() - CAST(:ttl AS interval)"), due)
-        assert connection.execute(purge(TERMINAL), due).all() == []
+        connection.execute(text("UPDATE job SET updated_at = now() - CAST(:ttl AS interval)"), parameters)
+        assert connection.execute(purge(TERMINAL), parameters).all() == []
         assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": first}).all() == []
 
         connection.execute(text("UPDATE job SET updated_at = updated_at - interval '1 microsecond'"))
         assert connection.execute(purge_one([JobState.DEAD]), {"ttl": TTL, "id": first}).all() == []
         assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": first}).scalars().all() == ["t"]
-        assert connection.execute(candidates(TERMINAL), due).scalars().all() == [second]
+        assert connection.execute(candidates(TERMINAL), parameters).scalars().all() == [second]
 
 
-def test_a_batch_waits_for_no_row(engine: Engine) -> None:
-    held, free = old_jobs(engine, "done", 2)
-    due = {"ttl": TTL, "batch": 10, **START_CURSOR}
+def test_purge_skips_locked_rows(engine: Engine) -> None:
+    protected, free = insert_old_jobs(engine, "done", 2)
+    parameters = {"ttl": TTL, "batch": 10, **START_CURSOR}
 
-    with engine.begin() as consumer, engine.connect() as connection:
-        consumer.execute(text("UPDATE job SET topic = 'held' WHERE id = :id"), {"id": held})
+    with engine.begin() as other, engine.connect() as connection:
+        other.execute(text("UPDATE job SET topic = 'held' WHERE id = :id"), {"id": protected})
         connection.execute(text("SET LOCAL lock_timeout = '10ms'"))
-        assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": held}).all() == []
-        assert connection.execute(purge(TERMINAL), due).scalars().all() == ["t"]
+        assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": protected}).all() == []
+        assert connection.execute(purge(TERMINAL), parameters).scalars().all() == ["t"]
         assert connection.execute(text("SELECT id FROM job WHERE id = :id"), {"id": free}).all() == []
 
 
-def test_no_batch_reads_again_what_the_one_before_has_read(engine: Engine) -> None:
-    ids = old_jobs(engine, "done", 10)
-    begins: list[UUID] = []
+def test_batches_resume_from_cursor(engine: Engine) -> None:
+    ids = insert_old_jobs(engine, "done", 10)
+    cursors: list[UUID] = []
 
-    def note(_connection: object, _cursor: object, statement: str, parameters: Mapping[str, UUID], *_: object) -> None:
+    def record(
+        _connection: object, _cursor: object, statement: str, parameters: Mapping[str, UUID], *_: object
+    ) -> None:
         if "DELETE" in statement:
-            begins.append(parameters["after_id"])
+            cursors.append(parameters["after_id"])
 
-    event.listen(engine, "before_cursor_execute", note)
-    retention(engine, batch=5).run_once()
+    event.listen(engine, "before_cursor_execute", record)
+    make_retention(engine, batch=5).run_once()
 
-    assert begins == [START_CURSOR["after_id"], ids[4], ids[9]]
+    assert cursors == [START_CURSOR["after_id"], ids[4], ids[9]]
 
 
-def test_a_batch_begins_behind_the_last_row_of_the_one_before(engine: Engine) -> None:
-    old_jobs(engine, "done", 3)
+def test_cursor_breaks_ties_by_id(engine: Engine) -> None:
+    insert_old_jobs(engine, "done", 3)
 
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET updated_at = now() - interval '60 days'"))
@@ -286,7 +288,7 @@ def test_a_batch_begins_behind_the_last_row_of_the_one_before(engine: Engine) ->
         after = {"after_at": rows[1].updated_at, "after_id": rows[1].id}
         assert connection.execute(candidates(TERMINAL), {"ttl": TTL, "batch": 10, **after}).all() == rows[2:]
 
-    assert [one.id for one in rows] == sorted(one.id for one in rows)
+    assert [row.id for row in rows] == sorted(row.id for row in rows)
 
 
 @pytest.mark.parametrize(
@@ -299,13 +301,13 @@ def test_a_batch_begins_behind_the_last_row_of_the_one_before(engine: Engine) ->
     ],
 )
 @pytest.mark.usefixtures("single_batch")
-def test_a_batch_is_no_larger_than_it_says_under_any_plan(database_url: URL, engine: Engine, plan: str) -> None:
-    ids = old_jobs(engine, "done", 60)
-    planned = create_engine(database_url, connect_args={"options": f"-c {plan}"})
+def test_batch_size_holds_under_any_plan(database_url: URL, engine: Engine, plan: str) -> None:
+    ids = insert_old_jobs(engine, "done", 60)
+    tuned_engine = create_engine(database_url, connect_args={"options": f"-c {plan}"})
 
-    retention(planned, batch=7).run_once()
+    make_retention(tuned_engine, batch=7).run_once()
 
-    planned.dispose()
+    tuned_engine.dispose()
     with engine.connect() as connection:
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[7:])
 
@@ -315,9 +317,9 @@ def test_long_iteration_logs_progress_and_pauses(
 ) -> None:
     caplog.set_level(logging.INFO, "sqlalchemy_brooq")
     monkeypatch.setattr(maintenance, "time", SimpleNamespace(monotonic=itertools.count(step=5).__next__))
-    old_jobs(engine, "done", 101)
+    insert_old_jobs(engine, "done", 101)
 
-    retention(engine, batch=1, retention_period="1m").run_once()
+    make_retention(engine, batch=1, retention_period="1m").run_once()
 
     assert caplog.messages[0] == "retention: deleted 6 (in progress)"
     assert 10 <= len(caplog.messages) <= 20
@@ -328,13 +330,13 @@ def test_long_iteration_logs_progress_and_pauses(
 
 
 @pytest.mark.parametrize("rule", ["SET NULL", "CASCADE"])
-def test_a_reference_may_let_its_job_go(engine: Engine, rule: str) -> None:
-    ids = old_jobs(engine, "done", 3)
+def test_on_delete_rule_allows_deletion(engine: Engine, rule: str) -> None:
+    ids = insert_old_jobs(engine, "done", 3)
     with engine.begin() as connection:
         connection.execute(text(f"CREATE TABLE ref (job_id uuid REFERENCES job (id) ON DELETE {rule})"))
         connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids})
 
-    retention(engine).run_once()
+    make_retention(engine).run_once()
 
     with engine.connect() as connection:
         assert connection.execute(text("SELECT job_id FROM ref")).scalars().all() == (
@@ -343,7 +345,7 @@ def test_a_reference_may_let_its_job_go(engine: Engine, rule: str) -> None:
     assert count_by_state(engine) == {}
 
 
-def test_states_with_one_lifetime_share_a_statement_and_zero_keeps_for_good() -> None:
+def test_states_are_grouped_by_nonzero_ttl() -> None:
     assert states_by_ttl(fast_config()) == {timedelta(days=30): TERMINAL}
     assert states_by_ttl(fast_config(retention_ttl="0")) == {}
     assert states_by_ttl(fast_config(retention_ttl="0", retention_ttl_dead="1d")) == {
@@ -351,14 +353,14 @@ def test_states_with_one_lifetime_share_a_statement_and_zero_keeps_for_good() ->
     }
 
 
-def test_active_states_are_refused() -> None:
+def test_purge_rejects_active_states() -> None:
     with pytest.raises(ValueError, match="terminal rows only"):
         purge([JobState.FAILED])
 
 
-def test_a_worker_deletes_what_is_due(engine: Engine, make_queue: MakeQueue) -> None:
-    old_jobs(engine, "done", 30)
-    old_jobs(engine, "dead", 30)
+def test_worker_deletes_expired_jobs(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_old_jobs(engine, "done", 30)
+    insert_old_jobs(engine, "dead", 30)
     registry = CollectorRegistry()
     queue = make_queue(engine, registry=registry, retention_ttl_dead="0")
     queue.start()
@@ -367,7 +369,7 @@ def test_a_worker_deletes_what_is_due(engine: Engine, make_queue: MakeQueue) -> 
     eventually(lambda: registry.get_sample_value("brooq_retention_deleted_total", {"topic": "t"}) == 30)
 
 
-def test_a_worker_that_keeps_everything_has_no_such_loop(engine: Engine, make_queue: MakeQueue) -> None:
+def test_zero_ttl_disables_service(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, retention_ttl="0")
     queue.start()
 

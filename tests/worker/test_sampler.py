@@ -1,4 +1,4 @@
-"""The gauge sampler: when it asks, on a clock of the test's."""
+"""The sampler's schedule, with a fake clock."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ class FakeSampler(Sampler):
     def __init__(self, cache: SampleCache, clock: Clock) -> None:
         super().__init__(Mock(), cache, clock)
         self.clock = clock
-        self.asked: list[SampleKind] = []
+        self.requested: list[SampleKind] = []
         self.too_slow: set[SampleKind] = set()
-        self.takes = 0.0
+        self.duration = 0.0
         self.error: Exception | None = None
 
     def sample(self, kind: SampleKind, timeout: float = 0.0) -> Sample | None:  # noqa: ARG002
-        self.asked.append(kind)
-        self.clock.now += self.takes
+        self.requested.append(kind)
+        self.clock.now += self.duration
         if self.error is not None:
             raise self.error
         return None if kind in self.too_slow else Sample("db", {})
 
-    def taken(self) -> list[SampleKind]:
-        asked, self.asked = self.asked, []
-        return asked
+    def pop_requested(self) -> list[SampleKind]:
+        requested, self.requested = self.requested, []
+        return requested
 
 
 @pytest.fixture
@@ -55,137 +55,131 @@ def sampler(cache: SampleCache, clock: Clock) -> FakeSampler:
     return FakeSampler(cache, clock)
 
 
-def test_the_first_round_asks_for_everything(sampler: FakeSampler) -> None:
+def test_first_iteration_takes_all_samples(sampler: FakeSampler) -> None:
     assert sampler.run_once() == 15.0
-    assert sampler.taken() == [AGES, ACTIVE, TERMINAL]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL]
 
 
-def test_active_jobs_are_sampled_every_15_s_and_terminal_ones_every_60(
-    sampler: FakeSampler, cache: SampleCache, clock: Clock
-) -> None:
-    began, moments = clock.now, []
-    while clock.now - began <= 120:
+def test_each_sample_follows_its_interval(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
+    started_at, timeline = clock.now, []
+    while clock.now - started_at <= 120:
         cache.on_scrape()
-        pause = sampler.run_once()
-        moments += [(clock.now - began, kind) for kind in sampler.taken()]
-        clock.now += pause
+        delay = sampler.run_once()
+        timeline += [(clock.now - started_at, kind) for kind in sampler.pop_requested()]
+        clock.now += delay
 
-    assert [at for at, kind in moments if kind is ACTIVE] == [15.0 * n for n in range(9)]
-    assert [at for at, kind in moments if kind is AGES] == [15.0 * n for n in range(9)]
-    assert [at for at, kind in moments if kind is TERMINAL] == [0.0, 60.0, 120.0]
+    assert [at for at, kind in timeline if kind is ACTIVE] == [15.0 * n for n in range(9)]
+    assert [at for at, kind in timeline if kind is AGES] == [15.0 * n for n in range(9)]
+    assert [at for at, kind in timeline if kind is TERMINAL] == [0.0, 60.0, 120.0]
 
 
-def test_a_round_that_begins_early_asks_for_nothing(sampler: FakeSampler, clock: Clock) -> None:
+def test_early_iteration_takes_no_sample(sampler: FakeSampler, clock: Clock) -> None:
     sampler.run_once()
-    sampler.taken()
+    sampler.pop_requested()
     clock.now += 5
 
     assert sampler.run_once() == 10.0
-    assert sampler.taken() == []
+    assert sampler.pop_requested() == []
 
 
-def test_the_time_that_a_sample_takes_is_part_of_the_period(sampler: FakeSampler) -> None:
-    sampler.takes = 0.5
+def test_interval_includes_query_time(sampler: FakeSampler) -> None:
+    sampler.duration = 0.5
 
     assert sampler.run_once() == 15.0 - 3 * 0.5
 
 
-def test_it_stops_asking_2_minutes_after_the_last_scrape(
-    sampler: FakeSampler, cache: SampleCache, clock: Clock
-) -> None:
+def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
     cache.on_scrape()
     clock.now += SAMPLER_IDLE_TIMEOUT - 0.1
     sampler.run_once()
-    assert sampler.taken() != []
+    assert sampler.pop_requested() != []
     clock.now += 15
 
     assert sampler.run_once() == IDLE_DELAY
-    assert sampler.taken() == []
+    assert sampler.pop_requested() == []
 
 
-def test_the_start_counts_as_a_scrape(sampler: FakeSampler, clock: Clock) -> None:
+def test_start_counts_as_scrape(sampler: FakeSampler, clock: Clock) -> None:
     clock.now += SAMPLER_IDLE_TIMEOUT - 0.1
     sampler.run_once()
-    assert sampler.taken() != []
+    assert sampler.pop_requested() != []
     clock.now += 0.1
 
     sampler.run_once()
 
-    assert sampler.taken() == []
+    assert sampler.pop_requested() == []
 
 
-def test_a_scrape_wakes_it_and_everything_that_is_due_is_asked_for(
-    sampler: FakeSampler, cache: SampleCache, clock: Clock
-) -> None:
+def test_scrape_resumes_sampling(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
     sampler.run_once()
-    sampler.taken()
+    sampler.pop_requested()
     clock.now += 3_600
     sampler.run_once()
-    assert sampler.taken() == []
+    assert sampler.pop_requested() == []
 
     with patch.object(sampler, "wake") as wake:
         cache.on_scrape()
     sampler.run_once()
 
     wake.assert_called_once()
-    assert sampler.taken() == [AGES, ACTIVE, TERMINAL]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL]
 
 
-def test_frequent_scrapes_cost_no_more_samples(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
+def test_frequent_scrapes_add_no_samples(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
     for _ in range(60):
         cache.on_scrape()
         sampler.run_once()
         clock.now += 0.5
 
-    assert sampler.taken() == [AGES, ACTIVE, TERMINAL, AGES, ACTIVE]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, AGES, ACTIVE]
 
 
-def test_a_count_over_its_budget_is_asked_for_less_and_less_often_and_said_once(
+def test_timed_out_sample_backs_off_and_warns_once(
     sampler: FakeSampler, cache: SampleCache, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     sampler.too_slow = {TERMINAL}
-    began, moments = clock.now, []
+    started_at, timeline = clock.now, []
     with caplog.at_level(logging.INFO, "sqlalchemy_brooq.worker"):
-        while clock.now - began < 6_000:
+        while clock.now - started_at < 6_000:
             cache.on_scrape()
-            pause = sampler.run_once()
-            moments += [clock.now - began for kind in sampler.taken() if kind is TERMINAL]
-            clock.now += pause
+            delay = sampler.run_once()
+            timeline += [clock.now - started_at for kind in sampler.pop_requested() if kind is TERMINAL]
+            clock.now += delay
 
-    assert moments == [0, 120, 360, 840, 1_800, 1_800 + MAX_SAMPLE_INTERVAL, 1_800 + 2 * MAX_SAMPLE_INTERVAL]
+    assert timeline == [0, 120, 360, 840, 1_800, 1_800 + MAX_SAMPLE_INTERVAL, 1_800 + 2 * MAX_SAMPLE_INTERVAL]
     assert [record.getMessage() for record in caplog.records] == [
         f"sampler: the {TERMINAL.value} timed out after 1 s and are omitted from the metrics; retrying in 120 s"
     ]
 
 
-def test_a_count_that_fits_its_budget_again_is_asked_for_as_often_as_before(sampler: FakeSampler, clock: Clock) -> None:
+def test_successful_sample_resets_backoff(sampler: FakeSampler, clock: Clock) -> None:
     sampler.too_slow = {ACTIVE}
     sampler.run_once()
     sampler.too_slow = set()
     clock.now += 2 * SAMPLE_INTERVALS[ACTIVE]
     sampler.run_once()
-    sampler.taken()
+    sampler.pop_requested()
 
     clock.now += SAMPLE_INTERVALS[ACTIVE]
     sampler.run_once()
 
-    assert sampler.taken() == [AGES, ACTIVE]
+    assert sampler.pop_requested() == [AGES, ACTIVE]
 
 
-def test_a_failed_round_asks_again_for_what_it_missed_only(sampler: FakeSampler, clock: Clock) -> None:
+def test_failed_iteration_is_retried(sampler: FakeSampler, clock: Clock) -> None:
     sampler.error = RuntimeError("the database is down")
     with pytest.raises(RuntimeError, match="down"):
         sampler.run_once()
-    assert sampler.taken() == [AGES]
+    assert sampler.pop_requested() == [AGES]
     sampler.error = None
     clock.now += 0.1
 
     sampler.run_once()
 
-    assert sampler.taken() == [AGES, ACTIVE, TERMINAL]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL]
 
 
-def test_a_closed_sampler_shows_nothing_and_hears_of_no_scrape(sampler: FakeSampler, cache: SampleCache) -> None:
+def test_close_clears_samples_and_ignores_scrapes(sampler: FakeSampler, cache: SampleCache) -> None:
     sampler.run_once()
 
     sampler.close()
@@ -196,7 +190,7 @@ def test_a_closed_sampler_shows_nothing_and_hears_of_no_scrape(sampler: FakeSamp
     assert cache.get(ACTIVE) is None
 
 
-def test_a_scrape_ends_the_sleep_of_its_loop(clock: Clock) -> None:
+def test_scrape_wakes_thread(clock: Clock) -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
     sampler = FakeSampler(metrics.samples, clock)
@@ -204,16 +198,16 @@ def test_a_scrape_ends_the_sleep_of_its_loop(clock: Clock) -> None:
     with patch.object(sampler, "_on_success") as on_success:
         sampler.start()
         eventually(lambda: on_success.called)
-    assert not sampler.asked
+    assert not sampler.requested
 
     list(registry.collect())
 
-    eventually(lambda: sampler.asked == [AGES, ACTIVE, TERMINAL], IDLE_DELAY / 2)
+    eventually(lambda: sampler.requested == [AGES, ACTIVE, TERMINAL], IDLE_DELAY / 2)
     sampler.stop()
     sampler.join(WAIT_TIMEOUT)
 
 
-def test_a_sleeping_sampler_is_healthy(sampler: FakeSampler, clock: Clock) -> None:
+def test_idle_delay_is_bounded(sampler: FakeSampler, clock: Clock) -> None:
     clock.now += 100 * SAMPLER_IDLE_TIMEOUT
 
     assert sampler.run_once() <= IDLE_DELAY

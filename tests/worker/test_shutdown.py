@@ -1,4 +1,4 @@
-"""Shutting down: what finishes is settled, what obeys is given back, what ignores it keeps its lease."""
+"""Shutdown: finished jobs are settled, interrupted jobs are released, and abandoned jobs keep their lease."""
 
 from __future__ import annotations
 
@@ -17,13 +17,12 @@ from tests.support.proxies import muted
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = pytest.mark.usefixtures("engine_kind")
+both_engines = pytest.mark.usefixtures("engine_kind")
 
 
 @sync_and_async
-def test_an_interrupted_handler_that_obeys_is_given_back_as_if_nothing_had_been(
-    engine: Engine, make_queue: MakeQueue, kind: str
-) -> None:
+@both_engines
+def test_interrupted_job_is_released_unchanged(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     before = job_row(engine, job_id)
     recorder = BlockingHandler()
@@ -42,7 +41,8 @@ def test_an_interrupted_handler_that_obeys_is_given_back_as_if_nothing_had_been(
     assert changed == {"claimed_at", "updated_at"}
 
 
-def test_an_interrupted_handler_that_returns_has_succeeded(engine: Engine, make_queue: MakeQueue) -> None:
+@both_engines
+def test_interrupted_handler_that_returns_succeeds(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     started = threading.Event()
     queue = make_queue(engine, shutdown_grace="50ms")
@@ -61,7 +61,7 @@ def test_an_interrupted_handler_that_returns_has_succeeded(engine: Engine, make_
 
 
 @pytest.mark.slow
-def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
+def test_abandoned_handler_keeps_lease_and_is_logged(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     recorder = BlockingHandler(interruptible=False)
@@ -73,12 +73,12 @@ def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
     assert report is not None
     assert (report.abandoned, report.clean) == (1, False)
     assert str(job_id) in caplog.text
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"]) == ("processing", 1)
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"]) == ("processing", 1)
     other = make_queue(engine)
     other.register("t", lambda claim: None)
     other.start()
-    eventually(all_settled(engine))  # its lease ran out by itself
+    eventually(all_settled(engine))  # its lease expired
     assert job_row(engine, job_id)["requeues"] == 1
     recorder.release.set()
     assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
@@ -87,28 +87,28 @@ def test_a_handler_that_ignores_the_shutdown_keeps_its_lease_and_is_named(
 
 
 @pytest.mark.slow
-def test_handlers_are_told_of_the_shutdown_in_time_although_the_server_is_silent(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_unresponsive_server_does_not_delay_interruption(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     with muted(engine.url) as (url, silent):
         queue = make_queue(create_engine(url, poolclass=NullPool), lease="2m", shutdown_grace="100ms")
         recorder.run(engine, queue)
         silent.set()
         eventually(
-            lambda: (found := queue.health()) and max(one.age for one in found.loops if one.name == "dispatcher") > 0.5
+            lambda: (
+                (health := queue.health())
+                and max(service.age for service in health.loops if service.name == "dispatcher") > 0.5
+            )
         )
 
         stopping = threading.Thread(target=queue.stop)
         stopping.start()
 
-        assert recorder.ended.acquire(timeout=10)  # not only once the statements have reached their limit
+        assert recorder.ended.acquire(timeout=10)  # well before the statement timeout
         stopping.join()
 
 
-def test_ctrl_c_while_a_queue_stops_ends_the_grace_period_and_leaves_no_thread(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+@both_engines
+def test_ctrl_c_during_stop_skips_grace_period(engine: Engine, make_queue: MakeQueue) -> None:
     before = set(threading.enumerate())
     recorder = BlockingHandler()
     queue = make_queue(engine, shutdown_grace="60s")
@@ -122,7 +122,8 @@ def test_ctrl_c_while_a_queue_stops_ends_the_grace_period_and_leaves_no_thread(
     eventually(lambda: set(threading.enumerate()) <= before)
 
 
-def test_a_handler_that_stops_its_own_queue_is_told_why_it_can_not(engine: Engine, make_queue: MakeQueue) -> None:
+@both_engines
+def test_stop_from_handler_raises(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
     queue.register("t", lambda claim: queue.stop())
@@ -132,7 +133,8 @@ def test_a_handler_that_stops_its_own_queue_is_told_why_it_can_not(engine: Engin
     assert job_row(engine, job_id)["last_error"].startswith("LifecycleError: stop() in a handler")
 
 
-def test_a_worker_that_drains_can_still_be_asked_how_it_is(
+@both_engines
+def test_health_is_available_while_draining(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -152,7 +154,8 @@ def test_a_worker_that_drains_can_still_be_asked_how_it_is(
     assert queue.health() is None
 
 
-def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queue: MakeQueue) -> None:
+@both_engines
+def test_concurrent_stops_both_wait(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine)
     recorder.run(engine, queue)
@@ -161,7 +164,7 @@ def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queu
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(0.2)  # one that didn't wait would long be over
+        thread.join(0.2)  # a stop() that did not wait would have returned by now
     assert all(thread.is_alive() for thread in threads)
     recorder.release.set()
     for thread in threads:
@@ -171,7 +174,8 @@ def test_two_stops_at_once_both_return_when_it_is_over(engine: Engine, make_queu
     assert count_by_state(engine) == {"done": 1}
 
 
-def test_in_the_consumers_loop_jobs_are_given_back_too(engine: Engine, make_queue: MakeQueue) -> None:
+@both_engines
+def test_jobs_in_application_loop_are_released(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
     recorder = BlockingHandler()
 
@@ -189,7 +193,8 @@ def test_in_the_consumers_loop_jobs_are_given_back_too(engine: Engine, make_queu
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0
 
 
-def test_when_a_program_fails_and_its_loop_ends_the_job_is_given_back(engine: Engine, make_queue: MakeQueue) -> None:
+@both_engines
+def test_job_is_released_when_application_loop_crashes(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
     recorder = BlockingHandler()
@@ -199,9 +204,9 @@ def test_when_a_program_fails_and_its_loop_ends_the_job_is_given_back(engine: En
         await queue.astart()
         while not recorder.started:
             await asyncio.sleep(0.01)
-        raise RuntimeError("the program fails")
+        raise RuntimeError("application error")
 
-    with pytest.raises(RuntimeError, match="the program fails"):
+    with pytest.raises(RuntimeError, match="application error"):
         asyncio.run(main())
     report = queue.stop()
 
@@ -210,7 +215,8 @@ def test_when_a_program_fails_and_its_loop_ends_the_job_is_given_back(engine: En
     assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["attempts"]) == ("pending", 0)
 
 
-def test_a_handler_that_cancels_itself_has_failed(engine: Engine, make_queue: MakeQueue) -> None:
+@both_engines
+def test_handler_that_cancels_itself_fails(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
 
@@ -231,7 +237,7 @@ def test_a_handler_that_cancels_itself_has_failed(engine: Engine, make_queue: Ma
     assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["last_error"]) == ("dead", "CancelledError")
 
 
-IGNORING = """
+UNSTOPPABLE_WORKER = """
     import sys, time
     import sqlalchemy as sa
     import sqlalchemy_brooq as brooq
@@ -257,11 +263,9 @@ IGNORING = """
     [("", "time.sleep(0.01)"), ("async ", "await __import__('asyncio').sleep(0.01)"), ("async ", "time.sleep(1000)")],
     ids=["sync", "async", "blocked loop"],
 )
-def test_a_handler_that_ignores_everything_does_not_keep_the_process_alive(
-    engine: Engine, database_url: URL, prefix: str, sleep: str
-) -> None:
+def test_abandoned_handler_does_not_block_exit(engine: Engine, database_url: URL, prefix: str, sleep: str) -> None:
     add_jobs(engine, brooq.Job("t"))
-    with program(IGNORING.format(prefix=prefix, sleep=sleep), database_url) as process:
+    with program(UNSTOPPABLE_WORKER.format(prefix=prefix, sleep=sleep), database_url) as process:
         await_line(process, "started")
         process.terminate()
         out, _ = process.communicate(timeout=WAIT_TIMEOUT)

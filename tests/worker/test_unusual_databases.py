@@ -1,4 +1,4 @@
-"""Engines and databases with settings that most don't have."""
+"""Engines and databases with uncommon settings."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually
 
 
-def test_a_listener_may_set_something_on_each_new_connection(make_harness: MakeHarness) -> None:
+def test_connect_listener_may_change_settings(make_harness: MakeHarness) -> None:
     harness, zones = make_harness(), []
 
     @event.listens_for(harness.sync_engine, "connect")
     def set_zone(connection: Any, _: object) -> None:
         cursor = connection.cursor()
-        cursor.execute("SET timezone = 'Asia/Tokyo'")  # in a transaction that it leaves open
+        cursor.execute("SET timezone = 'Asia/Tokyo'")  # leaves a transaction open
         cursor.close()
 
     harness.transactional("t", lambda _, session: zones.append(session.scalar(text("SHOW timezone"))))
@@ -35,8 +35,8 @@ def test_a_listener_may_set_something_on_each_new_connection(make_harness: MakeH
 
 
 @pytest.fixture(params=["DateStyle", "encoding"])
-def unusual(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -> Iterator[URL]:
-    """A database from which psycopg can't read times, or not texts, unless it is told to."""
+def unusual_url(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -> Iterator[URL]:
+    """A database whose timestamps or strings psycopg cannot decode by default."""
     with fresh_database(admin, server_url, template="template0") as url:
         name = sql.Identifier(url.database or "")
         if request.param == "DateStyle":
@@ -48,11 +48,9 @@ def unusual(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -> It
 
 
 @pytest.mark.slow
-def test_jobs_run_and_are_shown_whatever_a_database_makes_of_times_and_texts(
-    unusual: URL, make_queue: MakeQueue
-) -> None:
-    assert invoke("migrate", url=unusual).code == 0
-    engine = create_engine(unusual.update_query_dict({"client_encoding": "utf8"}))
+def test_unusual_date_style_and_encoding_are_supported(unusual_url: URL, make_queue: MakeQueue) -> None:
+    assert invoke("migrate", url=unusual_url).code == 0
+    engine = create_engine(unusual_url.update_query_dict({"client_encoding": "utf8"}))
     queue = make_queue(engine)
     queue.handler("t", keep_result=True)(lambda claim: [claim.payload, claim.created_at.isoformat()])
     with engine.begin() as connection:
@@ -63,5 +61,5 @@ def test_jobs_run_and_are_shown_whatever_a_database_makes_of_times_and_texts(
 
     engine.dispose()
     for command in ("jobs", "stats", "check"):
-        answer = invoke(command, url=unusual)
-        assert answer.code == 0, answer
+        result = invoke(command, url=unusual_url)
+        assert result.code == 0, result

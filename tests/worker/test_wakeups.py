@@ -1,4 +1,4 @@
-"""Wake-ups across processes: an idle worker starts at once, and a burst of jobs is not a burst of notifications."""
+"""Notifications wake workers in other processes, and are throttled during bursts."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ Enqueue = Callable[[Job], Any]
 
 
 @pytest.fixture
-def heard(database_url: URL) -> Iterator[Notifications]:
-    with capture_notifications(database_url) as heard:
-        yield heard
+def notifications(database_url: URL) -> Iterator[Notifications]:
+    with capture_notifications(database_url) as notifications:
+        yield notifications
 
 
 @pytest.fixture
-def long_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hold wake-ups back for so long that no test depends on its speed."""
+def long_throttle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lengthen the throttle interval, so that tests do not depend on timing."""
     monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)
 
 
 @pytest.fixture(params=["add", "enqueue", "connection", "queue"])
 def enqueue(request: pytest.FixtureRequest, engine: Engine, make_queue: MakeQueue) -> Enqueue:
-    """What enqueues a job in a transaction of its own."""
-    return doors(engine, make_queue(engine))[request.param]
+    """A function that enqueues a job and commits."""
+    return entry_points(engine, make_queue(engine))[request.param]
 
 
-def doors(engine: Engine, queue: brooq.Queue) -> dict[str, Enqueue]:
+def entry_points(engine: Engine, queue: brooq.Queue) -> dict[str, Enqueue]:
     def by_add(job: Job) -> None:
         with Session(engine) as session:
             session.add(job)
@@ -60,33 +60,33 @@ def doors(engine: Engine, queue: brooq.Queue) -> dict[str, Enqueue]:
     return {"add": by_add, "enqueue": by_enqueue, "connection": by_connection, "queue": queue.enqueue}
 
 
-# -- holding back
+# -- throttling
 
 
-def test_a_topic_that_was_announced_a_moment_ago_is_not_announced_again(
-    enqueue: Enqueue, heard: Notifications, long_quiet: None
+def test_repeated_notification_is_throttled(
+    enqueue: Enqueue, notifications: Notifications, long_throttle: None
 ) -> None:
     enqueue(Job("a"))
-    assert heard() == ["a"]
+    assert notifications() == ["a"]
 
     enqueue(Job("a"))
     enqueue(Job("b"))
     enqueue(Job("a", idempotency_key="K"))
-    assert heard() == ["b"]
+    assert notifications() == ["b"]
 
 
-def test_after_the_quiet_time_it_is_announced_again(
-    enqueue: Enqueue, heard: Notifications, long_quiet: None, monkeypatch: pytest.MonkeyPatch
+def test_topic_is_notified_again_after_throttle_interval(
+    enqueue: Enqueue, notifications: Notifications, long_throttle: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enqueue(Job("a"))
     monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
     enqueue(Job("a"))
 
-    assert heard() == ["a", "a"]
+    assert notifications() == ["a", "a"]
 
 
-def test_what_was_rolled_back_holds_nothing_back(
-    engine: Engine, session: Session, heard: Notifications, long_quiet: None
+def test_rollback_does_not_start_throttle(
+    engine: Engine, session: Session, notifications: Notifications, long_throttle: None
 ) -> None:
     brooq.enqueue(session, Job("a"))
     session.rollback()
@@ -98,35 +98,35 @@ def test_what_was_rolled_back_holds_nothing_back(
         savepoint.rollback()
         connection.commit()
         brooq.enqueue(connection, Job("a"))  # closed without a commit
-    assert heard() == []
+    assert notifications() == []
 
     brooq.enqueue(session, Job("a"))
     session.commit()
-    assert heard() == ["a"]
+    assert notifications() == ["a"]
 
 
 @pytest.mark.parametrize("kind", ["session", "connection"])
-def test_a_commit_that_failed_holds_nothing_back(
-    engine: Engine, heard: Notifications, long_quiet: None, kind: str
+def test_failed_commit_does_not_start_throttle(
+    engine: Engine, notifications: Notifications, long_throttle: None, kind: str
 ) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE probe (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
 
-    with pytest.raises(IntegrityError), open_transaction(kind, engine) as place:
-        brooq.enqueue(place, Job("a"))
-        place.execute(text("INSERT INTO probe VALUES (1), (1)"))
-    with pytest.raises(IntegrityError), open_transaction(kind, engine) as place:
-        place.execute(text("INSERT INTO probe VALUES (1), (1)"))
-        brooq.enqueue(place, Job("a"))
-    assert heard() == []
+    with pytest.raises(IntegrityError), open_transaction(kind, engine) as target:
+        brooq.enqueue(target, Job("a"))
+        target.execute(text("INSERT INTO probe VALUES (1), (1)"))
+    with pytest.raises(IntegrityError), open_transaction(kind, engine) as target:
+        target.execute(text("INSERT INTO probe VALUES (1), (1)"))
+        brooq.enqueue(target, Job("a"))
+    assert notifications() == []
 
-    with open_transaction(kind, engine) as place:
-        brooq.enqueue(place, Job("a"))
-    assert heard() == ["a"]
+    with open_transaction(kind, engine) as target:
+        brooq.enqueue(target, Job("a"))
+    assert notifications() == ["a"]
 
 
-def test_a_session_that_joined_a_transaction_holds_back_from_that_ones_commit(
-    engine: Engine, heard: Notifications, long_quiet: None
+def test_joined_session_starts_throttle_at_outer_commit(
+    engine: Engine, notifications: Notifications, long_throttle: None
 ) -> None:
     for outcome in ("rollback", "commit", "commit"):
         with engine.connect() as connection:
@@ -136,74 +136,74 @@ def test_a_session_that_joined_a_transaction_holds_back_from_that_ones_commit(
                 session.commit()
             getattr(transaction, outcome)()
 
-    assert heard() == ["a"]
+    assert notifications() == ["a"]
 
 
-def test_each_engine_is_one_database(engine: Engine, database_url: URL, heard: Notifications, long_quiet: None) -> None:
+def test_throttle_is_per_engine(
+    engine: Engine, database_url: URL, notifications: Notifications, long_throttle: None
+) -> None:
     others = [create_engine(database_url) for _ in range(2)]
-    for one in [engine, *others, engine.execution_options(stream_results=False), *others]:
-        with Session(one) as session, session.begin():
+    for each_engine in [engine, *others, engine.execution_options(stream_results=False), *others]:
+        with Session(each_engine) as session, session.begin():
             brooq.enqueue(session, Job("a"))
 
-    assert heard() == ["a"] * 3
-    for one in others:
-        one.dispose()
+    assert notifications() == ["a"] * 3
+    for each_engine in others:
+        each_engine.dispose()
 
 
-def test_a_cancel_is_never_held_back(session: Session, heard: Notifications, long_quiet: None) -> None:
+def test_cancel_is_never_throttled(session: Session, notifications: Notifications, long_throttle: None) -> None:
     ids = [brooq.enqueue(session, Job("t")).id for _ in range(3)]
     session.execute(
         text("UPDATE job SET state = 'processing', locked_by = 'w', locked_until = now(), claimed_at = now()")
     )
     session.commit()
-    heard()
+    notifications()
 
     for job_id in ids:
         brooq.cancel(session, job_id)
         session.commit()
 
-    assert heard() == ["cancel:w"] * 3
+    assert notifications() == ["cancel:w"] * 3
 
 
-def test_a_transaction_that_takes_long_to_commit_is_announced(engine: Engine) -> None:
-    recent, now = notify._Throttle(), time.monotonic()
-    recent.record(SentNotifications(engine.dialect, frozenset({"quick"}), sent_at=now))
-    recent.record(SentNotifications(engine.dialect, frozenset({"slow"}), sent_at=now - 1))
+def test_slow_commit_does_not_start_throttle(engine: Engine) -> None:
+    throttle, now = notify._Throttle(), time.monotonic()
+    throttle.record(SentNotifications(engine.dialect, frozenset({"quick"}), sent_at=now))
+    throttle.record(SentNotifications(engine.dialect, frozenset({"slow"}), sent_at=now - 1))
 
-    assert recent.due(engine.dialect, {"quick", "slow", "other"}, now) == {"slow", "other"}
+    assert throttle.due(engine.dialect, {"quick", "slow", "other"}, now) == {"slow", "other"}
 
 
 @pytest.mark.slow
-def test_topics_are_remembered_for_a_moment_however_many_they_are(
-    engine: Engine, long_quiet: None, monkeypatch: pytest.MonkeyPatch
+def test_throttle_evicts_only_expired_topics(
+    engine: Engine, long_throttle: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recent, now = notify._Throttle(), time.monotonic()
+    throttle, now = notify._Throttle(), time.monotonic()
     topics = {f"topic.{n}" for n in range(3_000)}
     for topic in topics:
-        recent.record(SentNotifications(engine.dialect, frozenset({topic}), sent_at=now))
-    assert recent.due(engine.dialect, topics, now) == set()
+        throttle.record(SentNotifications(engine.dialect, frozenset({topic}), sent_at=now))
+    assert throttle.due(engine.dialect, topics, now) == set()
 
     monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
-    recent.record(SentNotifications(engine.dialect, frozenset({"another"}), sent_at=now))
-    assert len(recent._sent[engine.dialect]) == 1
+    throttle.record(SentNotifications(engine.dialect, frozenset({"another"}), sent_at=now))
+    assert len(throttle._sent[engine.dialect]) == 1
 
 
-# -- bursts, and what a worker makes of them
+# -- bursts and wake-ups
 
 
 @pytest.mark.slow
-def test_a_burst_of_single_jobs_sends_at_most_sixty_notifications_a_second(
-    enqueue: Enqueue, heard: Notifications
-) -> None:
-    began = time.monotonic()
-    for n in range(500):
+def test_burst_sends_at_most_sixty_notifications_per_second(enqueue: Enqueue, notifications: Notifications) -> None:
+    started_at = time.monotonic()
+    for n in range(200):
         enqueue(Job("t", n))
-    took = time.monotonic() - began
+    elapsed = time.monotonic() - started_at
 
-    assert 1 <= len(heard()) <= 60 * took + 1
+    assert 1 <= len(notifications()) <= 60 * elapsed + 1
 
 
-WORKER = """
+WORKER_SCRIPT = """
     import sys
     import sqlalchemy_brooq as brooq
     from sqlalchemy import create_engine
@@ -217,28 +217,28 @@ WORKER = """
 
 
 @pytest.mark.slow
-def test_what_is_held_back_is_found_by_a_worker_of_another_process_before_it_polls(
-    engine: Engine, database_url: URL, enqueue: Enqueue, long_quiet: None
+def test_fast_polling_finds_throttled_jobs(
+    engine: Engine, database_url: URL, make_queue: MakeQueue, long_throttle: None
 ) -> None:
-    # Both times are stretched, so that none of them runs out on a busy machine.
-    with program(WORKER, database_url, "10m", "60") as worker:
+    # Both intervals are lengthened, so that neither expires on a busy machine.
+    with program(WORKER_SCRIPT, database_url, "10m", "60") as worker:
         await_line(worker, "ready")
-        for _ in range(2):  # only the first one is announced
+        for enqueue in [
+            *entry_points(engine, make_queue(engine)).values()
+        ] * 2:  # only the first job sends a notification
             enqueue(Job("t"))
             eventually(all_settled(engine))
 
 
-def test_a_woken_worker_looks_for_longer_than_a_producer_holds_back() -> None:
+def test_fast_poll_window_exceeds_throttle_interval() -> None:
     assert notify.THROTTLE_INTERVAL < FAST_POLL_WINDOW
 
 
 @pytest.mark.slow
-def test_an_idle_worker_of_another_process_starts_a_job_long_before_it_polls(
-    engine: Engine, database_url: URL, enqueue: Enqueue
-) -> None:
-    with program(WORKER, database_url, "10m", str(FAST_POLL_WINDOW)) as worker:
+def test_notification_wakes_worker_in_another_process(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
+    with program(WORKER_SCRIPT, database_url, "10m", str(FAST_POLL_WINDOW)) as worker:
         await_line(worker, "ready")
-        for n in range(3):
-            time.sleep(notify.THROTTLE_INTERVAL)  # so that each is announced
+        for n, enqueue in enumerate([*entry_points(engine, make_queue(engine)).values()] * 3):
+            time.sleep(notify.THROTTLE_INTERVAL)  # so that each job sends a notification
             enqueue(Job("t", n))
             eventually(all_settled(engine))

@@ -1,4 +1,4 @@
-"""What PostgreSQL answers the gauge sampler, and at what cost."""
+"""The results and the cost of the sampler's queries."""
 
 from __future__ import annotations
 
@@ -22,10 +22,8 @@ from tests.support.clocks import Clock
 from tests.support.databases import Admin, fresh_database
 from tests.support.queues import add_jobs, transactions_on
 
-if TYPE_CHECKING:  # its home moved from one version of pytest-postgresql to the next
+if TYPE_CHECKING:  # its module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor
-
-# -- what the database answers
 
 
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
@@ -46,14 +44,14 @@ def execute(engine: Engine, *statements: str) -> None:
             connection.execute(text(statement))
 
 
-def found(sampler: Sampler, kind: SampleKind) -> dict[tuple[str, ...], float]:
+def sample_values(sampler: Sampler, kind: SampleKind) -> dict[tuple[str, ...], float]:
     sample = sampler.sample(kind)
     assert sample is not None
     return dict(sample.values)
 
 
-def put(engine: Engine, topic: str, **states: int) -> None:
-    """Put rows into states, as far as the table's own rules go."""
+def insert_jobs(engine: Engine, topic: str, **states: int) -> None:
+    """Insert the given number of jobs in each state."""
     for state, count in states.items():
         execute(
             engine,
@@ -62,24 +60,24 @@ def put(engine: Engine, topic: str, **states: int) -> None:
         )
 
 
-def test_an_empty_table_has_no_series(sampler: Sampler) -> None:
-    assert [found(sampler, kind) for kind in SampleKind] == [{}, {}, {}]
+def test_empty_table_has_no_series(sampler: Sampler) -> None:
+    assert [sample_values(sampler, kind) for kind in SampleKind] == [{}, {}, {}]
 
 
 def test_jobs_are_counted_by_topic_and_state(engine: Engine, sampler: Sampler) -> None:
-    put(engine, "a", pending=3, processing=2, failed=1, done=5, dead=1)
-    put(engine, "b", processing=1, canceled=2)
+    insert_jobs(engine, "a", pending=3, processing=2, failed=1, done=5, dead=1)
+    insert_jobs(engine, "b", processing=1, canceled=2)
 
-    assert found(sampler, ACTIVE) == {
+    assert sample_values(sampler, ACTIVE) == {
         ("a", "pending"): 3,
         ("a", "processing"): 2,
         ("a", "failed"): 1,
         ("b", "processing"): 1,
     }
-    assert found(sampler, TERMINAL) == {("a", "done"): 5, ("a", "dead"): 1, ("b", "canceled"): 2}
+    assert sample_values(sampler, TERMINAL) == {("a", "done"): 5, ("a", "dead"): 1, ("b", "canceled"): 2}
 
 
-def test_the_age_is_that_of_the_oldest_ready_job_of_any_priority(engine: Engine, sampler: Sampler) -> None:
+def test_age_covers_all_priorities(engine: Engine, sampler: Sampler) -> None:
     add_jobs(engine, *(Job("a", priority=priority) for priority in range(-2, 3)), Job("b"), Job("b"))
     execute(
         engine,
@@ -88,42 +86,42 @@ def test_the_age_is_that_of_the_oldest_ready_job_of_any_priority(engine: Engine,
         "INSERT INTO job (topic, priority) VALUES ('a', -1)",
     )
 
-    ages = found(sampler, AGES)
+    ages = sample_values(sampler, AGES)
 
     assert 100 <= ages["a",] < 110
     assert 0 <= ages["b",] < 10
 
 
-def test_scheduled_running_and_terminal_jobs_are_not_ready(engine: Engine, sampler: Sampler) -> None:
+def test_age_ignores_jobs_that_are_not_ready(engine: Engine, sampler: Sampler) -> None:
     for topic in ("busy", "later"):
-        put(engine, topic, processing=1, done=1, dead=1, canceled=1)
+        insert_jobs(engine, topic, processing=1, done=1, dead=1, canceled=1)
     execute(engine, "UPDATE job SET available_at = now() - interval '1 h'")
     add_jobs(engine, Job("later", delay=timedelta(hours=1)))
 
-    assert found(sampler, AGES) == {("later",): 0}
+    assert sample_values(sampler, AGES) == {("later",): 0}
 
 
-@pytest.mark.parametrize("moment", ["-infinity", "infinity", "4713-01-01 BC", "294276-01-01"])
-def test_no_moment_that_plain_sql_can_write_fails_a_round(engine: Engine, sampler: Sampler, moment: str) -> None:
-    execute(engine, f"INSERT INTO job (topic, available_at) VALUES ('odd', '{moment}')")
+@pytest.mark.parametrize("timestamp", ["-infinity", "infinity", "4713-01-01 BC", "294276-01-01"])
+def test_out_of_range_timestamp_is_tolerated(engine: Engine, sampler: Sampler, timestamp: str) -> None:
+    execute(engine, f"INSERT INTO job (topic, available_at) VALUES ('odd', '{timestamp}')")
 
-    assert found(sampler, AGES)["odd",] >= 0
+    assert sample_values(sampler, AGES)["odd",] >= 0
 
 
-def test_topics_are_found_whatever_they_are_called(engine: Engine, sampler: Sampler) -> None:
+def test_unusual_topic_names_are_found(engine: Engine, sampler: Sampler) -> None:
     topics = ["a", "a-b", "a.b", "a_b", "ab", "z9", "Z", "ünï", "", "0"]
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic) VALUES (:topic)"), [{"topic": topic} for topic in topics])
 
-    assert found(sampler, AGES).keys() == {(topic,) for topic in topics}
+    assert sample_values(sampler, AGES).keys() == {(topic,) for topic in topics}
 
 
-def test_a_statement_over_its_budget_finds_nothing_and_leaves_the_connection_as_it_was(database_url: URL) -> None:
+def test_timeout_returns_none_and_does_not_leak_setting(database_url: URL) -> None:
     single = create_engine(database_url, pool_size=1, max_overflow=0)
-    elsewhere = create_engine(database_url)
+    other = create_engine(database_url)
     sampler = make_sampler(single)
 
-    with elsewhere.begin() as holder:
+    with other.begin() as holder:
         holder.execute(text("LOCK TABLE job"))
         assert sampler.sample(ACTIVE, timeout=0.1) is None
 
@@ -131,15 +129,15 @@ def test_a_statement_over_its_budget_finds_nothing_and_leaves_the_connection_as_
     with single.connect() as connection:
         assert connection.scalar(text("SHOW statement_timeout")) == "0"
     single.dispose()
-    elsewhere.dispose()
+    other.dispose()
 
 
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
-def test_the_budget_holds_whatever_the_isolation_level_of_the_engine(database_url: URL, level: Any) -> None:
+def test_timeout_applies_at_any_isolation_level(database_url: URL, level: Any) -> None:
     engine = create_engine(database_url, isolation_level=level)
     sampler = make_sampler(engine)
-    put(engine.execution_options(isolation_level="READ COMMITTED"), "t", pending=1)
-    assert found(sampler, ACTIVE) == {("t", "pending"): 1}
+    insert_jobs(engine.execution_options(isolation_level="READ COMMITTED"), "t", pending=1)
+    assert sample_values(sampler, ACTIVE) == {("t", "pending"): 1}
 
     with engine.connect().execution_options(isolation_level="READ COMMITTED") as holder, holder.begin():
         holder.execute(text("LOCK TABLE job"))
@@ -147,7 +145,7 @@ def test_the_budget_holds_whatever_the_isolation_level_of_the_engine(database_ur
     engine.dispose()
 
 
-def test_a_database_that_can_not_be_reached_is_an_error(server_url: URL) -> None:
+def test_unreachable_database_raises(server_url: URL) -> None:
     engine = create_engine(server_url.set(database="brooq_there_is_none"))
 
     with pytest.raises(OperationalError):
@@ -155,49 +153,51 @@ def test_a_database_that_can_not_be_reached_is_an_error(server_url: URL) -> None
     engine.dispose()
 
 
-def test_two_schemas_of_one_database_are_two_tables(engine: Engine) -> None:
+def test_table_identity_differs_between_schemas(engine: Engine) -> None:
     execute(engine, 'CREATE SCHEMA "o\'Brien ""2"" %"')
     tenant = engine.execution_options(schema_translate_map={None: 'o\'Brien "2" %'})
     metadata.create_all(tenant)
-    put(engine, "t", pending=1)
+    insert_jobs(engine, "t", pending=1)
 
-    here, there = (
+    first, second = (
         make_sampler(engine).sample(ACTIVE),
         make_sampler(tenant).sample(ACTIVE),
     )
 
-    assert here is not None
-    assert there is not None
-    assert here.values == {("t", "pending"): 1}
-    assert there.values == {}
-    assert here.table != there.table
+    assert first is not None
+    assert second is not None
+    assert first.values == {("t", "pending"): 1}
+    assert second.values == {}
+    assert first.table != second.table
 
 
-def test_one_table_is_one_by_whatever_way_it_is_reached(engine: Engine, database_url: URL) -> None:
+def test_table_identity_ignores_how_table_is_resolved(engine: Engine, database_url: URL) -> None:
     other = create_engine(database_url.update_query_dict({"options": "-c search_path=pg_temp,public"}))
     translated = engine.execution_options(schema_translate_map={None: "public"})
 
-    samples = [make_sampler(way).sample(ACTIVE) for way in (engine, other, translated)]
+    samples = [make_sampler(source).sample(ACTIVE) for source in (engine, other, translated)]
 
     assert len({sample.table for sample in samples if sample is not None}) == 1
     assert None not in samples
     other.dispose()
 
 
-def test_two_databases_are_two_tables(engine: Engine, server_url: URL, admin: Admin, migrated: NoopExecutor) -> None:
-    with fresh_database(admin, server_url, template=migrated.template_dbname) as url:  # so the tables have one OID
+def test_table_identity_differs_between_databases(
+    engine: Engine, server_url: URL, admin: Admin, migrated: NoopExecutor
+) -> None:
+    with fresh_database(admin, server_url, template=migrated.template_dbname) as url:  # both tables get the same OID
         other = create_engine(url, poolclass=NullPool)
-        here, there = (
+        first, second = (
             make_sampler(engine).sample(ACTIVE),
             make_sampler(other).sample(ACTIVE),
         )
 
-    assert here is not None
-    assert there is not None
-    assert here.table != there.table
+    assert first is not None
+    assert second is not None
+    assert first.table != second.table
 
 
-def test_no_gauge_keeps_its_last_value(engine: Engine, clock: Clock) -> None:
+def test_gauges_never_keep_stale_values(engine: Engine, clock: Clock) -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
     sampler = Sampler(transactions_on(engine), metrics.samples, clock)
@@ -224,42 +224,44 @@ def test_no_gauge_keeps_its_last_value(engine: Engine, clock: Clock) -> None:
     assert scraped() == {}
 
 
-# -- at what cost
+# -- query cost
 
 
-def sql_of(statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> str:
+def compile_sql(statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> str:
     return str(statement.compile(create_engine("postgresql+psycopg://")))
 
 
-def plan_of(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> str:
-    """Return the plan that a server-side prepared statement has in the long run."""
+def generic_plan(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> str:
+    """Return the generic plan of *statement*."""
     with engine.begin() as connection:
         connection.execute(text("SET LOCAL plan_cache_mode = force_generic_plan"))
-        connection.execute(text(f"PREPARE q AS {sql_of(statement)}"))
+        connection.execute(text(f"PREPARE q AS {compile_sql(statement)}"))
         plan = connection.execute(text("EXPLAIN EXECUTE q")).scalars().all()
         connection.execute(text("DEALLOCATE q"))
     return "\n".join(plan)
 
 
 @pytest.mark.slow
-def test_active_jobs_are_found_through_the_partial_indexes_beside_a_million_that_are_over(
+def test_active_job_queries_use_partial_indexes(
     history_engine: Engine,
 ) -> None:
     for analyzed in (False, True):
         if analyzed:
-            put(history_engine, "t", pending=1_000, failed=100, processing=50)
+            insert_jobs(history_engine, "t", pending=1_000, failed=100, processing=50)
             execute(history_engine, "ANALYZE job")
-        counts, ages = (plan_of(history_engine, query()) for query in (stats_sql.active_counts, stats_sql.ready_ages))
+        counts, ages = (
+            generic_plan(history_engine, query()) for query in (stats_sql.active_counts, stats_sql.ready_ages)
+        )
 
         assert "Seq Scan on job" not in counts + ages
         assert "job_ready" in counts
         assert "job_leased" in counts
         assert "job_ready_topic" in ages
-        assert blocks(history_engine, stats_sql.active_counts()) < 1_200  # of 30,000; each active row, at worst
-        assert blocks(history_engine, stats_sql.ready_ages()) < 100
+        assert count_blocks(history_engine, stats_sql.active_counts()) < 1_200  # of 30,000; each active row, at worst
+        assert count_blocks(history_engine, stats_sql.ready_ages()) < 100
 
 
-def test_a_million_terminal_jobs_are_counted_within_the_budget_or_left_out(history_engine: Engine) -> None:
+def test_large_terminal_count_respects_timeout(history_engine: Engine) -> None:
     assert make_sampler(history_engine).sample(TERMINAL, timeout=0.02) is None
 
     sample = make_sampler(history_engine).sample(TERMINAL, timeout=30.0)
@@ -268,15 +270,15 @@ def test_a_million_terminal_jobs_are_counted_within_the_budget_or_left_out(histo
 
 
 @pytest.mark.slow
-def test_the_ages_of_a_long_backlog_are_looked_up_not_searched_for(engine: Engine) -> None:
-    put(engine, "t", pending=100_000)
+def test_age_query_does_not_scan_backlog(engine: Engine) -> None:
+    insert_jobs(engine, "t", pending=100_000)
     execute(engine, "ANALYZE job")
 
-    assert blocks(engine, stats_sql.ready_ages()) < 100
+    assert count_blocks(engine, stats_sql.ready_ages()) < 100
 
 
-def blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> int:
-    """Return how many blocks of the table and its indexes *statement* looks at."""
+def count_blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> int:
+    """Return the number of table and index blocks that *statement* reads."""
     with engine.connect() as connection:
-        plan = connection.scalar(text(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql_of(statement)}"))
+        plan = connection.scalar(text(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {compile_sql(statement)}"))
     return int(plan[0]["Plan"]["Shared Hit Blocks"] + plan[0]["Plan"]["Shared Read Blocks"])

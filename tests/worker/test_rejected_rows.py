@@ -1,4 +1,4 @@
-"""Jobs that the database refuses to change: they stop no other."""
+"""A job whose update the database rejects does not block other jobs."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tests.support.handlers import outlive_lease
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-CONSTRAINT = "ALTER TABLE job ADD CONSTRAINT is_fine CHECK (payload <> '\"bad\"') NOT VALID"
+CONSTRAINT = "ALTER TABLE job ADD CONSTRAINT valid_payload CHECK (payload <> '\"bad\"') NOT VALID"
 TRIGGER = """
-    CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'it is bad'; END $$;
-    CREATE TRIGGER refuse BEFORE UPDATE ON job FOR EACH ROW WHEN (old.payload = '"bad"') EXECUTE FUNCTION refuse()
+    CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'it is bad'; END $$;
+    CREATE TRIGGER reject BEFORE UPDATE ON job FOR EACH ROW WHEN (old.payload = '"bad"') EXECUTE FUNCTION reject()
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
-def test_a_job_that_can_not_be_claimed_stops_no_other(
+def test_rejected_claim_does_not_block_other_jobs(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, rule: str
 ) -> None:
     bad, *_ = add_jobs(engine, brooq.Job("t", "bad"), *(brooq.Job("t", n) for n in range(30)))
@@ -36,13 +36,13 @@ def test_a_job_that_can_not_be_claimed_stops_no_other(
     eventually(lambda: count_by_state(engine) == {"done": 30, "pending": 1})
     add_jobs(engine, brooq.Job("t"))
     eventually(lambda: count_by_state(engine) == {"done": 31, "pending": 1})
-    refused = [vars(record) for record in caplog.records if "could not claim" in record.getMessage()]
-    assert 1 <= len(refused) <= 2  # once for each pump
-    assert (refused[0]["event"], refused[0]["job_id"]) == ("JobRefused", str(bad))
+    rejected = [vars(record) for record in caplog.records if "could not claim" in record.getMessage()]
+    assert 1 <= len(rejected) <= 2  # once per dispatcher
+    assert (rejected[0]["event"], rejected[0]["job_id"]) == ("JobRefused", str(bad))
 
 
 @pytest.mark.slow
-def test_many_that_can_not_be_claimed_stop_no_other_either(engine: Engine, make_queue: MakeQueue) -> None:
+def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(MAX_BATCH_SIZE + 1)), brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text(CONSTRAINT))
@@ -54,7 +54,7 @@ def test_many_that_can_not_be_claimed_stop_no_other_either(engine: Engine, make_
     eventually(lambda: count_by_state(engine) == {"done": 1, "pending": MAX_BATCH_SIZE + 1})
 
 
-def test_an_expired_lease_that_can_not_be_taken_back_stops_no_other(engine: Engine, make_queue: MakeQueue) -> None:
+def test_rejected_requeue_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t", "bad"), *(brooq.Job("t") for _ in range(3)))
     with engine.begin() as connection:
         connection.execute(
@@ -73,7 +73,7 @@ def test_an_expired_lease_that_can_not_be_taken_back_stops_no_other(engine: Engi
 
 
 @pytest.mark.slow
-def test_what_was_refused_is_tried_again_after_it_was_mended(engine: Engine, make_queue: MakeQueue) -> None:
+def test_rejected_job_runs_after_constraint_is_dropped(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text(CONSTRAINT))
@@ -83,14 +83,14 @@ def test_what_was_refused_is_tried_again_after_it_was_mended(engine: Engine, mak
     eventually(lambda: count_by_state(engine) == {"done": 1, "pending": 1})
 
     with engine.begin() as connection:
-        connection.execute(text("ALTER TABLE job DROP CONSTRAINT is_fine"))
+        connection.execute(text("ALTER TABLE job DROP CONSTRAINT valid_payload"))
 
     eventually(all_settled(engine))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
-def test_a_lease_that_can_not_be_renewed_loses_no_other(engine: Engine, make_queue: MakeQueue, rule: str) -> None:
+def test_rejected_renewal_does_not_affect_other_leases(engine: Engine, make_queue: MakeQueue, rule: str) -> None:
     bad, good = add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))
     queue, lost = make_queue(engine, lease=SHORT_LEASE), threading.Event()
 

@@ -1,0 +1,319 @@
+"""The dispatcher: overlap, orphan recovery, query plans, cursors and idle load."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import Any, cast
+from uuid import UUID
+
+import pytest
+from prometheus_client import CollectorRegistry
+from sqlalchemy import URL, Connection, Engine, create_engine, event, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.worker.attempt import AttemptTracker
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
+from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.planner import RESCAN_INTERVAL, ClaimPlanner, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.store import ClaimStatus, DispatchResult, JobStore, ReapedJob
+from tests.support.queues import MakeQueue, all_settled, count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+INSERT_JOBS = "INSERT INTO job (topic, payload) SELECT 't', to_jsonb(n) FROM generate_series(1, :jobs) AS n"
+
+
+def insert_jobs(engine: Engine, jobs: int) -> None:
+    with engine.begin() as connection:
+        connection.execute(text(INSERT_JOBS), {"jobs": jobs})
+
+
+# -- two dispatchers
+
+
+@pytest.mark.slow
+def test_two_dispatchers_run_each_job_once_within_slot_limit(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_jobs(engine, 6000)
+    runs: Counter[UUID] = Counter()
+    running: list[int] = [0, 0]
+    queue = make_queue(engine, workers=300)
+
+    async def handle(claim: brooq.Claim) -> None:
+        runs[claim.id] += 1
+        running[0] += 1
+        running[1] = max(running)
+        await asyncio.sleep(0.001)
+        running[0] -= 1
+
+    queue.register("t", handle)
+    queue.start()
+    health = queue.health()
+    assert health is not None
+    assert {"dispatcher", "dispatcher-2"} <= {loop.name for loop in health.loops}
+
+    eventually(all_settled(engine))
+    assert count_by_state(engine) == {"done": 6000}
+    assert set(runs.values()) == {1}
+    assert len(runs) == 6000
+    assert running[1] <= 300
+
+
+def test_small_worker_has_one_dispatcher(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, workers=99)
+    queue.register("t", print)
+    queue.start()
+
+    health = queue.health()
+    assert health is not None
+    assert [loop.name for loop in health.loops if loop.name.startswith("dispatcher")] == ["dispatcher"]
+
+
+def test_sync_handlers_reuse_threads_with_fresh_context(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_jobs(engine, 400)
+    threads: set[str] = set()
+    contexts: list[object] = []
+    queue = make_queue(engine, workers=2, prefetch=200)
+
+    def handle(_: brooq.Claim) -> None:
+        threads.add(threading.current_thread().name)
+        contexts.append(variable.get(None))
+        variable.set(object())
+
+    variable: contextvars.ContextVar[object] = contextvars.ContextVar("mark")
+    queue.register("t", handle)
+    queue.start()
+
+    eventually(all_settled(engine))
+    assert len(threads) <= 3
+    assert set(contexts) == {None}  # each job gets a fresh context
+
+
+# -- orphan recovery
+
+
+class FakeStore:
+    """Counts claims and orphan searches without a database."""
+
+    def __init__(self) -> None:
+        self.claims = 0
+        self.searches = 0
+
+    def settle_and_claim(self, _: object, request: ClaimRequest | None) -> DispatchResult:
+        self.claims += request is not None
+        return DispatchResult((), [], {})
+
+    def claim_statuses(self, _: object) -> list[ClaimStatus]:
+        return []
+
+    def release(self, _: object) -> list[ReapedJob]:
+        self.searches += 1
+        return []
+
+
+def pending_orphan_search() -> tuple[DispatcherGroup, FakeStore, Dispatcher, ClaimRequest]:
+    """Return a dispatcher whose orphan search is due while the other dispatcher has a claim in progress."""
+    planner = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
+    group = DispatcherGroup({}, planner, tracker, lambda _: None, 30.0)
+    store = FakeStore()
+    dispatcher = Dispatcher(0, cast(JobStore, store), group)
+    other_request = planner.take(time.monotonic())
+    assert other_request is not None
+    group.orphans.start(time.monotonic())
+    return group, store, dispatcher, other_request
+
+
+def test_pending_orphan_search_blocks_new_claims() -> None:
+    group, store, dispatcher, other_request = pending_orphan_search()
+    planner = group.planner
+
+    planner.hint()
+    assert dispatcher.run_once() > 0  # it does not spin
+    assert (store.claims, store.searches) == (0, 0)
+
+    planner.done(other_request, [], time.monotonic(), time.monotonic())
+    planner.claim_now()
+    dispatcher.run_once()
+    assert (store.claims, store.searches) == (1, 1)
+
+
+def test_expired_orphan_search_does_not_block_claims() -> None:
+    group, store, dispatcher, other_request = pending_orphan_search()
+    planner = group.planner
+    dispatcher.run_once()
+    group.orphans.start(time.monotonic() - group.lease)  # as if the search window had passed
+
+    planner.done(other_request, [], time.monotonic(), time.monotonic())
+    planner.claim_now()
+    dispatcher.run_once()
+    assert (store.claims, store.searches) == (1, 0)
+
+
+def test_shutdown_runs_final_orphan_search() -> None:
+    """The server may have committed the claim since the last search, and the next one is due in seconds."""
+    group, store, dispatcher, other_request = pending_orphan_search()
+    group.planner.done(other_request, [], time.monotonic(), time.monotonic())
+    dispatcher.run_once()
+    assert store.searches == 1
+
+    group.stop_claiming()
+
+    assert not group.is_finished()
+    dispatcher.run_once()
+    assert store.searches == 2
+    assert group.is_finished()
+
+
+# -- plans
+
+
+@pytest.mark.parametrize("isolation_level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_dispatcher_uses_generic_plans_without_pooler(
+    database_url: URL, make_queue: MakeQueue, isolation_level: str
+) -> None:
+    options = f"-c default_transaction_isolation={isolation_level.lower().replace(' ', chr(92) + ' ')}"
+    engine = create_engine(database_url, connect_args={"options": options})
+    modes: list[object] = []
+
+    def record(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
+        if "branch_topic" in statement:
+            driver: Any = connection.connection.driver_connection
+            modes.append(driver.execute("SHOW plan_cache_mode").fetchone()[0])
+
+    event.listen(engine, "after_cursor_execute", record)
+    queue = make_queue(engine)
+    queue.register("t", print)
+    queue.start()
+
+    eventually(lambda: "force_generic_plan" in modes)
+    queue.close()
+    engine.dispose()
+
+
+# -- cursors
+
+
+@contextmanager
+def record_rescans(engine: Engine) -> Iterator[list[bool]]:
+    """Record whether each claim scanned from the start of the index."""
+    rescans: list[bool] = []
+
+    def record(_connection: object, _cursor: object, statement: str, parameters: object, *_: object) -> None:
+        if "branch_after_at" in statement and isinstance(parameters, dict):
+            rescans.append(parameters["branch_after_at"] == "{}")
+
+    event.listen(engine, "before_cursor_execute", record)
+    try:
+        yield rescans
+    finally:
+        event.remove(engine, "before_cursor_execute", record)
+
+
+def test_job_committed_behind_cursor_is_found_by_rescan(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.planner.SLOW_SCAN_TIME", -1.0)
+    insert_jobs(engine, 30_000)
+    late = threading.Event()
+    queue = make_queue(engine, workers=8, poll_interval="30s")
+
+    def handle(claim: brooq.Claim) -> None:
+        time.sleep(0.002)
+        if claim.payload == "late":
+            late.set()
+
+    queue.register("t", handle)
+    with record_rescans(engine) as rescans:
+        queue.start()
+        eventually(lambda: rescans.count(False) > 20)
+        with engine.begin() as connection:
+            # This job sends no notification and sorts before the cursor.
+            connection.execute(
+                text("INSERT INTO job (topic, payload, available_at) VALUES ('t', '\"late\"', now() - interval '1 h')")
+            )
+        before = time.monotonic()
+        assert late.wait(WAIT_TIMEOUT)
+        elapsed = time.monotonic() - before
+        queue.stop()
+
+    assert count_by_state(engine)["pending"] > 1000  # the job did not simply wait for the backlog to drain
+    assert elapsed < RESCAN_INTERVAL + 2
+    assert rescans.count(True) * 5 < len(rescans)
+
+
+# -- idle load
+
+
+@contextmanager
+def record_statement_times(engine: Engine, containing: str = "") -> Iterator[list[float]]:
+    """Record the time of each statement on *engine*, including the worker's private connections."""
+    times: list[float] = []
+
+    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if containing in statement:
+            times.append(time.monotonic())
+
+    event.listen(engine, "before_cursor_execute", record)
+    try:
+        yield times
+    finally:
+        event.remove(engine, "before_cursor_execute", record)
+
+
+def wait_until_quiet(times: list[float]) -> None:
+    """Wait until no statement has been sent for half a second."""
+    eventually(lambda: bool(times) and time.monotonic() - times[-1] > 0.5)
+
+
+@pytest.mark.slow
+def test_idle_worker_sends_at_most_two_statements_per_second(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, poll_interval="1s", reaper_period="30s", lease="2m")
+    queue.register("t", print)
+    with record_statement_times(engine) as times:
+        queue.start()
+        wait_until_quiet(times)
+        before = len(times)
+        eventually(lambda: len(times) - before >= 6)
+
+        assert times[-1] - times[before] >= (len(times) - before - 1) / 2
+
+
+def test_wakeup_costs_at_most_ten_statements(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, poll_interval="10m", reaper_period="30s", lease="2m")
+    queue.register("t", lambda claim: None)
+    other = create_engine(engine.url)
+    with record_statement_times(engine) as times:
+        queue.start()
+        wait_until_quiet(times)
+        before = len(times)
+        with Session(other, expire_on_commit=False) as session, session.begin():
+            job = brooq.Job("t")
+            session.add(job)
+        eventually(lambda: job_row(other, job.id)["state"] == "done")
+        wait_until_quiet(times)
+
+        # One of them settled the job.
+        assert 2 <= len(times) - before <= 11
+    other.dispose()
+
+
+@pytest.mark.slow
+def test_poll_interval_has_jitter(engine: Engine, make_queue: MakeQueue) -> None:
+    # Without jitter, workers that start together would poll in lockstep forever.
+    queue = make_queue(engine, poll_interval="200ms", wakeup="poll", reaper_period="30s", lease="2m")
+    queue.register("t", print)
+    with record_statement_times(engine, containing="branch_topic") as claims:
+        queue.start()
+        eventually(lambda: len(claims) > 13)
+
+    gaps = [later - earlier for earlier, later in pairwise(claims[-12:])]
+    assert sum(gaps) / len(gaps) > 0.19  # a single gap can be shorter if the previous poll was late
+    assert max(gaps) - min(gaps) > 0.02
