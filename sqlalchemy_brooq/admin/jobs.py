@@ -28,7 +28,8 @@ from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions
 from sqlalchemy_brooq.db.sql.stats import set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
-from sqlalchemy_brooq.util.durations import format_duration, short_repr
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import format_duration
 
 PAGE_SIZE: Final = 1_000
 """Jobs that `iter_jobs` reads per transaction."""

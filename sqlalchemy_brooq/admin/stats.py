@@ -184,12 +184,12 @@ def retention(
             return None
 
     with transactions() as connection:
-        table = connection.scalar(catalog_sql.table_oid(translated_schema(connection))) or 0
-    estimates = dict(fetch_rows(transactions, catalog_sql.row_estimates(table), timeout))
+        schema = translated_schema(connection)
+    estimates = dict(fetch_rows(transactions, catalog_sql.row_estimates(schema), timeout))
     ((oldest_end, now),) = fetch_rows(transactions, stats_sql.oldest_finished(), timeout)
     rows = {state: estimates.get(state, 0) for state in FINISHED_STATES} if estimates else None
     due = None if ttls is None else {state: count_due(state, ttl) for state, ttl in ttls.items()}
-    references = [Reference(*row) for row in fetch_rows(transactions, catalog_sql.foreign_keys(table), timeout)]
+    references = [Reference(*row) for row in fetch_rows(transactions, catalog_sql.foreign_keys(schema), timeout)]
     return Retention(ttls, rows, oldest_end, now, due, references)
 
 

@@ -181,8 +181,8 @@ def _examined(queues: Sequence[Queue], engine: Engine, old: timedelta, long: tim
         # One worker that looks for expired leases often is enough; one that listens needs notifications.
         reaper_period=min(config.reaper_period for config in configs),
         wakeup="poll" if all(config.wakeup == "poll" for config in configs) else "listen",
-        old=old,
-        long=long,
+        old_transaction=old,
+        long_wait=long,
     )
 
 

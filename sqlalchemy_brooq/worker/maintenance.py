@@ -20,6 +20,7 @@ from sqlalchemy_brooq.db.connection import Rows, Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
@@ -189,7 +190,7 @@ class Sampler(Service):
         try:
             with self._transactions() as connection:
                 connection.execute(stats_sql.set_statement_timeout(), {"milliseconds": round(timeout * 1_000)})
-                table = connection.execute(stats_sql.table_identity(translated_schema(connection))).one()
+                table = connection.execute(table_identity(translated_schema(connection))).one()
                 rows = connection.execute(_SAMPLE_QUERIES[kind]).all()
         except OperationalError as error:
             if errors.sqlstate(error) == errors.QUERY_CANCELED:

@@ -46,7 +46,7 @@ def test_the_command_says_what_is_fine_and_what_it_did_not_look_at(database_url:
     rows = json.loads(invoke("check", "--json", url=database_url).out)
 
     assert (answer.code, answer.err) == (0, "")
-    assert re.search(rf"^ok       schema: the table job is of revision {REVISION}$", answer.out, re.MULTILINE)
+    assert re.search(rf"^ok       schema: the table job is at revision {REVISION}$", answer.out, re.MULTILINE)
     assert re.search(r"^note     topics: not looked at: give MODULE:QUEUE", answer.out, re.MULTILINE)
     assert [row["check"] for row in rows][:3] == ["database", "version", "clock"]
     assert {frozenset(row) for row in rows} == {frozenset({"check", "level", "text", "advice"})}
@@ -198,7 +198,7 @@ def test_the_queues_of_a_program_are_checked_on_their_own_database(
     assert one.code == 1
     assert "problem  topics: the topic mail has no handler" in one.out
     assert (both.code, both.err) == (0, "")
-    assert "ok       topics: this code has a handler for all jobs that wait (it knows 2 topics)" in both.out
+    assert "ok       topics: all waiting jobs have a handler (2 topics registered)" in both.out
 
 
 def test_jobs_that_have_been_ready_for_long(engine: Engine, database_url: URL) -> None:

@@ -25,7 +25,7 @@ def test_no_table_and_somebody_else_s_are_problems_after_which_the_table_is_not_
 
     assert the_problem(engine, "schema").advice == ("run `alembic upgrade head`, or `brooq-worker migrate`",)
     run_sql(engine, "CREATE TABLE job (id int)")
-    assert "isn't sqlalchemy-brooq's" in the_problem(engine, "schema").text
+    assert "does not belong to sqlalchemy-brooq" in the_problem(engine, "schema").text
     assert {one.check for one in run_checks(engine)} == {"database", "version", "clock", "schema", "wake-up"}
 
 
@@ -41,7 +41,7 @@ def test_a_table_of_a_newer_version(engine: Engine) -> None:
         ("ALTER TABLE job RESET (fillfactor)", "the setting fillfactor is missing"),
         (
             "ALTER TABLE job SET (autovacuum_vacuum_threshold = 9)",
-            "autovacuum_vacuum_threshold is 9, and should be 100",
+            "autovacuum_vacuum_threshold is 9, expected 100",
         ),
         ("ALTER TABLE job ADD COLUMN tenant int NOT NULL", "no producer fills: nothing can be enqueued"),
         ("DROP INDEX job_ready_topic", "the index job_ready_topic is missing"),

@@ -252,7 +252,7 @@ def test_a_table_of_somebody_elses_is_left_alone(empty_database_url: URL) -> Non
     answer = migrate(url=empty_database_url)
 
     assert answer.code == 1
-    assert "isn't sqlalchemy-brooq's" in answer.error
+    assert "does not belong to sqlalchemy-brooq" in answer.error
     assert tables(empty_database_url) == {"job"}
 
 

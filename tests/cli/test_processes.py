@@ -365,7 +365,7 @@ def test_a_table_that_is_migrated_under_the_workers_ends_the_last_of_them(shop: 
             connection.execute(text("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'"))
         killed, other = pids(worker)
         os.kill(killed, signal.SIGKILL)
-        eventually(lambda: "is of revision brooq9999" in worker.err)
+        eventually(lambda: "is at revision brooq9999" in worker.err)
         assert is_alive(other)
         os.kill(other, signal.SIGKILL)
 

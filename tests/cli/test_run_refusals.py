@@ -202,7 +202,7 @@ def test_a_missing_table_is_one_error_with_the_commands(shop: Path, empty_databa
     answer = brooq_worker("run", "shop:queue", cwd=shop, SHOP_URL=render_url(empty_database_url))
 
     assert answer.code == 1
-    assert answer.error.startswith(f"the table job is missing; this version needs its revision {REVISION}: ")
+    assert answer.error.startswith(f"the table job is missing; this version needs revision {REVISION}: ")
     assert "alembic upgrade head" in answer.error
     assert "brooq-worker migrate" in answer.error
 
@@ -215,7 +215,7 @@ def test_a_table_of_another_revision_is_one_error_with_the_commands(shop: Path, 
     answer = brooq_worker("run", "shop:queue", cwd=shop, SHOP_URL=render_url(engine.url))
 
     assert answer.code == 1
-    assert f"is of revision brooq9999; this version needs {REVISION}" in answer.error
+    assert f"is at revision brooq9999; this version needs {REVISION}" in answer.error
     assert "run `alembic upgrade head`, or `brooq-worker migrate`" in answer.error
 
 

@@ -203,7 +203,7 @@ def test_somebody_elses_job_is_called_foreign(empty_engine: Engine, statement: s
         with pytest.raises(SchemaMismatch) as raised:
             check_schema(connection)
 
-    assert_one_line(raised.value, "isn't sqlalchemy-brooq's", REVISION)
+    assert_one_line(raised.value, "does not belong to sqlalchemy-brooq", REVISION)
 
 
 @pytest.mark.parametrize("named", [None, "public"])
@@ -212,7 +212,7 @@ def test_a_table_that_was_restored_without_its_comment_is_told_how_to_get_it_bac
 ) -> None:
     with migrated_engine.begin() as connection:
         connection.exec_driver_sql("COMMENT ON TABLE job IS NULL")
-        with pytest.raises(SchemaMismatch, match="if a restore left out its comment") as raised:
+        with pytest.raises(SchemaMismatch, match="if a restore dropped the comment") as raised:
             check_schema(connection, named)
 
         connection.exec_driver_sql(str(raised.value).split("`")[1])

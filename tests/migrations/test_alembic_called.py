@@ -148,7 +148,7 @@ def test_a_table_of_somebody_elses_is_refused_and_kept(empty_engine: Engine) -> 
     with empty_engine.begin() as connection:
         op = Operations(MigrationContext.configure(connection))
         for call in (migrations.upgrade, migrations.downgrade):
-            with pytest.raises(CommandError, match="isn't sqlalchemy-brooq's"):
+            with pytest.raises(CommandError, match="does not belong to sqlalchemy-brooq"):
                 call(op)
 
     assert tables(empty_engine) == {"job"}
@@ -167,7 +167,7 @@ def test_a_table_that_is_there_already_is_as_good_as_made(empty_engine: Engine) 
     ("arrange", "since", "reason"),
     [
         (False, NEWEST, f"there is no table job in the schema 'public', but since='{NEWEST}' says otherwise"),
-        (True, "base", f"is of revision {NEWEST}, but since='base' says otherwise"),
+        (True, "base", f"is at revision {NEWEST}, but since='base' says otherwise"),
     ],
 )
 def test_a_start_that_is_not_what_is_there_is_refused(

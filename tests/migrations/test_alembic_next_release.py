@@ -159,7 +159,7 @@ def test_a_merged_chain_goes_on_until_the_next_revision_is_adopted(
     assert "No new upgrade operations" in project.alembic("check").out
     project.target(BOTH)
     for refused in (project.refused("check"), refusal_of_a_worker(project)):
-        assert f"the table job is of revision {NEWEST}; this version needs {NEXT}: " in refused
+        assert f"the table job is at revision {NEWEST}; this version needs {NEXT}: " in refused
         assert f"list {FOLDER} in version_locations and run `alembic merge heads` and `alembic upgrade head`" in refused
 
     # As the page says, one line and a merge adopt it.
@@ -172,7 +172,7 @@ def test_a_merged_chain_goes_on_until_the_next_revision_is_adopted(
 
     # A worker of the previous version says so, and the whole way back and forth works.
     install(project, ROOT)
-    assert f"the table job is of revision {NEXT}; this version needs {NEWEST} and doesn't know that one" in (
+    assert f"the table job is at revision {NEXT}; this version needs {NEWEST}: install the newer" in (
         refusal_of_a_worker(project)
     )
     install(project, next_release)

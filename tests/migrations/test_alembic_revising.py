@@ -69,7 +69,9 @@ def test_a_job_of_theirs_is_not_rewritten_as_ours(
     chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, locations=(), options=options)
     chain.upgrade()
 
-    assert_refused(chain, "the table job isn't sqlalchemy-brooq's", "use another schema or rename that table")
+    assert_refused(
+        chain, "the table job does not belong to sqlalchemy-brooq", "use another schema or rename that table"
+    )
 
 
 def test_ours_is_not_rewritten_as_theirs(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
@@ -90,7 +92,7 @@ def test_an_older_table_is_not_brought_up_to_date(
 
     assert_refused(
         chain,
-        f"is of revision {NEWEST}",
+        f"is at revision {NEWEST}",
         f"needs {NEXT}",
         f"list {version_location(NEXT)} in version_locations",
         "`alembic merge heads`",
@@ -101,7 +103,7 @@ def test_a_newer_table_is_not_taken_back(tmp_path: Path, empty_engine: Engine, p
     chain = adopted(tmp_path / "chain", empty_engine, [brooq.metadata, customers()], protection)
     run_sql(empty_engine, "COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'")
 
-    assert_refused(chain, "is of revision brooq9999", "install the newer sqlalchemy-brooq")
+    assert_refused(chain, "is at revision brooq9999", "install the newer sqlalchemy-brooq")
 
 
 def test_two_tables_of_the_name_among_the_targets_are_refused(

@@ -47,7 +47,7 @@ def test_nor_has_one_in_use(engine: Engine) -> None:
 def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: str, part: Part) -> None:
     run_sql(engine, change)
 
-    assert found(engine) == [f"the {' '.join(part)} is missing, which is {expected_definitions()[part]}"]
+    assert found(engine) == [f"the {' '.join(part)} is missing, expected {expected_definitions()[part]}"]
 
 
 @pytest.mark.parametrize(
@@ -88,25 +88,28 @@ def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: st
 def test_a_part_that_was_changed_is_told_with_both(engine: Engine, change: str, part: Part, now: str) -> None:
     run_sql(engine, change)
 
-    assert found(engine) == [f"the {' '.join(part)} is {now}, and should be {expected_definitions()[part]}"]
+    assert found(engine) == [f"the {' '.join(part)} is {now}, expected {expected_definitions()[part]}"]
 
 
 @pytest.mark.parametrize(
     ("change", "line"),
     [
-        ("CREATE INDEX mine ON job (created_at)", "the index mine isn't sqlalchemy-brooq's: USING btree (created_at)"),
-        ("ALTER TABLE job ADD COLUMN tenant int", "the column tenant isn't sqlalchemy-brooq's: integer"),
+        (
+            "CREATE INDEX mine ON job (created_at)",
+            "the index mine does not belong to sqlalchemy-brooq: USING btree (created_at)",
+        ),
+        ("ALTER TABLE job ADD COLUMN tenant int", "the column tenant does not belong to sqlalchemy-brooq: integer"),
         (
             "ALTER TABLE job SET (autovacuum_enabled = false)",
-            "the setting autovacuum_enabled isn't sqlalchemy-brooq's: false",
+            "the setting autovacuum_enabled does not belong to sqlalchemy-brooq: false",
         ),
         (
             "CREATE TRIGGER mine BEFORE UPDATE ON job EXECUTE FUNCTION suppress_redundant_updates_trigger()",
-            "the trigger mine isn't sqlalchemy-brooq's: CREATE TRIGGER mine BEFORE UPDATE ON public.job ",
+            "the trigger mine does not belong to sqlalchemy-brooq: CREATE TRIGGER mine BEFORE UPDATE ON public.job ",
         ),
-        ("DROP TABLE job", f"the table job is missing; this version needs its revision {REVISION}: "),
-        ("COMMENT ON TABLE job IS 'mine'", "the table job isn't sqlalchemy-brooq's "),
-        ("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'", "the table job is of revision brooq9999; "),
+        ("DROP TABLE job", f"the table job is missing; this version needs revision {REVISION}: "),
+        ("COMMENT ON TABLE job IS 'mine'", "the table job does not belong to sqlalchemy-brooq "),
+        ("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'", "the table job is at revision brooq9999; "),
     ],
 )
 def test_what_is_not_ours_is_one_line(engine: Engine, change: str, line: str) -> None:

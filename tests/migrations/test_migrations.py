@@ -126,7 +126,7 @@ def test_somebody_elses_job_is_refused_and_kept(empty_engine: Engine, statement:
     before = contents(empty_engine)
 
     for to in ("head", "base"):
-        with pytest.raises(SchemaMismatch, match="isn't sqlalchemy-brooq's"):
+        with pytest.raises(SchemaMismatch, match="does not belong to sqlalchemy-brooq"):
             migrate(empty_engine, to=to)
 
     assert contents(empty_engine) == before
@@ -152,7 +152,7 @@ def test_a_newer_table_is_refused(empty_engine: Engine) -> None:
     [
         ("DROP TABLE job", "there is no table job"),
         ("COMMENT ON TABLE job IS NULL", "has no version mark"),
-        ("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'", "is of revision brooq9999"),
+        ("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'", "is at revision brooq9999"),
     ],
 )
 def test_a_table_that_is_not_what_was_recorded_is_refused(empty_engine: Engine, meddling: str, found: str) -> None:

@@ -1,7 +1,6 @@
-"""Statements for the pump: write the outcomes of attempts (settle), and claim jobs.
+"""The dispatcher's statements: settle outcomes and claim jobs.
 
-`settle_and_claim` does both in one statement. No statement here waits for a lock: rows
-that another transaction has locked are skipped.
+None of them waits for a lock: rows locked by another transaction are skipped. See ``docs/query-plans.md``.
 """
 
 from __future__ import annotations
@@ -9,15 +8,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from sqlalchemy import (
-    CTE,
-    Boolean,
-    ColumnElement,
-    Executable,
-    Integer,
-    Interval,
-    Text,
-    Uuid,
     and_,
+    bindparam,
     case,
     cast,
     exists,
@@ -30,21 +22,24 @@ from sqlalchemy import (
     tuple_,
     update,
 )
-from sqlalchemy import bindparam as bind
 from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
+from sqlalchemy.types import Boolean, Integer, Interval, Text, Uuid
 
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
     INTEGER_ARRAY,
-    PROCESSING,
+    JOB_ID,
+    LEASE,
     TEXT_ARRAY,
     TIMESTAMP,
     TIMESTAMP_ARRAY,
     UUID_ARRAY,
+    WORKER,
     AnySelect,
-    any_priority,
     clamp_timestamp,
+    entering,
     held,
     in_array,
     leaving,
@@ -52,9 +47,8 @@ from sqlalchemy_brooq.db.sql.common import (
     unnest_params,
 )
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import Event, JobState
+from sqlalchemy_brooq.states import PRIORITIES, Event, JobState
 
-#: The columns of an outcome. If ``state`` is NULL the job is ``done``, and all others are NULL as well: see `settle`.
 OUTCOME: Final[dict[str, Any]] = {
     **CLAIM_KEY,
     "state": Text(),
@@ -63,9 +57,8 @@ OUTCOME: Final[dict[str, Any]] = {
     "error": Text(),
     "result": Text(),
 }
+"""The columns of an outcome. A NULL ``state`` means ``done`` with nothing else to write."""
 
-#: The columns of a branch. A claim consists of branches: each takes up to ``limit`` jobs of one topic and priority. It
-#: begins at the job (``after_at``, ``after_id``), and leaves out the first ``skip`` jobs from there.
 BRANCH: Final[dict[str, Any]] = {
     "priority": INTEGER_ARRAY,
     "topic": TEXT_ARRAY,
@@ -74,16 +67,15 @@ BRANCH: Final[dict[str, Any]] = {
     "after_at": TIMESTAMP_ARRAY,
     "after_id": UUID_ARRAY,
 }
+"""A branch takes up to ``limit`` jobs of one topic and priority, starting ``skip`` jobs after its cursor."""
 
-#: The columns of a level: a priority, and whether to search it without a test if any job is ready there.
 LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "sure": Boolean()}
+"""A priority, and whether to search it without first probing for a ready job."""
 
-ZERO, ONE = literal_column("0", Integer()), literal_column("1", Integer())
-NIL: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
-EVER: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
+_ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
+_MIN_UUID: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
+_MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 
-#: The columns that a claim returns. JSON is returned as text, so that a payload that can't be decoded fails only its
-#: own attempt.
 CLAIMED: Final = (
     JOB.c.id,
     JOB.c.topic,
@@ -97,133 +89,66 @@ CLAIMED: Final = (
     JOB.c.locked_until,
     cast(JOB.c.meta, Text).label("meta"),
 )
+"""The columns that a claim returns. JSON is returned as text, so an undecodable payload only fails its own attempt."""
 
 
 def settle() -> Executable:
-    """Write a batch of outcomes; returns one row with an array: the numbers, from 1, of the outcomes that were not
-    written.
+    """Write a batch of outcomes; returns one array with the 1-based positions of those that were not written.
 
-    Parameters: ``worker``, and for each column of `OUTCOME` an array ``outcome_<column>``. Outcomes are sorted by id,
-    but those that are more than ``done`` come first: all arrays but ``id`` and ``claimed_at`` end with them.
+    Parameters: ``worker``, and an array ``outcome_<column>`` per column of `OUTCOME`. Outcomes are sorted by ID, with
+    plain successes last, so that these only need entries in the ``id`` and ``claimed_at`` arrays.
     """
-    missing, _ = _settling()
+    missing, _ = _settle_cte()
     return select(missing)
 
 
 def claim(picked: AnySelect | None = None) -> Executable:
-    """Claim up to ``want`` ready jobs; returns the columns `CLAIMED`, in the order in which the jobs are to run.
+    """Claim up to ``want`` ready jobs; returns the `CLAIMED` columns in execution order.
 
-    Parameters: ``worker``, ``lease``, ``want``, for each column of `LEVEL` an array ``level_<column>``, and for each
-    column of `BRANCH` an array ``branch_<column>``, with the branches in the order in which they are searched.
+    Parameters: ``worker``, ``lease``, ``want``, and the arrays ``level_<column>`` (see `LEVEL`) and ``branch_<column>``
+    (see `BRANCH`) in search order.
 
     Args:
-        picked: Selects and locks the ids to claim; `candidates` by default.
+        picked: Selects and locks the IDs to claim; `candidates` by default.
     """
-    claimed = _claiming(candidates() if picked is None else picked)
-    return select(*claimed.c).order_by(*_running_order(claimed))
+    claimed = _claim_cte(candidates() if picked is None else picked)
+    return select(*claimed.c).order_by(*_execution_order(claimed))
 
 
 def claim_one(*, ready: bool) -> Executable:
-    """Claim the job ``job_id`` if it waits; returns the same as `claim`. Parameters: ``job_id``, ``worker`` and
-    ``lease``.
-
-    Args:
-        ready: Whether to claim it only if it is ready.
-    """
-    now = [JOB.c.available_at <= func.now()] if ready else []
-    waits = (JOB.c.id == bind("job_id", type_=Uuid), leaving(Event.CLAIMED), *now)
-    return claim(select(JOB.c.id).where(*waits).with_for_update(skip_locked=True, key_share=True))
+    """Like `claim`, for the waiting job ``job_id``. If *ready*, a job that is scheduled for later is not claimed."""
+    is_due = [JOB.c.available_at <= func.now()] if ready else []
+    conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), *is_due)
+    return claim(select(JOB.c.id).where(*conditions).with_for_update(skip_locked=True, key_share=True))
 
 
 def settle_and_claim() -> Executable:
-    """`settle` and `claim` in one statement: each row has the columns of `claim`, and after them that of `settle`.
+    """Combine `settle` and `claim`, which saves a round trip and a commit.
 
-    If no job was claimed there is one row, with NULL in the columns of `claim`.
+    Each row has the columns of `claim`, followed by the array of `settle`. If no job was claimed, there is one row with
+    NULL in the columns of `claim`.
     """
-    missing, settled = _settling()
-    claimed = _claiming(candidates())
-    answer = select(missing).subquery("answer")
+    missing, settled = _settle_cte()
+    claimed = _claim_cte(candidates())
+    summary = select(missing).subquery("summary")
     return (
-        select(*claimed.c, answer.c.missing)
-        .select_from(answer.outerjoin(claimed, true()))
-        .order_by(*_running_order(claimed))
+        select(*claimed.c, summary.c.missing)
+        .select_from(summary.outerjoin(claimed, true()))
+        .order_by(*_execution_order(claimed))
         .add_cte(settled)
     )
 
 
 def claim_statuses() -> AnySelect:
-    """Select (n, held, state) for claims whose outcomes were not written. ``held`` is true if the claim still holds
-    the job.
+    """Select (n, held, state) of claims, to find out why their outcomes were not written.
 
-    Claims whose job was claimed again are left out. They are recognized by ``claimed_at``, which only a claim changes.
+    ``held`` is true if the claim still holds its job. Claims whose job was deleted or claimed again are omitted.
     Parameters: ``worker``, and the arrays ``claim_id`` and ``claim_claimed_at``.
     """
     claim = unnest_params("claim", CLAIM_KEY, numbered=True)
-    is_held = held(claim.c.id, bind("worker", type_=Text), claim.c.claimed_at).label("held")
-    same = and_(JOB.c.id == claim.c.id, JOB.c.claimed_at == claim.c.claimed_at)
-    return select(claim.c.n, is_held, JOB.c.state).select_from(claim.join(JOB, same))
-
-
-def _settling() -> tuple[ColumnElement[Any], CTE]:
-    """Return the numbers of the outcomes that were not written, and the CTE that writes the others."""
-    outcome = select(unnest_params("outcome", OUTCOME, numbered=True)).cte("outcome")
-    row = (
-        select(JOB.c.id.label("row_id"))
-        .where(held(outcome.c.id, bind("worker", type_=Text), outcome.c.claimed_at))
-        .with_for_update(skip_locked=True, key_share=True)
-        .lateral("row")
-    )
-    locked = select(outcome, row.c.row_id).join(row, true()).cte("locked").prefix_with("MATERIALIZED")
-    settled = (
-        update(JOB)
-        .where(JOB.c.id == locked.c.row_id, in_array(JOB.c.id, select(locked.c.row_id)))
-        .values(_written(locked.c))
-        .returning(locked.c.n)
-        .cte("settled")
-    )
-    unwritten = select(outcome.c.n).where(~exists().where(settled.c.n == outcome.c.n))
-    return func.array(unwritten.scalar_subquery()).label("missing"), settled
-
-
-def _written(outcome: Any) -> dict[str, Any]:
-    """Return the values that *outcome* writes. ``failed`` and ``pending`` clear the lease; terminal rows keep it as
-    a trace.
-    """
-    fails = outcome["state"] == state_literal(JobState.FAILED)
-    goes_on = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
-    return {
-        "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
-        "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], ZERO), ZERO),
-        "available_at": case((fails, func.now() + outcome["delay"]), else_=JOB.c.available_at),
-        "locked_by": case((goes_on, null()), else_=JOB.c.locked_by),
-        "locked_until": case((goes_on, null()), else_=JOB.c.locked_until),
-        "last_error": func.coalesce(outcome["error"], JOB.c.last_error),
-        "result": func.coalesce(cast(outcome["result"], JSONB), JOB.c.result),
-        "updated_at": func.now(),
-    }
-
-
-def _claiming(ids: AnySelect) -> CTE:
-    """Return the CTE that claims the jobs that *ids* selects and locks.
-
-    *ids* has a LIMIT, so it is a CTE, which runs once. PostgreSQL may run ``IN (SELECT … LIMIT)`` again for each row.
-    """
-    picked = ids.cte("picked").prefix_with("MATERIALIZED")
-    return (
-        update(JOB)
-        .where(in_array(JOB.c.id, select(picked.c.id)))
-        .values(
-            state=PROCESSING,
-            attempts=func.least(JOB.c.attempts, literal_column(str(MAX_INTEGER - 1), Integer())) + ONE,
-            locked_by=bind("worker", type_=Text),
-            locked_until=func.now() + bind("lease", type_=Interval),
-            # Part of the fence, so each claim needs another time. Two transactions may have the same now().
-            claimed_at=func.clock_timestamp(),
-            updated_at=func.now(),
-        )
-        .returning(*CLAIMED)
-        .cte("claimed")
-    )
+    is_held = held(claim.c.id, WORKER, claim.c.claimed_at).label("held")
+    is_same_claim = and_(JOB.c.id == claim.c.id, JOB.c.claimed_at == claim.c.claimed_at)
+    return select(claim.c.n, is_held, JOB.c.state).select_from(claim.join(JOB, is_same_claim))
 
 
 def candidates() -> AnySelect:
@@ -236,7 +161,7 @@ def candidates() -> AnySelect:
     Priorities at which no job of any topic is ready are left out first: with many topics they have many branches.
     """
     branch = unnest_params("branch", BRANCH)
-    after = tuple_(func.coalesce(branch.c.after_at, EVER), func.coalesce(branch.c.after_id, NIL))
+    after = tuple_(func.coalesce(branch.c.after_at, _MIN_TIMESTAMP), func.coalesce(branch.c.after_id, _MIN_UUID))
     candidate = (
         select(JOB.c.id)
         .where(
@@ -247,7 +172,7 @@ def candidates() -> AnySelect:
             tuple_(JOB.c.available_at, JOB.c.id) >= after,
         )
         .order_by(JOB.c.available_at, JOB.c.id)
-        .offset(func.coalesce(branch.c.skip, ZERO))
+        .offset(func.coalesce(branch.c.skip, _ZERO))
         .limit(branch.c.limit)
         .with_for_update(skip_locked=True, key_share=True)
         .lateral("candidate")
@@ -256,25 +181,25 @@ def candidates() -> AnySelect:
         select(candidate.c.id)
         .select_from(branch.join(candidate, true()))
         .where(in_array(branch.c.priority, ready_priorities()))
-        .limit(bind("want", type_=Integer))
+        .limit(bindparam("want", type_=Integer))
     )
 
 
 def ready_priorities() -> AnySelect:
-    """Select the priorities to search: those that are ``sure``, and those at which a job of any topic is ready."""
+    """Select the priorities to search: those that need no probe, and those with a ready job of any topic."""
     level = unnest_params("level", LEVEL)
-    # Not EXISTS, which ignores ORDER BY: without that the planner may read the table instead of the index.
+    # EXISTS would drop the ORDER BY, without which the planner may scan the table instead of the index.
     first = (
         select(JOB.c.id)
         .where(
             leaving(Event.CLAIMED),
             JOB.c.priority == level.c.priority,
-            any_priority(),
+            JOB.c.priority >= literal_column(str(PRIORITIES[0])),  # always true, but the job_ready index requires it
             JOB.c.available_at <= func.now(),
             ~level.c.sure,
         )
         .order_by(JOB.c.available_at, JOB.c.id)
-        .limit(ONE)
+        .limit(_ONE)
         .lateral("first")
     )
     return (
@@ -284,6 +209,66 @@ def ready_priorities() -> AnySelect:
     )
 
 
-def _running_order(claimed: CTE) -> tuple[ColumnElement[Any], ...]:
+def _settle_cte() -> tuple[ColumnElement[Any], CTE]:
+    """Return the numbers of the outcomes that were not written, and the CTE that writes the others."""
+    outcome = select(unnest_params("outcome", OUTCOME, numbered=True)).cte("outcome")
+    row = (
+        select(JOB.c.id.label("row_id"))
+        .where(held(outcome.c.id, WORKER, outcome.c.claimed_at))
+        .with_for_update(skip_locked=True, key_share=True)
+        .lateral("row")
+    )
+    locked = select(outcome, row.c.row_id).join(row, true()).cte("locked").prefix_with("MATERIALIZED")
+    settled = (
+        update(JOB)
+        .where(JOB.c.id == locked.c.row_id, in_array(JOB.c.id, select(locked.c.row_id)))
+        .values(_settle_values(locked.c))
+        .returning(locked.c.n)
+        .cte("settled")
+    )
+    unwritten = select(outcome.c.n).where(~exists().where(settled.c.n == outcome.c.n))
+    return func.array(unwritten.scalar_subquery()).label("missing"), settled
+
+
+def _settle_values(outcome: Any) -> dict[str, Any]:
+    """Return the values to write. A job that will run again loses its lease; a finished job keeps it as a record."""
+    fails = outcome["state"] == state_literal(JobState.FAILED)
+    runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
+    return {
+        "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
+        "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
+        "available_at": case((fails, func.now() + outcome["delay"]), else_=JOB.c.available_at),
+        "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
+        "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
+        "last_error": func.coalesce(outcome["error"], JOB.c.last_error),
+        "result": func.coalesce(cast(outcome["result"], JSONB), JOB.c.result),
+        "updated_at": func.now(),
+    }
+
+
+def _claim_cte(ids: AnySelect) -> CTE:
+    """Return the CTE that claims the jobs selected and locked by *ids*.
+
+    *ids* is materialized, because PostgreSQL may re-run ``IN (SELECT ... LIMIT)`` for each row and exceed the limit.
+    """
+    picked = ids.cte("picked").prefix_with("MATERIALIZED")
+    return (
+        update(JOB)
+        .where(in_array(JOB.c.id, select(picked.c.id)))
+        .values(
+            state=entering(Event.CLAIMED),
+            attempts=func.least(JOB.c.attempts, literal_column(str(MAX_INTEGER - 1), Integer())) + _ONE,
+            locked_by=WORKER,
+            locked_until=func.now() + LEASE,
+            # Part of the fence, so it must differ between claims; now() can be equal in two transactions.
+            claimed_at=func.clock_timestamp(),
+            updated_at=func.now(),
+        )
+        .returning(*CLAIMED)
+        .cte("claimed")
+    )
+
+
+def _execution_order(claimed: CTE) -> tuple[ColumnElement[Any], ...]:
     """Return the order in which claimed jobs run. The rows of an UPDATE … RETURNING have no order."""
     return claimed.c.priority.desc(), claimed.c.available_at, claimed.c.id

@@ -8,25 +8,10 @@ from functools import cache
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import (
-    ColumnElement,
-    Executable,
-    Interval,
-    Text,
-    Uuid,
-    and_,
-    bindparam,
-    cast,
-    exists,
-    false,
-    func,
-    literal_column,
-    or_,
-    select,
-    tuple_,
-    update,
-)
+from sqlalchemy import and_, bindparam, cast, exists, false, func, literal_column, or_, select, tuple_, update
 from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.sql.expression import ColumnElement, Executable
+from sqlalchemy.types import Interval, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,

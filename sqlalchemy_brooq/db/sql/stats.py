@@ -9,20 +9,10 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import (
-    ColumnElement,
-    CompoundSelect,
-    Float,
-    Integer,
-    Text,
-    bindparam,
-    cast,
-    func,
-    literal_column,
-    select,
-)
+from sqlalchemy import bindparam, cast, func, literal_column, select
+from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
+from sqlalchemy.types import Float, Integer, Text
 
-from sqlalchemy_brooq.db.sql.catalog import oid
 from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_nullable, clamp_timestamp, in_states, leased, state_literal
 from sqlalchemy_brooq.db.sql.jobs import match_topics
 from sqlalchemy_brooq.models import JOB
@@ -132,11 +122,6 @@ def due_for_deletion(state: JobState, ttl: timedelta, limit: int) -> AnySelect:
     """Count up to *limit* jobs that have been in *state* for longer than *ttl*."""
     due = select(JOB.c.id).where(in_states({state}), JOB.c.updated_at < func.now() - ttl).limit(limit)
     return select(func.count()).select_from(due.subquery())
-
-
-def table_identity(schema: str | None) -> AnySelect:
-    """Select a row that identifies the ``job`` table across servers, databases and schemas."""
-    return select(func.pg_postmaster_start_time(), func.current_database(), oid(schema))
 
 
 def set_statement_timeout() -> AnySelect:

@@ -1,101 +1,70 @@
-"""Statements for the testing kit. Workers don't use them."""
+"""Statements used only by the test helpers."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy import (
-    BigInteger,
-    Executable,
-    Interval,
-    Text,
-    Uuid,
-    case,
-    cast,
-    column,
-    func,
-    literal,
-    not_,
-    select,
-    table,
-    update,
-)
-from sqlalchemy import bindparam as bind
+from sqlalchemy import bindparam, case, cast, column, func, literal, select, table, update
+from sqlalchemy.sql.expression import Executable
+from sqlalchemy.types import Interval, Text
 
-from sqlalchemy_brooq.db.sql.common import PROCESSING, AnySelect, leaving
+from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, processing
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
 
-INSTANT: Final = literal(timedelta(microseconds=1), Interval())
-"""The smallest difference between two timestamps."""
-
-_COUNTS: Final = ("n_tup_ins", "n_tup_upd", "n_tup_del")
+_MICROSECOND: Final = literal(timedelta(microseconds=1), Interval())
 
 
 def expire_lease() -> Executable:
-    """Let the lease of the job ``job_id`` expire."""
+    """Expire the lease of the job ``job_id``."""
     return (
         update(JOB)
-        .where(JOB.c.id == bind("job_id", type_=Uuid), JOB.c.state == PROCESSING)
-        .values(locked_until=func.now() - INSTANT, updated_at=func.now())
+        .where(JOB.c.id == JOB_ID, processing())
+        .values(locked_until=func.now() - _MICROSECOND, updated_at=func.now())
     )
 
 
 def advance_time() -> Executable:
-    """Subtract ``by`` from all times of all jobs. Rows that another transaction has locked are skipped.
+    """Subtract the interval ``by`` from the timestamps of all jobs that are not locked.
 
-    Leases end `INSTANT` earlier than that, so that a lease of exactly that length has expired. The ``claimed_at`` of
-    running jobs stays as it is, since it is part of the fence.
+    Leases lose an extra microsecond, so that a lease of exactly that length expires. Running jobs keep their
+    ``claimed_at``, because it is part of the fence.
     """
-    by = bind("by", type_=Interval)
-    moved = select(JOB.c.id).with_for_update(skip_locked=True, key_share=True).cte("moved")
-    times = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at")}
+    by = bindparam("by", type_=Interval)
+    unlocked = select(JOB.c.id).with_for_update(skip_locked=True, key_share=True).cte("unlocked")
+    timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at")}
     return (
         update(JOB)
-        .where(JOB.c.id == moved.c.id)
+        .where(JOB.c.id == unlocked.c.id)
         .values(
-            **times,
-            claimed_at=case((JOB.c.state == PROCESSING, JOB.c.claimed_at), else_=JOB.c.claimed_at - by),
-            locked_until=JOB.c.locked_until - by - INSTANT,
+            **timestamps,
+            claimed_at=case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - by),
+            locked_until=JOB.c.locked_until - by - _MICROSECOND,
         )
     )
 
 
 def job_state() -> AnySelect:
     """Select (state, topic) of the job ``job_id``."""
-    return select(JOB.c.state, JOB.c.topic).where(JOB.c.id == bind("job_id", type_=Uuid))
+    return select(JOB.c.state, JOB.c.topic).where(JOB.c.id == JOB_ID)
 
 
 def unhandled_counts() -> AnySelect:
     """Count the ready jobs of topics that are not among ``served``: (topic, count)."""
-    return (
-        select(JOB.c.topic, func.count())
-        .where(
-            leaving(Event.CLAIMED),
-            JOB.c.available_at <= func.now(),
-            not_(JOB.c.topic.in_(bind("served", expanding=True, type_=Text))),
-        )
-        .group_by(JOB.c.topic)
-        .order_by(JOB.c.topic)
-    )
+    is_unhandled = JOB.c.topic.not_in(bindparam("served", expanding=True, type_=Text))
+    ready = select(JOB.c.topic, func.count()).where(leaving(Event.CLAIMED), JOB.c.available_at <= func.now())
+    return ready.where(is_unhandled).group_by(JOB.c.topic).order_by(JOB.c.topic)
 
 
 def written_tables() -> AnySelect:
-    """Select (schema, name) of each table that the current transaction has written to, including savepoints that
-    were rolled back.
+    """Select (schema, name) of the tables written by the current transaction, including rolled-back savepoints.
 
-    PostgreSQL knows this from its statistics; the setting ``track_counts`` must be on, which is the default. Tables
-    that the session has written to a moment before can be among them.
+    Requires ``track_counts``, which is on by default. May include tables written by the session's recent transactions.
     """
-    counts = table(
-        "pg_stat_xact_user_tables",
-        column("schemaname", Text),
-        column("relname", Text),
-        *(column(name, BigInteger) for name in _COUNTS),
-    )
-    total = sum((counts.c[name] for name in _COUNTS[1:]), counts.c[_COUNTS[0]])
-    return select(counts.c.schemaname, counts.c.relname).where(total > 0).order_by(*counts.c[:2])
+    names = ("schemaname", "relname", "n_tup_ins", "n_tup_upd", "n_tup_del")
+    schema, name, inserted, updated, deleted = table("pg_stat_xact_user_tables", *map(column, names)).c
+    return select(schema, name).where(inserted + updated + deleted > 0).order_by(schema, name)
 
 
 def table_contents(schema: str, name: str) -> AnySelect:
