@@ -129,7 +129,6 @@ pytest_plugins = [
     "tests.support.producer_app",
     "tests.support.entry_points",
     "tests.support.postgres",
-    "tests.support.browser",
     "tests.support.checks",
     "tests.support.history",
     "tests.support.testing_app",

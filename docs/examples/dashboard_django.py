@@ -5,7 +5,7 @@
     brooq-worker migrate
     python -m waitress dashboard_django:application
 
-In one file, with its settings; a real project has its own, and sets DJANGO_SETTINGS_MODULE instead.
+The settings are inline to keep the example in one file. A real project sets DJANGO_SETTINGS_MODULE instead.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ settings.configure(
 )
 django_application = get_wsgi_application()
 
-from django.contrib.auth import get_user  # noqa: E402 - models, which need the application first
+from django.contrib.auth import get_user  # noqa: E402 - Django must be set up first
 from django.contrib.sessions.backends.db import SessionStore  # noqa: E402
 from django.core.handlers.wsgi import WSGIRequest  # noqa: E402
 from django.db import close_old_connections  # noqa: E402
 
 
-def staff(environ: WSGIEnvironment) -> Grant | None:
-    close_old_connections()  # as at the beginning of each request of Django's own
+def authorize_staff(environ: WSGIEnvironment) -> Grant | None:
+    close_old_connections()  # as Django does at the start of each request
     request = WSGIRequest(environ)
     request.session = SessionStore(request.COOKIES.get(settings.SESSION_COOKIE_NAME))
     user = get_user(request)
@@ -57,5 +57,5 @@ def staff(environ: WSGIEnvironment) -> Grant | None:
 
 engine = create_engine(url)
 queue = brooq.Queue(engine)
-dashboard = create_app(queue, authorize=staff, masks=["password", "card.number"])
+dashboard = create_app(queue, authorize=authorize_staff, masks=["password", "card.number"])
 application = DispatcherMiddleware(django_application, {"/queue": dashboard})

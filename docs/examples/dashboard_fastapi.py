@@ -1,4 +1,4 @@
-"""A FastAPI application with the dashboard under /queue, for those of its users who are staff.
+"""A FastAPI application with the dashboard under /queue for staff users.
 
 export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
 export SECRET_KEY=$(openssl rand -hex 32)
@@ -26,24 +26,25 @@ STAFF = {"ada": Role.WRITE, "bob": Role.READ}
 app = FastAPI()
 engine = create_async_engine(os.environ["DATABASE_URL"])
 queue = brooq.Queue(engine)
-signed = URLSafeSerializer(os.environ["SECRET_KEY"])
+signer = URLSafeSerializer(os.environ["SECRET_KEY"])
 
 
 @app.post("/login")
 async def log_in(user: str) -> RedirectResponse:
-    answer = RedirectResponse("/queue/", 303)
-    answer.set_cookie("user", str(signed.dumps(user)), httponly=True, samesite="lax")  # your login asks for more
-    return answer
+    # A real login would check a password.
+    response = RedirectResponse("/queue/", 303)
+    response.set_cookie("user", str(signer.dumps(user)), httponly=True, samesite="lax")
+    return response
 
 
-def staff(environ: WSGIEnvironment) -> Grant | None:
+def authorize_staff(environ: WSGIEnvironment) -> Grant | None:
     try:
-        user = signed.loads(parse_cookie(environ)["user"])
+        user = signer.loads(parse_cookie(environ)["user"])
     except (KeyError, BadSignature):
         return None
     return Grant(STAFF[user], user) if user in STAFF else None
 
 
 # The dashboard is a WSGI application. It runs in threads and does not block the event loop.
-dashboard = create_app(queue, authorize=staff, masks=["password", "card.number"])
+dashboard = create_app(queue, authorize=authorize_staff, masks=["password", "card.number"])
 app.mount("/queue", WSGIMiddleware(dashboard))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""A Flask application with the dashboard under /queue, for those of its users who are staff.
+"""A Flask application with the dashboard under /queue for staff users.
 
 export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
 export SECRET_KEY=$(openssl rand -hex 32)
@@ -29,15 +29,15 @@ queue = brooq.Queue(engine)
 
 @app.post("/login")
 def log_in() -> ResponseReturnValue:
-    session["user"] = request.form["user"]  # your login asks for more than a name
+    session["user"] = request.form["user"]  # a real login would check a password
     return redirect("/queue/")
 
 
-def staff(environ: WSGIEnvironment) -> Grant | None:
-    with app.request_context(environ):  # the application's own session, of the same browser
+def authorize_staff(environ: WSGIEnvironment) -> Grant | None:
+    with app.request_context(environ):  # to read the application's session
         user = session.get("user")
     return Grant(STAFF[user], user) if user in STAFF else None
 
 
-dashboard = create_app(queue, authorize=staff, masks=["password", "card.number"])
+dashboard = create_app(queue, authorize=authorize_staff, masks=["password", "card.number"])
 app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/queue": dashboard})  # type: ignore[method-assign]

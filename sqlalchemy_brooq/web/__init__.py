@@ -1,16 +1,16 @@
-"""The HTTP API and the dashboard, to look at jobs, and to cancel and replay them.
+"""The dashboard and the HTTP API, for inspecting, canceling and replaying jobs.
 
-``brooq-worker web`` serves them; `create_app` returns a WSGI application that can be mounted anywhere. This package
-needs the extra ``web``. Only the command line imports it.
+Serve them with ``brooq-worker web``, or mount the WSGI application returned by `create_app`. Requires the ``web``
+extra.
 """
 
 from __future__ import annotations
 
 try:
-    import flask as _flask  # noqa: F401 - to say in one line what is missing
+    import flask as _flask  # noqa: F401 - only to report the missing extra
 except ImportError as error:
     raise ImportError(
-        f"sqlalchemy_brooq.web needs more than a worker does ({error}): pip install 'sqlalchemy-brooq[web]'"
+        f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
 from sqlalchemy_brooq.web.app import create_app

@@ -1,34 +1,29 @@
-"""Creates the Flask application from its parts."""
+"""The Flask application factory."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 from flask import Flask
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
-from werkzeug.exceptions import HTTPException
 
-from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.engines import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import TERMINAL, JobState
-from sqlalchemy_brooq.web import admission, current, errors
 from sqlalchemy_brooq.web.api import api
-from sqlalchemy_brooq.web.auth import Access, Authorize, Role
-from sqlalchemy_brooq.web.backend import BUDGET, PATIENCE, Backend, LimitedTransactions
-from sqlalchemy_brooq.web.pages import pages
+from sqlalchemy_brooq.web.auth import Auth, Authorize, Role
+from sqlalchemy_brooq.web.backend import Backend
+from sqlalchemy_brooq.web.errors import handle_error
+from sqlalchemy_brooq.web.views import views
 
-Source: TypeAlias = Engine | AsyncEngine | Queue
-
-LARGEST: Final = 1 << 20
-"""The maximum size of a request's body in bytes."""
+MAX_BODY_BYTES: Final = 1024 * 1024
 
 
 def create_app(
-    source: Source,
+    source: Engine | AsyncEngine | Queue,
     *,
     token: str | None = None,
     read_token: str | None = None,
@@ -38,67 +33,44 @@ def create_app(
     masks: Iterable[str] = (),
     title: str = "Jobs",
     schema: str | None = None,
-    budget: timedelta = BUDGET,
+    budget: timedelta = timedelta(seconds=1),
 ) -> Flask:
-    """Return a WSGI application with the API and the dashboard, which can be served or mounted under any prefix.
+    """Return the dashboard and the API as a WSGI application, which can be mounted under any prefix.
 
-    Without *token*, *read_token*, *authorize* and *anonymous*, every request is answered with 404.
+    Every request returns 404 unless *token*, *read_token*, *authorize* or *anonymous* is set.
 
     Args:
-        source: The database: an ``Engine``, an ``AsyncEngine`` or a `Queue`.
-        token: Allows reading and writing. By default the ``api_token`` of a `Queue`.
-        read_token: Allows reading.
-        authorize: The host application's own check. It is called with the WSGI environment, and returns a `Grant` or
-            ``None``.
-        anonymous: What clients on this machine may do without a token. They have to use the loopback interface.
-        read_only: Whether canceling and replaying is forbidden for everybody.
-        masks: The fields in payloads and results to hide: names or dotted paths.
-        title: The heading of the pages.
-        schema: The table's schema. By default, the ``search_path`` of the connection decides.
-        budget: The time limit for each statement, of which a page needs several. What takes longer is shown as unknown.
+        source: An ``Engine``, an ``AsyncEngine`` or a `Queue`.
+        token: The token for read and write access. Defaults to the queue's ``api_token``.
+        read_token: The token for read-only access.
+        authorize: Called with the WSGI environment of requests without a valid token. Returns a `Grant`, or ``None``
+            to deny access.
+        anonymous: The role of unauthenticated clients on the loopback interface.
+        read_only: Disable canceling and replaying for all users.
+        masks: Names or dotted paths of payload and result fields to hide.
+        title: The site name in the page header.
+        schema: The schema of the job table. Defaults to the connection's ``search_path``.
+        budget: The timeout of each SQL statement. Values whose query times out are shown as unknown.
     """
-    app = Flask("sqlalchemy_brooq.web", static_folder="static", template_folder="templates")
-    config = source.config if isinstance(source, Queue) else None
-    access = Access(
-        token=token or (config.api_token if config else None),
-        read_token=read_token,
-        authorize=authorize,
-        anonymous=anonymous,
-        read_only=read_only,
-    )
-    engine = _engine(source)
-    asked = engine.execution_options(schema_translate_map={None: schema}) if schema else engine
-    transactions = LimitedTransactions(asked, budget + PATIENCE)
-    backend = Backend(transactions, masks=masks, ttls=None if config is None else ttls(config), budget=budget)
-    app.extensions[current.EXTENSION] = {"access": access, "backend": backend, "engine": engine}
-    app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = LARGEST
-    _wire(app, title)
-    return app
-
-
-def ttls(config: Config) -> dict[JobState, timedelta]:
-    """Return how long jobs are kept, by the state in which they ended. Zero means forever."""
-    return {state: getattr(config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
-
-
-def _engine(source: Source) -> Engine:
-    """Return a plain psycopg engine for *source*. If it isn't one itself, an engine is created from its URL."""
+    ttls = None
     if isinstance(source, Queue):
-        return source.worker_engine()
-    if isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
-        return create_psycopg_engine(source)
-    return source
+        engine = source.worker_engine()
+        token = token or source.config.api_token
+        ttls = {state: getattr(source.config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
+    elif isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
+        engine = create_psycopg_engine(source)
+    else:
+        engine = source
+    if schema:
+        engine = engine.execution_options(schema_translate_map={None: schema})
 
-
-def _wire(app: Flask, title: str) -> None:
+    app = Flask("sqlalchemy_brooq.web")
+    app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
+    app.extensions["brooq.backend"] = Backend(engine, budget, masks, ttls)
+    app.jinja_env.globals["title"] = title
+    auth = Auth(token=token, read_token=read_token, authorize=authorize, anonymous=anonymous, read_only=read_only)
+    auth.init_app(app)
     app.register_blueprint(api)
-    app.register_blueprint(pages)
-    app.before_request(admission.admit)
-    app.after_request(admission.protect)
-    app.register_error_handler(HTTPException, errors.refused)
-    for kind in errors.CODES:
-        app.register_error_handler(kind, errors.known)
-    app.register_error_handler(Exception, errors.failed)
-    app.jinja_env.globals.update(
-        csrf_token=current.csrf_token, may_write=current.may_write, grant=current.grant, title=title
-    )
+    app.register_blueprint(views)
+    app.register_error_handler(Exception, handle_error)
+    return app

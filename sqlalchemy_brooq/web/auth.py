@@ -1,8 +1,9 @@
-"""Decides who may see jobs and who may change them: by a token, by the host application's own check, or by the
-machine that a request comes from.
+"""Authentication, authorization, CSRF protection and security headers.
 
-There are no sessions on the server. The cookie of a login is signed with a key that is derived from the token. So it is
-valid in every process that has the token, and becomes invalid when the token changes. Nothing here depends on Flask.
+`Auth` checks every request before it reaches a view, so views need no checks of their own.
+
+There is no server-side session store. The session cookie is signed with a key derived from the token, so it is valid in
+every process that has the token, and changing the token signs everyone out.
 """
 
 from __future__ import annotations
@@ -13,264 +14,319 @@ import secrets
 import threading
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final, TypeAlias
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final, TypeAlias, cast
 from urllib.parse import urlsplit
 from wsgiref.types import WSGIEnvironment
 
+from flask import Flask, current_app, g, redirect, request, url_for
 from itsdangerous import BadData, URLSafeTimedSerializer
+from werkzeug.exceptions import Forbidden, NotFound, TooManyRequests
 from werkzeug.http import parse_cookie
+from werkzeug.wrappers import Response
 
 from sqlalchemy_brooq.config import is_loopback
+from sqlalchemy_brooq.web.errors import error_response, is_api_request
+
+SESSION_SECONDS: Final = 12 * 60 * 60
+MAX_LOGIN_FAILURES: Final = 10
+LOGIN_WINDOW_SECONDS: Final = 60.0
+MAX_THROTTLED_CLIENTS: Final = 10_000
+CSRF_COOKIE: Final = "brooq_csrf"
+CSRF_HEADER: Final = "X-CSRF-Token"
+MIN_CSRF_LENGTH: Final = 22
+
+_SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
+_PUBLIC_ENDPOINTS: Final = ("static", "views.login")
+_SESSION_ENDPOINTS: Final = ("views.login", "views.logout")
+_PROXY_HEADERS: Final = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+_SECURITY_HEADERS: Final = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self';"
+        " form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+    # With "no-referrer", browsers would send "Origin: null" for our own forms.
+    "Referrer-Policy": "same-origin",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+}
 
 
 class Role(StrEnum):
-    """What somebody may do."""
+    """The access level of a user."""
 
     READ = "read"
+    """View jobs."""
     WRITE = "write"
-    """Cancel and replay jobs as well."""
+    """View, cancel and replay jobs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What the sender of a request may do."""
+    """The identity and role of an authenticated user."""
 
     role: Role
     who: str
-    """The sender, for the log."""
+    """The user name, shown in the dashboard and the audit log."""
     by_header: bool = False
-    """Whether the token came in a header, which no other site can make a browser send."""
+    """Skip the CSRF check, because the credentials came in a header that a cross-site request cannot set."""
 
 
 Authorize: TypeAlias = Callable[[WSGIEnvironment], Grant | None]
-"""The host application's own check. Returns ``None`` to refuse a request."""
-
-SESSION: Final = 12 * 60 * 60
-"""Seconds for which a login is valid."""
-CSRF_COOKIE: Final = "brooq_csrf"
-CSRF_FIELD: Final = "csrf_token"
-CSRF_HEADER: Final = "X-CSRF-Token"
-GUESSES: Final = 10
-WINDOW: Final = 60.0
-"""An address may send `GUESSES` wrong tokens in this number of seconds."""
-ADDRESSES: Final = 10_000
-"""The number of addresses that are remembered. Then the one with the oldest wrong token is forgotten."""
+"""The host application's access check. Returns ``None`` to deny the request."""
 
 
-class Throttled(Exception):  # noqa: N818 - names the caller's situation
-    """Too many wrong tokens came from an address. For `seconds`, no other one is checked."""
-
-    def __init__(self, seconds: int) -> None:
-        super().__init__(f"too many wrong tokens came from this address: try again in {seconds} s")
-        self.seconds = seconds
-
-
-class Access:
-    """Decides what a request may do.
-
-    Args:
-        token: Allows reading and writing.
-        read_token: Allows reading.
-        authorize: Called for requests without a valid token.
-        anonymous: What clients on this machine may do without any proof.
-        read_only: Whether writing is forbidden for everybody.
-    """
+class Auth:
+    """The Flask extension that controls access. See `create_app` for the arguments."""
 
     def __init__(
         self,
         *,
-        token: str | None = None,
-        read_token: str | None = None,
-        authorize: Authorize | None = None,
-        anonymous: Role | None = None,
-        read_only: bool = False,
+        token: str | None,
+        read_token: str | None,
+        authorize: Authorize | None,
+        anonymous: Role | None,
+        read_only: bool,
     ) -> None:
-        given = ((token, Role.WRITE, "token"), (read_token, Role.READ, "read token"))
-        self._tokens = [_Token(text, Grant(role, who)) for text, role, who in given if text]
+        grants = ((token, Grant(Role.WRITE, "token")), (read_token, Grant(Role.READ, "read token")))
+        self._tokens = [_Token(_encode(secret), grant) for secret, grant in grants if secret]
         self._authorize = authorize
         self._anonymous = anonymous
         self._read_only = read_only
-        self._guesses = Guesses()
+        self._throttle = LoginThrottle()
 
-    @property
-    def is_closed(self) -> bool:
-        """Whether every request is refused."""
-        return not self._tokens and self._authorize is None and self._anonymous is None
+    def init_app(self, app: Flask) -> None:
+        """Protect every route of *app*."""
+        app.extensions["brooq.auth"] = self
+        app.before_request(self._check_request)
+        app.after_request(_secure_response)
+        app.jinja_env.globals.update(csrf_token=_csrf_token, can_write=_can_write, has_session=self._has_session)
 
-    @property
-    def has_login(self) -> bool:
-        """Whether there is a token, so that a login is possible."""
-        return bool(self._tokens)
-
-    def granted(self, environ: WSGIEnvironment) -> Grant | None:
-        """Return what a request may do; ``None`` if it is refused."""
-        grant = self._by_header(environ) or self._by_cookie(environ)
-        if grant is None and self._authorize is not None:
-            grant = _checked(self._authorize(environ))
-        if grant is None and self._anonymous is not None and is_local(environ):
-            grant = Grant(self._anonymous, "this machine")
-        return replace(grant, role=Role.READ) if grant is not None and self._read_only else grant
-
-    def logged_in(self, text: str, environ: WSGIEnvironment) -> tuple[str, str] | None:
-        """Return the name and the value of the cookie for a login with the token *text*; ``None`` if the token is
-        wrong.
+    def log_in(self, secret: str, response: Response) -> bool:
+        """Return whether *secret* is a valid token, and if so set the session cookie on *response*.
 
         Raises:
-            Throttled: Too many wrong tokens came from this address.
+            TooManyRequests: The client has had too many failed logins.
         """
-        address = environ.get("REMOTE_ADDR", "")
-        self._guesses.check(address)
-        token = self._found(text.encode("utf-8", "surrogatepass"))
+        client = request.remote_addr or ""
+        self._throttle.check(client)
+        token = self._find_token(_encode(secret))
         if token is None:
-            self._guesses.note(address)
-            return None
-        return token.cookie, token.signed()
-
-    @property
-    def cookies(self) -> Iterable[str]:
-        """The names of the login cookies."""
-        return [token.cookie for token in self._tokens]
-
-    def _by_header(self, environ: WSGIEnvironment) -> Grant | None:
-        # WSGI hands headers over as the Latin-1 reading of their bytes.
-        scheme, _, given = environ.get("HTTP_AUTHORIZATION", "").encode("latin-1", "replace").partition(b" ")
-        if scheme.lower() != b"bearer" or not self._tokens:
-            return None
-        token = self._found(given.strip())
-        return None if token is None else replace(token.grant, by_header=True)
-
-    def _by_cookie(self, environ: WSGIEnvironment) -> Grant | None:
-        cookies = _cookies(environ)
-        return next((one.grant for one in self._tokens if one.is_signed(cookies.get(one.cookie, ""))), None)
-
-    def _found(self, given: bytes) -> _Token | None:
-        """Return the token that equals *given*. All are compared, so that the time doesn't depend on the result."""
-        found = [token for token in self._tokens if token.is_text(given)]
-        return found[0] if found else None
-
-
-class _Token:
-    """A token and what it allows."""
-
-    def __init__(self, text: str, grant: Grant) -> None:
-        self.grant = grant
-        self._text = text.encode("utf-8", "surrogatepass")
-        # Slow to derive, so that a cookie which somebody got hold of is no short way to guess the token.
-        key = hashlib.scrypt(self._text, salt=b"sqlalchemy-brooq session", n=1 << 14, r=8, p=1)
-        self._serializer = URLSafeTimedSerializer(key, salt="session", signer_kwargs={"digest_method": hashlib.sha256})
-        # A name of its own: browsers keep cookies by host, whatever the port, and there may be several dashboards.
-        self.cookie = f"brooq_{hashlib.sha256(key).hexdigest()[:8]}"
-
-    def is_text(self, given: bytes) -> bool:
-        return hmac.compare_digest(given, self._text)
-
-    def signed(self) -> str:
-        return str(self._serializer.dumps(secrets.token_urlsafe(9)))
-
-    def is_signed(self, cookie: str) -> bool:
-        try:
-            self._serializer.loads(cookie, max_age=SESSION)
-        except BadData:
+            self._throttle.record_failure(client)
             return False
+        _set_cookie(response, token.cookie_name, token.create_session(), SESSION_SECONDS)
         return True
 
+    def log_out(self, response: Response) -> None:
+        """Delete the session cookies."""
+        for token in self._tokens:
+            response.delete_cookie(token.cookie_name, path=request.root_path or "/")
 
-class Guesses:
-    """Counts the wrong tokens from each address for a minute. Each process counts for itself.
+    def _has_session(self) -> bool:
+        return any(token.cookie_name in _cookies() for token in self._tokens)
 
-    Only the login form is limited, not the header: a script with an outdated token would lock out everybody behind the
-    same proxy. This merely slows down guessing, as an attacker may have many addresses. What protects a token is its
-    length.
+    def _check_request(self) -> Response | None:
+        if not self._tokens and self._authorize is None and self._anonymous is None:
+            raise NotFound
+        grant = g.grant = self._authenticate()
+        if grant is None and request.endpoint not in _PUBLIC_ENDPOINTS:
+            return self._challenge()
+        if request.method not in _SAFE_METHODS:
+            if request.endpoint not in _SESSION_ENDPOINTS:
+                require_write()
+            if grant is None or not grant.by_header:
+                _check_csrf()
+        return None
+
+    def _challenge(self) -> Response:
+        if not self._tokens:
+            raise Forbidden("You are not signed in, or do not have permission to view jobs.")
+        if request.method in _SAFE_METHODS and not is_api_request():
+            return redirect(url_for("views.login", next=request.full_path.rstrip("?")))
+        response = error_response(HTTPStatus.UNAUTHORIZED, "Authentication required. Send Authorization: Bearer TOKEN.")
+        response.headers["WWW-Authenticate"] = "Bearer"
+        return response
+
+    def _authenticate(self) -> Grant | None:
+        grant = self._bearer_grant() or self._session_grant() or self._application_grant()
+        if grant is None and self._anonymous is not None and _is_local_request():
+            grant = Grant(self._anonymous, "anonymous")
+        return replace(grant, role=Role.READ) if grant is not None and self._read_only else grant
+
+    def _bearer_grant(self) -> Grant | None:
+        scheme, _, secret = _raw_header("Authorization").partition(b" ")
+        token = self._find_token(secret.strip()) if scheme.lower() == b"bearer" else None
+        return None if token is None else replace(token.grant, by_header=True)
+
+    def _session_grant(self) -> Grant | None:
+        cookies = _cookies()
+        return next((token.grant for token in self._tokens if token.has_valid_session(cookies)), None)
+
+    def _application_grant(self) -> Grant | None:
+        result: object = None if self._authorize is None else self._authorize(request.environ)
+        if result is None or isinstance(result, Grant):
+            return result
+        raise TypeError(f"authorize must return a Grant or None, got {result!r}")
+
+    def _find_token(self, secret: bytes) -> _Token | None:
+        # Compare with every token, so that timing does not reveal which one matched.
+        matches = [token for token in self._tokens if hmac.compare_digest(secret, token.secret)]
+        return matches[0] if matches else None
+
+
+class LoginThrottle:
+    """Rate limit for failed logins, per IP address and process.
+
+    Bearer tokens are not throttled: one script with an outdated token would lock out everyone behind the same proxy.
+    An attacker may have many IP addresses, so the real protection is a long token.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._times: OrderedDict[str, deque[float]] = OrderedDict()
+        self._failures: OrderedDict[str, deque[float]] = OrderedDict()
 
-    def check(self, address: str) -> None:
-        """Raise `Throttled` if too many wrong tokens came from *address*."""
+    def check(self, client: str) -> None:
+        """Raise ``TooManyRequests`` if *client* is over the limit."""
         with self._lock:
-            times = self._times.get(address)
-            if times is not None and len(times) == GUESSES:
-                left = times[0] + WINDOW - self._clock()
-                if left > 0:
-                    raise Throttled(int(left) + 1)
+            failures = self._failures.get(client)
+            if failures is None or len(failures) < MAX_LOGIN_FAILURES:
+                return
+            remaining = failures[0] + LOGIN_WINDOW_SECONDS - self._clock()
+        if remaining > 0:
+            seconds = int(remaining) + 1
+            raise TooManyRequests(f"Too many failed sign-in attempts. Try again in {seconds} s.", retry_after=seconds)
 
-    def note(self, address: str) -> None:
-        """Count a wrong token from *address*."""
+    def record_failure(self, client: str) -> None:
+        """Count a failed login."""
         with self._lock:
-            self._times.setdefault(address, deque(maxlen=GUESSES)).append(self._clock())
-            self._times.move_to_end(address)
-            if len(self._times) > ADDRESSES:
-                self._times.popitem(last=False)
+            self._failures.setdefault(client, deque(maxlen=MAX_LOGIN_FAILURES)).append(self._clock())
+            self._failures.move_to_end(client)
+            if len(self._failures) > MAX_THROTTLED_CLIENTS:
+                self._failures.popitem(last=False)
 
 
-def _checked(answer: object) -> Grant | None:
-    """Return the answer of the host application's check. Raise ``TypeError`` for anything but a `Grant` or ``None``."""
-    if answer is None or isinstance(answer, Grant):
-        return answer
-    raise TypeError(f"authorize is to return a Grant, or None for nobody: it returned {answer!r}")
+class _Token:
+    """An access token, which also signs the session cookies of its users."""
 
+    def __init__(self, secret: bytes, grant: Grant) -> None:
+        self.secret = secret
+        self.grant = grant
+        key = _derive_key(secret)
+        self._serializer = URLSafeTimedSerializer(key, salt="session", signer_kwargs={"digest_method": hashlib.sha256})
+        # Cookies ignore the port, so dashboards on one host need different names.
+        self.cookie_name = f"brooq_{hashlib.sha256(key).hexdigest()[:8]}"
 
-def is_local(environ: WSGIEnvironment) -> bool:
-    """Return whether a request was sent by a program on this machine to this machine.
+    def create_session(self) -> str:
+        return str(self._serializer.dumps(secrets.token_urlsafe(9)))
 
-    The ``Host`` header has to name this machine as well. Otherwise a web site whose host name points to 127.0.0.1 could
-    make a browser send the request. A request that a proxy has forwarded is not local.
-    """
-    if any(name in environ for name in ("HTTP_FORWARDED", "HTTP_X_FORWARDED_FOR", "HTTP_X_REAL_IP", "HTTP_VIA")):
-        return False
-    return is_loopback(environ.get("REMOTE_ADDR", "")) and is_loopback(_host_name(environ.get("HTTP_HOST", "")))
-
-
-def is_same_site(environ: WSGIEnvironment) -> bool:
-    """Return ``False`` if the browser says that a page of another site has sent the request.
-
-    Clients other than browsers send no such header; for them the result is ``True``.
-    """
-    fetched = environ.get("HTTP_SEC_FETCH_SITE")
-    if fetched is not None:
-        return bool(fetched == "same-origin")
-    origin = environ.get("HTTP_ORIGIN")
-    if origin is None:
+    def has_valid_session(self, cookies: Mapping[str, str]) -> bool:
+        try:
+            self._serializer.loads(cookies.get(self.cookie_name, ""), max_age=SESSION_SECONDS)
+        except BadData:
+            return False
         return True
-    scheme, _, host = origin.lower().partition("://")
-    return scheme in ("http", "https") and host == environ.get("HTTP_HOST", "").lower()
 
 
-def csrf_cookie(environ: WSGIEnvironment) -> str | None:
-    """Return the secret that the forms have to repeat; ``None`` if the browser has no cookie with it."""
-    value = _cookies(environ).get(CSRF_COOKIE, "")
-    return value if len(value) >= len(new_csrf()) else None
+def current_auth() -> Auth:
+    """Return the `Auth` of the current application."""
+    return cast(Auth, current_app.extensions["brooq.auth"])
 
 
-def new_csrf() -> str:
-    """Return a new secret for the forms."""
-    return secrets.token_urlsafe(16)
+def current_user() -> str:
+    """Return the user name and IP address of the current request, for the audit log."""
+    return f"{g.grant.who} at {request.remote_addr or 'an unknown address'}"
 
 
-def is_csrf(environ: WSGIEnvironment, given: str) -> bool:
-    """Return whether *given* is the secret in the browser's cookie.
-
-    Another site can neither read the cookie nor set the header. A site below the same domain, such as blog.example.com
-    next to jobs.example.com, could set a cookie for both; `is_same_site` protects against that.
-    """
-    known = csrf_cookie(environ)
-    return known is not None and hmac.compare_digest(known.encode(), given.encode("utf-8", "surrogatepass"))
+def require_write() -> None:
+    """Raise ``Forbidden`` unless the current user may change jobs."""
+    if not _can_write():
+        raise Forbidden("You have read-only access.")
 
 
-def _cookies(environ: WSGIEnvironment) -> Mapping[str, str]:
-    """Return the cookies of a request, even if those of other applications are malformed."""
-    header = environ.get("HTTP_COOKIE", "").encode("latin-1", "replace").decode(errors="replace")
+def _can_write() -> bool:
+    return g.get("grant") is not None and g.grant.role is Role.WRITE
+
+
+@lru_cache(maxsize=8)
+def _derive_key(secret: bytes) -> bytes:
+    # Deliberately slow, so that a stolen cookie does not make the token cheap to brute-force.
+    return hashlib.scrypt(secret, salt=b"sqlalchemy-brooq session", n=1 << 14, r=8, p=1)
+
+
+def _is_local_request() -> bool:
+    if any(name in request.headers for name in _PROXY_HEADERS):
+        return False
+    # Checking the Host header as well prevents DNS rebinding.
+    try:
+        host = urlsplit("//" + request.headers.get("Host", "")).hostname
+    except ValueError:
+        return False
+    return is_loopback(request.remote_addr or "") and is_loopback(host or "")
+
+
+def _check_csrf() -> None:
+    """Check the double-submit cookie, and also the origin, because a sibling subdomain can set that cookie."""
+    expected = _csrf_cookie()
+    submitted = request.headers.get(CSRF_HEADER) or request.form.get("csrf_token", "")
+    if _is_same_origin() and expected and hmac.compare_digest(_encode(expected), _encode(submitted)):
+        return
+    if is_api_request():
+        raise Forbidden(
+            f"CSRF verification failed. Send Authorization: Bearer TOKEN, or the same value (at least {MIN_CSRF_LENGTH}"
+            f" characters) in the {CSRF_COOKIE} cookie and the {CSRF_HEADER} header."
+        )
+    raise Forbidden("CSRF verification failed. Reload the page and try again.")
+
+
+def _is_same_origin() -> bool:
+    headers = request.headers
+    if "Sec-Fetch-Site" in headers:
+        return headers["Sec-Fetch-Site"] == "same-origin"
+    if "Origin" not in headers:  # not a browser
+        return True
+    scheme, _, host = headers["Origin"].lower().partition("://")
+    return scheme in ("http", "https") and host == headers.get("Host", "").lower()
+
+
+def _csrf_cookie() -> str | None:
+    value = _cookies().get(CSRF_COOKIE, "")
+    return value if len(value) >= MIN_CSRF_LENGTH else None
+
+
+def _csrf_token() -> str:
+    return _csrf_cookie() or str(g.setdefault("new_csrf_token", secrets.token_urlsafe(16)))
+
+
+def _secure_response(response: Response) -> Response:
+    response.headers.update(_SECURITY_HEADERS)
+    if request.endpoint != "static":
+        response.headers["Cache-Control"] = "no-store"
+    if "new_csrf_token" in g:
+        _set_cookie(response, CSRF_COOKIE, g.new_csrf_token)
+    return response
+
+
+def _set_cookie(response: Response, name: str, value: str, max_age: int | None = None) -> None:
+    path = request.root_path or "/"
+    response.set_cookie(name, value, max_age, path=path, secure=request.is_secure, httponly=True, samesite="Lax")
+
+
+def _cookies() -> Mapping[str, str]:
+    """Parse the Cookie header, tolerating invalid UTF-8 in the cookies of other applications."""
+    header = _raw_header("Cookie").decode(errors="replace")
     return parse_cookie(header.encode().decode("latin-1"))
 
 
-def _host_name(host: str) -> str:
-    try:
-        return urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return ""
+def _raw_header(name: str) -> bytes:
+    return request.headers.get(name, "").encode("latin-1", "replace")  # WSGI decodes headers as Latin-1
+
+
+def _encode(secret: str) -> bytes:
+    return secret.encode("utf-8", "surrogatepass")

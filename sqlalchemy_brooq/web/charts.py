@@ -1,182 +1,121 @@
-"""Computes the small charts of the dashboard: SVG paths, scales, labels and a summary for screen readers.
+"""Geometry and labels of the SVG throughput charts.
 
-The templates have the markup, the style sheet the colours. A chart is one unit wide for each bucket and `HEIGHT` units
-high; the page stretches it to any width.
+A chart is one unit wide per bucket and `HEIGHT` units high; the stylesheet stretches it to fit.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from typing import Final
+from datetime import datetime
+from typing import Final, TypeAlias
 
-from sqlalchemy_brooq.admin.stats import Series
-from sqlalchemy_brooq.web import formatting
+from sqlalchemy_brooq.admin.stats import Throughput
+from sqlalchemy_brooq.web.formatting import format_duration, format_time
 
 HEIGHT: Final = 100
-BAR: Final = 0.76
-"""The width of a bar, as a part of its bucket."""
-TICKS: Final = 4
-"""The number of parts into which the time labels divide a chart."""
-_LOWEST: Final = 3
-"""The least height of a bar, so that a single job is visible beside a million."""
+_MIN_BAR_HEIGHT: Final = 3  # keeps one job visible next to a million
+_BAR_WIDTH: Final = 0.76
+_TICK_COUNT: Final = 4
+_STATES: Final = ("done", "dead", "canceled")
+
+_Counts: TypeAlias = Mapping[str, Sequence[int]]
+"""Jobs per bucket, by state."""
+
+
+class Chart:
+    """Finished jobs over time, summed over all topics.
+
+    Dead jobs are plotted on a separate scale, because even one in a thousand matters.
+    """
+
+    def __init__(self, title: str, throughput: Throughput) -> None:
+        starts, width = throughput.moments, throughput.width
+        counts = _sum_topics(throughput, list(throughput.topics))
+        self.title = title
+        self.buckets = [
+            _Bucket(index, start, start + width, *(counts[state][index] for state in _STATES))
+            for index, start in enumerate(starts)
+        ]
+        self.main_plot = _Plot({"done": counts["done"], "canceled": counts["canceled"]})
+        self.dead_plot = _Plot({"dead": counts["dead"]})
+        tick_interval = width * len(starts) / _TICK_COUNT
+        self.ticks = [*(format_time(starts[0] + tick_interval * index) for index in range(_TICK_COUNT)), "now"]
+        self.summary = _summarize(title, counts)
+        peak = max(self.buckets, key=lambda bucket: bucket.total)
+        self.is_empty = not peak.total
+        if peak.total:
+            self.summary += f"; peak of {peak.total:,} per {format_duration(width)} at {format_time(peak.start)} UTC"
+
+
+class Sparkline:
+    """An inline chart for one topic, with two buckets per bar and dead jobs at the bottom."""
+
+    def __init__(self, title: str, throughput: Throughput, topic: str) -> None:
+        counts = _sum_topics(throughput, [topic])
+        pairs = range(0, len(throughput.moments), 2)
+        bars = {state: [sum(counts[state][i : i + 2]) for i in pairs] for state in ("dead", "done", "canceled")}
+        self.width = len(pairs)
+        self.summary = _summarize(title, counts)
+        self.paths = _stack_bars(bars, _tallest_stack(bars))
 
 
 @dataclass(frozen=True, slots=True)
-class Period:
-    """A period up to now, divided into buckets of the same length."""
-
-    name: str
-    length: timedelta
-    buckets: int
-
-
-HOUR: Final = Period("Last hour", timedelta(hours=1), 60)
-DAY: Final = Period("Last day", timedelta(days=1), 48)
-
-
-@dataclass(frozen=True, slots=True)
-class Bucket:
-    """One part of a period, and how many jobs ended in it."""
-
-    at: int
-    """Its position from the left, from 0."""
-    begin: datetime
-    label: str
+class _Bucket:
+    index: int
+    start: datetime
+    end: datetime
     done: int
     dead: int
     canceled: int
 
     @property
     def total(self) -> int:
-        """How many jobs ended in it, in any state."""
         return self.done + self.dead + self.canceled
 
-
-@dataclass(frozen=True, slots=True)
-class Band:
-    """Bars that share a scale."""
-
-    top: int
-    """The number of jobs that the full height stands for."""
-    paths: dict[str, str]
-    """The bars of each terminal state, as one SVG path."""
-
-
-@dataclass(frozen=True, slots=True)
-class Chart:
-    """How many jobs ended over a period. Dead jobs have a scale of their own, as one in a thousand matters too."""
-
-    name: str
-    summary: str
-    buckets: list[Bucket]
-    ended: Band
-    died: Band
-    ticks: list[str]
-    """The time labels, at equal distances from left to right."""
-
     @property
-    def total(self) -> int:
-        """How many jobs ended in the whole period."""
-        return sum(one.total for one in self.buckets)
+    def label(self) -> str:
+        return f"{format_time(self.start)} to {format_time(self.end)}"
 
 
-@dataclass(frozen=True, slots=True)
-class Spark:
-    """A chart that fits into a line of text."""
+class _Plot:
+    """Stacked bars on one axis."""
 
-    buckets: int
-    summary: str
-    paths: dict[str, str]
-
-
-def summed(series: Iterable[Series], buckets: int) -> Series:
-    """Add up *series*, bucket by bucket; each has *buckets* of them."""
-    found = list(series)
-    kinds = ("done", "dead", "canceled")
-    columns = ([getattr(one, kind) for one in found] for kind in kinds)
-    return Series(*([sum(each) for each in zip(*column, strict=True)] or [0] * buckets for column in columns))
+    def __init__(self, counts: _Counts) -> None:
+        self.maximum = round_up_axis(_tallest_stack(counts))
+        self.paths = _stack_bars(counts, self.maximum)
 
 
-def chart(period: Period, moments: Sequence[datetime], counts: Series) -> Chart:
-    """Return the chart of *counts* over *period*, whose buckets begin at *moments*."""
-    width = period.length / period.buckets
-    buckets = [
-        Bucket(at, begin, f"{formatting.clock(begin)} to {formatting.clock(begin + width)}", *each)
-        for at, (begin, *each) in enumerate(zip(moments, counts.done, counts.dead, counts.canceled, strict=True))
-    ]
-    return Chart(
-        period.name,
-        _summary(period.name, buckets, width),
-        buckets,
-        _stacked({"done": counts.done, "canceled": counts.canceled}),
-        _stacked({"dead": counts.dead}),
-        _ticks(moments, period.length),
-    )
+def round_up_axis(value: int) -> int:
+    """Round *value* up to 1, 2, 4, 6 or 8 times a power of ten."""
+    power = 10 ** math.floor(math.log10(max(value, 1)))
+    return next(int(step * power) for step in (1, 2, 4, 6, 8, 10) if step * power >= value)
 
 
-def spark(name: str, counts: Series) -> Spark:
-    """Return the small chart of *counts*, with the dead jobs at the bottom, where they are seen first.
-
-    Each bar stands for two buckets, since there is little room.
-    """
-    parts = {"dead": _paired(counts.dead), "done": _paired(counts.done), "canceled": _paired(counts.canceled)}
-    sums = ", ".join(f"{sum(values):,} {kind}" for kind, values in parts.items() if kind == "done" or any(values))
-    top = max((sum(each) for each in zip(*parts.values(), strict=True)), default=0)
-    return Spark(len(parts["done"]), f"{name}: {sums}", _paths(parts, max(top, 1)))
+def _sum_topics(throughput: Throughput, topics: Sequence[str]) -> _Counts:
+    selected = [throughput.topics[topic] for topic in topics if topic in throughput.topics]
+    buckets = range(len(throughput.moments))
+    return {state: [sum(getattr(series, state)[i] for series in selected) for i in buckets] for state in _STATES}
 
 
-def _paired(values: Sequence[int]) -> list[int]:
-    return [sum(values[at : at + 2]) for at in range(0, len(values), 2)]
+def _tallest_stack(counts: _Counts) -> int:
+    return max(sum(stack) for stack in zip(*counts.values(), strict=True))
 
 
-def nice(most: float) -> int:
-    """Return the end of a scale that has room for *most*: 1, 2, 4, 6, 8 or 10 times a power of ten."""
-    if most <= 1:
-        return 1
-    power = 10 ** math.floor(math.log10(most))
-    return next(int(step * power) for step in (1, 2, 4, 6, 8, 10) if step * power >= most)
-
-
-def _stacked(parts: Mapping[str, Sequence[int]]) -> Band:
-    top = nice(max((sum(each) for each in zip(*parts.values(), strict=True)), default=0))
-    return Band(top, _paths(parts, top))
-
-
-def _paths(parts: Mapping[str, Sequence[int]], top: int) -> dict[str, str]:
-    """Return the bars of each part, stacked on those of the parts before it."""
-    paths: dict[str, str] = {}
-    floors = [0] * len(next(iter(parts.values()), ()))
-    for kind, values in parts.items():
-        bars: list[str] = []
-        for at, value in enumerate(values):
-            if value:
-                height = max(round(value / top * HEIGHT), _LOWEST)
-                bars.append(_bar(at, floors[at], height))
-                floors[at] += height
-        if bars:
-            paths[kind] = "".join(bars)
+def _stack_bars(counts: _Counts, maximum: int) -> dict[str, str]:
+    """Return one SVG path per state, stacked from the bottom in the order of *counts*."""
+    paths = dict.fromkeys(counts, "")
+    for index, stack in enumerate(zip(*counts.values(), strict=True)):
+        left, bottom = index + (1 - _BAR_WIDTH) / 2, HEIGHT
+        for state, count in zip(counts, stack, strict=True):
+            if count:
+                top = bottom - max(round(count / maximum * HEIGHT), _MIN_BAR_HEIGHT)
+                paths[state] += f"M{left:g} {bottom}V{max(top, 0)}h{_BAR_WIDTH:g}V{bottom}z"
+                bottom = top
     return paths
 
 
-def _bar(at: int, floor: int, height: int) -> str:
-    bottom, ceiling = HEIGHT - floor, max(HEIGHT - floor - height, 0)
-    return f"M{at + (1 - BAR) / 2:g} {bottom}V{ceiling}h{BAR:g}V{bottom}z"
-
-
-def _ticks(moments: Sequence[datetime], period: timedelta) -> list[str]:
-    if not moments:
-        return []
-    times = (moments[0] + period * part / TICKS for part in range(TICKS))
-    return [*map(formatting.clock, times), "now"]
-
-
-def _summary(name: str, buckets: Sequence[Bucket], width: timedelta) -> str:
-    done, dead, canceled = (sum(getattr(one, kind) for one in buckets) for kind in ("done", "dead", "canceled"))
-    words = f"{name}: {done:,} done, {dead:,} dead, {canceled:,} canceled"
-    if not done + dead + canceled:
-        return words
-    peak = max(buckets, key=lambda one: one.total)
-    return f"{words}; the most in {formatting.brief(width)}: {peak.total:,}, at {formatting.clock(peak.begin)} UTC"
+def _summarize(title: str, counts: _Counts) -> str:
+    """Describe a chart for screen readers."""
+    return f"{title}: " + ", ".join(f"{sum(values):,} {state}" for state, values in counts.items())

@@ -1,7 +1,4 @@
-"""The answers for errors: in the format of RFC 9457 for the API, and as pages for browsers.
-
-An answer contains only messages that are meant for its reader. Details of unexpected errors are logged.
-"""
+"""Error responses: RFC 9457 problem details for the API, and an HTML page for the dashboard."""
 
 from __future__ import annotations
 
@@ -16,69 +13,46 @@ from werkzeug.exceptions import HTTPException
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.telemetry.logs import format_traceback
-from sqlalchemy_brooq.web.auth import Throttled
-from sqlalchemy_brooq.web.backend import Grown, Unreachable
+from sqlalchemy_brooq.web.backend import DatabaseUnavailableError, TooManyJobsError
+from sqlalchemy_brooq.web.schemas import Problem
 
 log = logging.getLogger("sqlalchemy_brooq.web")
 
-API: Final = "/api/"
-"""The prefix of the API's paths."""
-PAGE: Final = "problem.html"
-"""The template for errors, with the variables ``code``, ``name`` and ``text``."""
-TYPE: Final = "application/problem+json"
-#: exception -> the code of the answer that says it
-CODES: Final[dict[type[Exception], HTTPStatus]] = {
+PROBLEM_JSON: Final = "application/problem+json"
+# Exceptions whose messages are safe to show to the client.
+_STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
     InvalidQuery: HTTPStatus.UNPROCESSABLE_ENTITY,
     JobNotFound: HTTPStatus.NOT_FOUND,
-    Grown: HTTPStatus.CONFLICT,
-    Throttled: HTTPStatus.TOO_MANY_REQUESTS,
+    TooManyJobsError: HTTPStatus.CONFLICT,
     QueryTimeout: HTTPStatus.SERVICE_UNAVAILABLE,
-    Unreachable: HTTPStatus.SERVICE_UNAVAILABLE,
-}
-#: code -> what is said, where werkzeug's own text is about typing addresses, or about nothing
-TEXTS: Final = {
-    HTTPStatus.NOT_FOUND: "there is nothing at this address",
-    HTTPStatus.METHOD_NOT_ALLOWED: "this address doesn't take that method",
+    DatabaseUnavailableError: HTTPStatus.SERVICE_UNAVAILABLE,
 }
 
 
-def problem(code: int, text: str) -> Response:
-    """Return an answer with an error."""
-    status = HTTPStatus(code)
-    if is_api():
-        body = {"type": "about:blank", "title": status.phrase, "status": code, "detail": text}
-        return Response(json.dumps(body), code, mimetype=TYPE)
-    return Response(render_template(PAGE, code=code, name=status.phrase, text=text), code)
+def handle_error(error: Exception) -> Response:
+    """Convert an exception to a response. Details of unexpected errors go only to the log."""
+    if isinstance(error, HTTPException) and error.code is not None:
+        response = error_response(HTTPStatus(error.code), error.description or error.name)
+        response.headers.extend((name, value) for name, value in error.get_headers() if name != "Content-Type")
+        return response
+    status = _STATUS_CODES.get(type(error))
+    if status is None:
+        log.error("%s %r failed\n%s", request.method, request.path, format_traceback(error))
+        return error_response(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the server log for details.")
+    if status is HTTPStatus.SERVICE_UNAVAILABLE:
+        details = error.details if isinstance(error, DatabaseUnavailableError) else str(error)
+        log.warning("%s %r failed: %s", request.method, request.path, details)
+    return error_response(status, str(error))
 
 
-def is_api() -> bool:
-    """Return whether this request is for the API."""
-    return request.path.startswith(API)
+def error_response(status: HTTPStatus, message: str) -> Response:
+    """Return an error as JSON or HTML, depending on the request path."""
+    if is_api_request():
+        problem = Problem(type="about:blank", title=status.phrase, status=status.value, detail=message)
+        return Response(json.dumps(problem.model_dump()), status, mimetype=PROBLEM_JSON)
+    return Response(render_template("error.html", code=status.value, name=status.phrase, message=message), status)
 
 
-def known(error: Exception) -> Response:
-    """Return the answer for an exception in `CODES`."""
-    code = next(code for kind, code in CODES.items() if isinstance(error, kind))
-    if code == HTTPStatus.SERVICE_UNAVAILABLE:
-        reason = error.reason if isinstance(error, Unreachable) else str(error)
-        log.warning("%s %r could not be answered: %s", request.method, request.path, reason)
-    answer = problem(code, str(error))
-    if isinstance(error, Throttled):
-        answer.headers["Retry-After"] = str(error.seconds)
-    return answer
-
-
-def refused(error: HTTPException) -> Response:
-    """Return the answer for an exception of Flask, for example because a page doesn't exist or a body is too long."""
-    code = HTTPStatus(error.code or HTTPStatus.INTERNAL_SERVER_ERROR)
-    if error.response is not None or code < HTTPStatus.BAD_REQUEST:  # an answer already, such as a redirect
-        return Response.force_type(error.get_response(), request.environ)  # type: ignore[return-value] # it returns this class
-    answer = problem(code, TEXTS.get(code) or error.description or code.phrase)
-    answer.headers.extend((name, value) for name, value in error.get_headers() if name.lower() != "content-type")
-    return answer
-
-
-def failed(error: Exception) -> Response:
-    """Log an unexpected exception without values from the database, and return an answer without details."""
-    log.error("%s %r could not be answered\n%s", request.method, request.path, format_traceback(error))
-    return problem(HTTPStatus.INTERNAL_SERVER_ERROR, "an internal error occurred; the server's log has the details")
+def is_api_request() -> bool:
+    """Return whether the current request is for the JSON API."""
+    return request.path.startswith("/api/")

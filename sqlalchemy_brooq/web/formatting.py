@@ -1,17 +1,11 @@
-"""Formats numbers, times, durations and text for the pages.
-
-Text from the database is never trusted. It is escaped for HTML, and characters that are invisible or that change the
-direction of the text are replaced by their numbers.
-"""
+"""Template filters for numbers, timestamps, durations and untrusted strings."""
 
 from __future__ import annotations
 
-import json
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
-from itertools import groupby
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from markupsafe import Markup, escape
@@ -20,144 +14,130 @@ from sqlalchemy_brooq.admin.jobs import format_iso
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
-UNKNOWN: Final = "unknown"
-DASH: Final = "\N{EN DASH}"
-CUT: Final = "…"
-LINE: Final = 160
-"""The maximum number of characters that a cell shows of a text."""
-_TAIL: Final = 8
-_PLAIN_SPACES: Final = frozenset(" \n\t")
-#: Control, format (what turns the direction is among it), surrogate, private, unassigned; ends of lines and paragraphs.
-_UNSEEN: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+FILTERS: Final[dict[str, Callable[..., Any]]] = {"iso": format_iso, "pluralize": pluralize}
+
+_NO_VALUE: Final = "\N{EN DASH}"
+_MIN_FRACTION: Final = 0.001
+# Control, format (including bidirectional overrides), surrogate, private use, unassigned, line and paragraph separator.
+_INVISIBLE_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 
 
-def number(count: float | None) -> str:
-    """Return *count* with thousands separators; ``None`` means unknown."""
-    if count is None:
-        return UNKNOWN
-    return f"{count:,}" if isinstance(count, int) else f"{count:,.1f}"
+def _filter(function: _F) -> _F:
+    """Register a template filter under the function's name, without any ``format_`` prefix."""
+    FILTERS[function.__name__.removeprefix("format_")] = function
+    return function
 
 
-def short(count: int) -> str:
-    """Return a round *count* in a short form, for example ``40k`` or ``2M``."""
+@_filter
+def format_number(value: float) -> str:
+    """Format a number with thousands separators."""
+    return f"{value:,}" if isinstance(value, int) else f"{value:,.1f}"
+
+
+@_filter
+def abbreviate(count: int) -> str:
+    """Shorten a round number: ``40k``, ``2M``."""
     for unit, size in (("G", 1_000_000_000), ("M", 1_000_000), ("k", 1_000)):
         if count >= size:
             return f"{count / size:g}{unit}"
     return str(count)
 
 
-def share(part: float | None) -> str:
-    """Return a fraction as a percentage. Only an exact zero is shown as ``0%``."""
-    if part is None:
-        return DASH
-    if 0 < part < 0.001:  # noqa: PLR2004 - the finest that is shown
-        return "<0.1%"
-    return f"{part:.0%}" if part in {0, 1} else f"{part:.1%}"
+@_filter
+def format_percent(fraction: float | None) -> str:
+    """Format a fraction as a percentage. Only an exact zero becomes ``0%``."""
+    if fraction is None:
+        return _NO_VALUE
+    if 0 < fraction < _MIN_FRACTION:
+        return f"<{_MIN_FRACTION:.1%}"
+    return f"{fraction:.0%}" if fraction in {0, 1} else f"{fraction:.1%}"
 
 
-def brief(duration: timedelta | float | None) -> str:
-    """Return *duration* in its one or two largest units, for example ``3d 4h``, ``1.25s`` or ``8ms``. A number means
-    seconds.
-    """
-    if duration is None:
-        return DASH
-    rest = duration if isinstance(duration, timedelta) else timedelta(seconds=duration)
-    if rest < timedelta(seconds=10):
-        return _fine(max(rest, timedelta(0)))
-    return " ".join(largest_units(rest))
+@_filter
+def sum_counts(counts: Iterable[object]) -> int | None:
+    """Return the sum of *counts*, or ``None`` if any of them is unknown."""
+    total = 0
+    for count in counts:
+        if not isinstance(count, int):
+            return None
+        total += count
+    return total
 
 
-def _fine(duration: timedelta) -> str:
-    milliseconds = duration / timedelta(milliseconds=1)
-    if milliseconds < 1000:  # noqa: PLR2004 - a second
-        return "0s" if not milliseconds else f"{max(milliseconds, 1):.0f}ms"
-    return f"{milliseconds / 1000:.2f}".rstrip("0").rstrip(".") + "s"
+@_filter
+def format_duration(value: timedelta | float | None) -> str:
+    """Format a duration or a number of seconds approximately: ``3d 4h``, ``1.25s``, ``8ms``."""
+    if value is None:
+        return _NO_VALUE
+    duration = value if isinstance(value, timedelta) else timedelta(seconds=value)
+    if duration >= timedelta(seconds=10):
+        return " ".join(largest_units(duration))
+    seconds = max(duration.total_seconds(), 0)
+    return f"{max(seconds * 1000, 1):.0f}ms" if 0 < seconds < 1 else f"{seconds:.3g}s"
 
 
-def moment(at: datetime, *, fine: bool = False) -> str:
-    """Return *at* in UTC with seconds; if *fine*, with milliseconds."""
-    return at.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "milliseconds" if fine else "seconds")
+@_filter
+def format_period(duration: timedelta) -> str:
+    """Format a round duration: ``1 day``, ``30 days``, ``1h 30m``."""
+    days, remainder = divmod(duration, timedelta(days=1))
+    return pluralize(days, "day") if days and not remainder else format_duration(duration)
 
 
-def clock(at: datetime, *, fine: bool = False) -> str:
-    """Return the time of day in UTC with minutes; if *fine*, with seconds."""
-    return f"{at.astimezone(UTC):%H:%M:%S}" if fine else f"{at.astimezone(UTC):%H:%M}"
+@_filter
+def format_since(start: timedelta | datetime) -> str:
+    """Describe a period that ends now: ``in the last day``, ``since 2026-12-01 08:00:00 UTC``."""
+    if isinstance(start, datetime):
+        return f"since {format_timestamp(start)} UTC"
+    return f"in the last {format_period(start).removeprefix('1 ')}"
 
 
-def tail(job_id: UUID | str) -> str:
-    """Return the last characters of an ID. They are random, while the first ones are similar for jobs of about the
-    same time.
-    """
-    return str(job_id)[-_TAIL:]
+@_filter
+def format_timestamp(value: datetime, timespec: str = "seconds") -> str:
+    """Format a date and time in UTC."""
+    return value.astimezone(UTC).replace(tzinfo=None).isoformat(" ", timespec)
 
 
-def text(value: object) -> Markup:
-    """Return *value* escaped for HTML, with the numbers of invisible characters instead of these."""
-    return Markup("").join(_marked(str(value)))
+@_filter
+def format_time(value: datetime, timespec: str = "minutes") -> str:
+    """Format a time of day in UTC."""
+    return value.astimezone(UTC).time().isoformat(timespec)
 
 
-def _marked(value: str) -> Iterator[Markup]:
-    for unseen, characters in groupby(value, key=_is_unseen):
-        if not unseen:
-            yield escape("".join(characters))
-            continue
-        for character in characters:
-            yield Markup('<span class="unseen">U+{:04X}</span>').format(ord(character))
+@_filter
+def shorten_id(job_id: UUID | str) -> str:
+    """Return the random end of a job ID. The start is a timestamp, which many jobs share."""
+    return str(job_id)[-8:]
 
 
-def _is_unseen(character: str) -> bool:
-    return character not in _PLAIN_SPACES and unicodedata.category(character) in _UNSEEN
-
-
-def first_line(value: str, room: int = LINE) -> str:
-    """Return the first line of *value*, shortened to *room* characters."""
-    line = value.strip().partition("\n")[0]
-    return line if len(line) <= room and line == value.strip() else line[:room].rstrip() + CUT
-
-
-def document(value: Any) -> str:
-    """Return a payload or a result as indented JSON. A string is assumed to be JSON already."""
-    raw = getattr(value, "text", value)
-    return raw if isinstance(raw, str) else json.dumps(raw, indent=4, ensure_ascii=False, default=str)
-
-
-def lately(since: timedelta | datetime) -> str:
-    """Return the time from *since* until now in words, for example ``within the last day``."""
-    return f"since {moment(since)} UTC" if isinstance(since, datetime) else f"within the last {span(since)}"
-
-
-def span(duration: timedelta) -> str:
-    """Return a round *duration* in words, for example ``day``, ``30 days`` or ``90m``."""
-    days, rest = divmod(duration, timedelta(days=1))
-    if rest or not days:
-        return "hour" if duration == timedelta(hours=1) else brief(duration)
-    return "day" if days == 1 else pluralize(days, "day")
-
-
-def is_id(value: object) -> bool:
-    """Return whether *value* is a valid ID of a job."""
+@_filter
+def parse_uuid(value: str) -> UUID | None:
+    """Return *value* as a UUID, or ``None`` if it is not one."""
     try:
-        UUID(str(value))
+        return UUID(value)
     except ValueError:
-        return False
-    return True
+        return None
 
 
-FILTERS: Final[dict[str, Callable[..., Any]]] = {
-    "brief": brief,
-    "clock": clock,
-    "counted": pluralize,
-    "document": document,
-    "first_line": first_line,
-    "is_id": is_id,
-    "moment": moment,
-    "number": number,
-    "share": share,
-    "short": short,
-    "span": span,
-    "iso": format_iso,
-    "lately": lately,
-    "tail": tail,
-    "text": text,
-}
-"""The filters of the templates, by their names."""
+@_filter
+def first_line(value: str, max_length: int = 160) -> str:
+    """Return the first line of *value*, with an ellipsis if anything was cut."""
+    line = value.strip().partition("\n")[0][:max_length]
+    return line if line == value.strip() else line.rstrip() + "…"
+
+
+@_filter
+def sanitize(value: object) -> Markup:
+    """Escape *value* for HTML, and show invisible or direction-changing characters as code points."""
+    string = str(value)
+    replacements = {
+        ord(character): f'<span class="codepoint">U+{ord(character):04X}</span>'
+        for character in set(string)
+        if _is_invisible(character)
+    }
+    return escape(string).translate(replacements)
+
+
+def _is_invisible(character: str) -> bool:
+    return character not in "\n\t" and unicodedata.category(character) in _INVISIBLE_CATEGORIES

@@ -1,161 +1,159 @@
 /*
- * Keeps the parts of a page up to date: each element with data-every asks for itself again after so many seconds.
+ * Live updates: reloads each element that has a data-interval attribute (in seconds).
  *
- * Nothing is asked for while the page can't be seen, while it is paused, or while jobs are ticked in that part. What
- * fails is said in words, what was shown stays, and the next round tries again. Without this script the page is whole;
- * it just doesn't move.
+ * Polling stops while the tab is hidden, updates are paused or jobs are selected. After an error, the old content stays
+ * and the next poll retries. The pages also work without this script.
  */
 "use strict";
 
 (() => {
-  const ROUND = 250; // milliseconds between two looks at what is due
-  const PAUSED = "brooq.paused";
-  const SIGNED_OUT = "You are signed out: reload the page to sign in.";
-  const REASONS = new Map([
-    [0, "The server can’t be reached."],
-    [401, SIGNED_OUT],
-    [403, SIGNED_OUT],
-    [404, "This is gone."],
-    [503, "The database can’t answer."],
+  const POLL_INTERVAL_MS = 250;
+  const PAUSED_STORAGE_KEY = "brooq.paused";
+  const SESSION_EXPIRED = "Your session has expired. Reload the page to sign in.";
+  const ERROR_MESSAGES = new Map([
+    [0, "Server unreachable."],
+    [401, SESSION_EXPIRED],
+    [403, SESSION_EXPIRED],
+    [404, "Not found."],
+    [503, "Database unavailable."],
   ]);
 
-  const bar = document.getElementById("live");
-  const words = document.getElementById("live-words");
-  const button = document.getElementById("live-pause");
-  const failures = new Map(); // id of a part -> why it isn't up to date
-  const due = new WeakMap(); // part -> when it is asked for next
-  let paused = remembered();
+  const statusBar = document.getElementById("live");
+  const statusLabel = document.getElementById("live-status");
+  const pauseButton = document.getElementById("live-pause");
+  const failures = new Map(); // element ID -> error message
+  const nextRefresh = new WeakMap(); // element -> time of its next refresh
+  let paused = loadPaused();
 
-  function remembered() {
+  function loadPaused() {
     try {
-      return sessionStorage.getItem(PAUSED) === "yes";
+      return sessionStorage.getItem(PAUSED_STORAGE_KEY) === "yes";
     } catch {
       return false;
     }
   }
 
-  function remember() {
+  function savePaused() {
     try {
-      sessionStorage.setItem(PAUSED, paused ? "yes" : "no");
+      sessionStorage.setItem(PAUSED_STORAGE_KEY, paused ? "yes" : "no");
     } catch {
-      // A browser that keeps nothing for us: the button works on this page alone.
+      // Storage is disabled, so the setting applies only to this page.
     }
   }
 
-  const parts = () => [...document.querySelectorAll("[data-every]")];
-  const isHeld = (part) => part.querySelector("input[name=id]:checked") !== null;
+  const partials = () => [...document.querySelectorAll("[data-interval]")];
+  const hasSelection = (partial) => partial.querySelector("input[name=id]:checked") !== null;
 
-  function round() {
+  function poll() {
     if (paused || document.hidden) return;
     const now = performance.now();
-    for (const part of parts()) {
-      const wait = Number(part.dataset.every) * 1000;
-      if (!due.has(part)) due.set(part, now + wait);
-      if (now < due.get(part) || isHeld(part)) continue;
-      due.set(part, now + wait);
-      window.htmx.trigger(part, "brooq:due");
+    for (const partial of partials()) {
+      const interval = Number(partial.dataset.interval) * 1000;
+      if (!nextRefresh.has(partial)) nextRefresh.set(partial, now + interval);
+      if (now < nextRefresh.get(partial) || hasSelection(partial)) continue;
+      nextRefresh.set(partial, now + interval);
+      window.htmx.trigger(partial, "brooq:refresh");
     }
   }
 
-  function catchUp() {
-    for (const part of parts()) due.set(part, 0);
-    round();
+  function refreshAll() {
+    for (const partial of partials()) nextRefresh.set(partial, 0);
+    poll();
   }
 
-  function standing() {
+  function currentStatus() {
     if (paused) return ["paused", "Paused"];
-    for (const reason of failures.values()) return ["failed", `${reason} Trying again.`];
-    return parts().some(isHeld) ? ["paused", "Held while jobs are ticked"] : ["live", "Live"];
+    for (const message of failures.values()) return ["failed", `${message} Retrying…`];
+    return partials().some(hasSelection) ? ["paused", "Paused while jobs are selected"] : ["live", "Live"];
   }
 
-  function tell() {
-    const [state, text] = standing();
-    bar.dataset.state = state;
+  function renderStatus() {
+    const [state, text] = currentStatus();
+    statusBar.dataset.state = state;
     document.documentElement.classList.toggle("stale", state === "failed");
-    if (words.textContent !== text) words.textContent = text; // a screen reader hears of changes, not of rounds
-    button.textContent = paused ? "Resume" : "Pause";
+    if (statusLabel.textContent !== text) statusLabel.textContent = text; // screen readers announce every assignment
+    pauseButton.textContent = paused ? "Resume" : "Pause";
   }
 
-  function fail(part, reason) {
-    failures.set(part.id, reason);
-    tell();
+  function showError(partial, message) {
+    failures.set(partial.id, message);
+    renderStatus();
   }
 
   function showTime(text) {
     const date = new Date(text);
-    if (!Number.isNaN(date.getTime())) document.getElementById("live-at").textContent = date.toISOString().slice(11, 19);
+    if (!Number.isNaN(date.getTime())) document.getElementById("live-updated").textContent = date.toISOString().slice(11, 19);
   }
 
-  function listen() {
+  function addListeners() {
     const { body } = document;
     body.addEventListener("htmx:beforeSwap", ({ detail }) => {
-      // What is no part of a page, such as a form to sign in, is not put where one belongs.
+      // A full page means that the request was redirected to the sign-in form.
       if (detail.xhr.status !== 200 || detail.xhr.getResponseHeader("Brooq-Part") !== null) return;
       detail.shouldSwap = false;
-      fail(detail.elt, SIGNED_OUT);
+      showError(detail.elt, SESSION_EXPIRED);
     });
     body.addEventListener("htmx:afterSwap", ({ detail }) => {
       failures.delete(detail.elt.id);
       showTime(detail.xhr.getResponseHeader("Date"));
-      tell();
+      renderStatus();
     });
     body.addEventListener("htmx:responseError", ({ detail }) => {
       const { status } = detail.xhr;
-      fail(detail.elt, REASONS.get(status) ?? `The server answered ${status}.`);
+      showError(detail.elt, ERROR_MESSAGES.get(status) ?? `Request failed (HTTP ${status}).`);
     });
     for (const name of ["htmx:sendError", "htmx:timeout"]) {
-      body.addEventListener(name, ({ detail }) => fail(detail.elt, REASONS.get(0)));
+      body.addEventListener(name, ({ detail }) => showError(detail.elt, ERROR_MESSAGES.get(0)));
     }
-    body.addEventListener("change", tell);
-    document.addEventListener("visibilitychange", () => document.hidden || catchUp());
-    button.addEventListener("click", () => {
+    body.addEventListener("change", renderStatus);
+    document.addEventListener("visibilitychange", () => document.hidden || refreshAll());
+    pauseButton.addEventListener("click", () => {
       paused = !paused;
-      remember();
-      catchUp();
-      tell();
+      savePaused();
+      refreshAll();
+      renderStatus();
     });
   }
 
-  /* One tick for all jobs on the page; the box comes with this script, as it does nothing without. */
-  function tickAll(event) {
-    if (event.target.id !== "tick-all") return;
+  function selectAll(event) {
+    if (event.target.id !== "select-all") return;
     for (const box of document.querySelectorAll("input[name=id]")) box.checked = event.target.checked;
-    tell();
+    renderStatus();
   }
 
-  function showTickAll() {
-    const all = document.getElementById("tick-all");
-    if (all) all.closest("label").hidden = false;
+  /* The checkbox needs JavaScript, so the server renders it hidden. */
+  function showSelectAll() {
+    const checkbox = document.getElementById("select-all");
+    if (checkbox) checkbox.closest("label").hidden = false;
   }
 
-  /* A page that says that the database can't answer looks again by itself. */
-  function retry(problem) {
-    problem.querySelector(".retry").hidden = false;
+  function reloadWhenAvailable(errorPanel) {
+    errorPanel.querySelector(".retry").hidden = false;
     setInterval(async () => {
       if (document.hidden) return;
-      const answer = await fetch(location.href, { method: "HEAD" }).catch(() => null);
-      if (answer?.ok) location.reload();
-    }, Number(problem.dataset.retry) * 1000);
+      const response = await fetch(location.href, { method: "HEAD" }).catch(() => null);
+      if (response?.ok) location.reload();
+    }, Number(errorPanel.dataset.retry) * 1000);
   }
 
-  const problem = document.querySelector("[data-retry]");
-  if (problem) retry(problem);
-  if (!bar || !window.htmx || !window.Idiomorph) return;
+  const errorPanel = document.querySelector("[data-retry]");
+  if (errorPanel) reloadWhenAvailable(errorPanel);
+  if (!statusBar || !window.htmx || !window.Idiomorph) return;
 
-  /* What somebody has opened, ticked or shown stays so, whatever the server would draw. */
+  /* Preserve expanded sections and checkboxes across refreshes. */
   window.Idiomorph.defaults.callbacks.beforeAttributeUpdated = (name, element) =>
     !(
       (name === "open" && element.tagName === "DETAILS") ||
       (name === "checked" && element.tagName === "INPUT") ||
-      (name === "hidden" && element.classList.contains("all"))
+      (name === "hidden" && element.classList.contains("select-all"))
     );
 
-  listen();
-  document.body.addEventListener("change", tickAll);
-  document.body.addEventListener("htmx:afterSwap", showTickAll);
-  showTickAll();
-  document.getElementById("live-at").textContent = bar.dataset.at;
-  bar.hidden = false;
-  tell();
-  setInterval(round, ROUND);
+  addListeners();
+  document.body.addEventListener("change", selectAll);
+  document.body.addEventListener("htmx:afterSwap", showSelectAll);
+  showSelectAll();
+  document.getElementById("live-updated").textContent = statusBar.dataset.rendered;
+  statusBar.hidden = false;
+  renderStatus();
+  setInterval(poll, POLL_INTERVAL_MS);
 })();

@@ -1,0 +1,373 @@
+"""Request and response models. They validate input, serialize output and define the OpenAPI schemas."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, Final, Literal, Self, TypeAlias, TypeVar
+from uuid import UUID
+
+import pydantic
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainValidator, WithJsonSchema
+
+from sqlalchemy_brooq.admin.bulk import CANCELABLE
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
+from sqlalchemy_brooq.config import MAX_DURATION
+from sqlalchemy_brooq.states import JobState
+from sqlalchemy_brooq.util.durations import parse_duration
+
+_ModelT = TypeVar("_ModelT", bound=BaseModel)
+
+_MAX_REPORTED_ERRORS: Final = 5
+# Replacements for pydantic messages that quote the input or use Python terms.
+_MESSAGES: Final = {
+    "extra_forbidden": "Unknown field",
+    "model_type": "Input should be an object",
+    "uuid_parsing": "Input should be a valid UUID",
+}
+_DURATION_SCHEMA: Final = {"type": "string", "pattern": "^[1-9][0-9]{0,3}[dhms]$"}
+_TIMESTAMP_SCHEMA: Final = {"type": "string", "format": "date-time"}
+
+
+def validate(model: type[_ModelT], data: object) -> _ModelT:
+    """Validate request *data*.
+
+    Raises:
+        InvalidQuery: The data is invalid. The message names the fields, but not their values, which may be secret.
+    """
+    try:
+        return model.model_validate(data)
+    except pydantic.ValidationError as error:
+        messages = []
+        for detail in error.errors()[:_MAX_REPORTED_ERRORS]:
+            field = ".".join(map(str, detail["loc"]))
+            message = _MESSAGES.get(detail["type"], detail["msg"]).removeprefix("Value error, ")
+            messages.append(f"{field:.80}: {message}" if field else message)
+        raise InvalidQuery("; ".join(messages)) from None
+
+
+def _validate_string(value: str) -> str:
+    if re.search(r"[\x00\ud800-\udfff]", value):  # PostgreSQL cannot store these
+        raise ValueError("Input should be valid unicode without NUL characters")
+    return value
+
+
+def _parse_duration(value: object) -> timedelta:
+    with suppress(ValueError):
+        if isinstance(value, str) and (duration := parse_duration(value)) <= MAX_DURATION:
+            return duration
+    raise ValueError(f"Input should be a duration such as 1h30m, at most {MAX_DURATION.days}d")
+
+
+def _parse_time_bound(value: object) -> datetime | timedelta:
+    with suppress(ValueError):
+        return _parse_duration(value)
+    with suppress(ValueError, OverflowError):
+        if isinstance(value, str) and (timestamp := datetime.fromisoformat(value)).tzinfo:
+            return timestamp.astimezone(UTC)
+    raise ValueError(
+        "Input should be a timestamp with a time zone, such as 2026-12-01T08:30:00Z (encode + as %2B in URLs),"
+        f" or an age such as 1h30m, at most {MAX_DURATION.days}d"
+    )
+
+
+def _normalize_integer(value: object) -> object:
+    return int(value) if isinstance(value, float) and value.is_integer() else value  # in JSON, 2.0 is an integer
+
+
+_String = Annotated[str, AfterValidator(_validate_string), WithJsonSchema({"type": "string", "pattern": r"^[^\x00]*$"})]
+_Name = Annotated[
+    str,
+    Field(min_length=1),
+    AfterValidator(_validate_string),
+    WithJsonSchema({"type": "string", "pattern": r"^[^\x00]+$"}),
+]
+_PayloadPath = Annotated[str, AfterValidator(_validate_string)]
+_Count = Annotated[int, Field(strict=True, ge=0), BeforeValidator(_normalize_integer)]
+_Duration = Annotated[timedelta, PlainValidator(_parse_duration), WithJsonSchema(_DURATION_SCHEMA)]
+_TimeBound = Annotated[
+    datetime | timedelta,
+    PlainValidator(_parse_time_bound),
+    WithJsonSchema({"anyOf": [_TIMESTAMP_SCHEMA, _DURATION_SCHEMA]}),
+]
+_Timestamp = Annotated[datetime, AfterValidator(lambda value: value.astimezone(UTC))]
+_FinishedState: TypeAlias = Literal["done", "dead", "canceled"]
+
+
+# Requests
+
+
+class RequestModel(BaseModel):
+    """Base class of query strings and bodies.
+
+    Unknown fields and nulls are rejected: ignoring them would widen the filter of a bulk action.
+    """
+
+    model_config = ConfigDict(extra="forbid")
+
+    @pydantic.field_validator("*", mode="before")
+    @classmethod
+    def _reject_null(cls, value: object) -> object:
+        if value is None:
+            raise ValueError("Input should not be null")
+        return value
+
+
+class _JobFilter(RequestModel):
+    topics: list[_Name] = []
+    states: list[Any] = []
+    key: _Name | None = Field(None, description="Only jobs with this idempotency key.")
+    created_since: _TimeBound | None = Field(None, description="Only jobs enqueued since this timestamp or age.")
+    created_until: _TimeBound | None = Field(None, description="Only jobs enqueued before this timestamp or age.")
+    payload: dict[_PayloadPath, _String] = Field(
+        {},
+        description="Only jobs with these payload values, by dotted path. 42 matches both the number and the string.",
+        json_schema_extra={"propertyNames": {"pattern": "^[a-z_]+([.][a-z_]+)*$"}},
+    )
+
+    def to_query(self) -> JobQuery:
+        return JobQuery(
+            topics=tuple(self.topics),
+            states=frozenset(map(JobState, self.states)),
+            key=self.key,
+            payload=tuple(self.payload.items()),
+            **{name: value for name, value in self if name.endswith(("_since", "_until"))},
+        )
+
+
+class _FinishedJobFilter(_JobFilter):
+    ended_since: _TimeBound | None = Field(None, description="Only jobs finished since this timestamp or age.")
+    ended_until: _TimeBound | None = Field(None, description="Only jobs finished before this timestamp or age.")
+
+
+class JobSearch(_FinishedJobFilter):
+    """The parameters of a job search, from the API or the dashboard's form."""
+
+    topics: list[_Name] = Field([], alias="topic", description="Only jobs with one of these topics.")
+    states: list[JobState] = Field([], alias="state", description="Only jobs in one of these states.")
+    include: list[Literal["key", "error", "payload", "result"]] = Field([], description="Additional fields to return.")
+    limit: int = Field(50, ge=1, le=500, description="The page size.")
+    after: _Name | None = Field(None, description="The `next` cursor of the previous page.")
+
+
+class CancelFilter(_JobFilter):
+    """Selects unfinished jobs."""
+
+    states: list[Literal["pending", "processing", "failed"]] = Field([], validate_default=True)
+
+    @pydantic.field_validator("states")
+    @classmethod
+    def _default_to_all(cls, states: list[str]) -> list[str]:
+        return states or list(CANCELABLE)
+
+
+class ReplayFilter(_FinishedJobFilter):
+    """Selects finished jobs."""
+
+    states: list[_FinishedState] = Field(min_length=1)
+
+
+class BulkRequest(RequestModel):
+    """Selects jobs by ID or by filter. The matches of a filter must be counted with a dry run first."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "oneOf": [
+                {"required": ["ids"], "maxProperties": 1},
+                {"required": ["filter", "dry_run"], "maxProperties": 2, "properties": {"dry_run": {"const": True}}},
+                {"required": ["filter", "expected"], "properties": {"dry_run": {"const": False}, "ids": False}},
+            ]
+        }
+    )
+
+    ids: list[UUID] = []
+    filter: _JobFilter | None = None
+    dry_run: bool = Field(default=False, strict=True, description="Only count the matching jobs.")
+    expected: _Count | None = Field(None, description="The count returned by the dry run.")
+
+    @pydantic.model_validator(mode="after")
+    def _validate_selection(self) -> Self:
+        if ("ids" in self.model_fields_set) == (self.filter is not None):
+            raise ValueError("Specify exactly one of ids and filter")
+        if self.filter is None and self.model_fields_set != {"ids"}:
+            raise ValueError("dry_run and expected require a filter")
+        if self.filter is not None and self.dry_run == (self.expected is not None):
+            raise ValueError("A filter requires either dry_run (to count the jobs) or expected (to change them)")
+        return self
+
+
+class CancelRequest(BulkRequest):
+    """The jobs to cancel."""
+
+    filter: CancelFilter | None = None
+
+
+class ReplayRequest(BulkRequest):
+    """The jobs to replay."""
+
+    filter: ReplayFilter | None = None
+
+
+class ThroughputParams(RequestModel):
+    """The range and resolution of a throughput query."""
+
+    period: _Duration = Field(default_factory=lambda: timedelta(hours=1), description="The time range (default: 1h).")
+    buckets: int = Field(60, ge=1, le=500, description="The number of intervals in the period.")
+    topic: _Name | None = Field(None, description="Only this topic.")
+
+    @pydantic.model_validator(mode="after")
+    def _validate_bucket_width(self) -> Self:
+        if self.period < timedelta(milliseconds=self.buckets):
+            raise ValueError("period must be at least 1ms per bucket")
+        return self
+
+
+# Responses
+
+
+class Problem(BaseModel):
+    """An error in the format of RFC 9457."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+
+
+class Topic(BaseModel):
+    """The statistics of a topic. A count is null if its query timed out."""
+
+    topic: str
+    ready: int | None
+    scheduled: int | None
+    in_flight: int | None
+    failed: int | None
+    oldest_ready_seconds: float | None
+    last_hour: dict[JobState, int] | None
+    last_day: dict[JobState, int] | None
+    failure_share_last_hour: float | None
+    failure_share_last_day: float | None
+
+
+class TopicList(BaseModel):
+    """The topics that were active in the last 24 hours."""
+
+    topics: list[Topic]
+
+
+class Throughput(BaseModel):
+    """Finished jobs per bucket, by topic and state."""
+
+    width_seconds: float
+    moments: list[_Timestamp] = Field(description="The start of each bucket.")
+    topics: dict[str, dict[_FinishedState, list[int]]]
+
+
+class Holder(BaseModel):
+    """A worker that holds leases."""
+
+    worker: str
+    leases: int
+    oldest: _Timestamp | None = Field(description="When its longest-running job was claimed.")
+    until: _Timestamp = Field(description="The earliest lease expiry.")
+    expired: int
+    asked_at: _Timestamp = Field(description="The database time of the query.")
+
+
+class HolderList(BaseModel):
+    """The busy workers."""
+
+    holders: list[Holder]
+
+
+class ForeignKey(BaseModel):
+    """A foreign key that references the job table."""
+
+    table: str
+    constraint: str
+
+
+class Retention(BaseModel):
+    """Retention periods and row counts, by state. Unknown values are null."""
+
+    ttl_seconds: dict[JobState, float] | None
+    rows: dict[JobState, int] | None
+    oldest_end: _Timestamp | None
+    due: dict[JobState, int | None] | None
+    held_by: list[ForeignKey]
+
+
+class Job(BaseModel):
+    """A job. Lists contain the key, error, payload and result only if they are requested with `include`."""
+
+    id: UUID
+    topic: str
+    priority: int
+    state: JobState
+    attempts: int
+    requeues: int
+    is_ready: bool = Field(description="Whether a worker may claim the job now.")
+    created_at: _Timestamp
+    available_at: _Timestamp
+    claimed_at: _Timestamp | None
+    updated_at: _Timestamp
+    waited_seconds: float | None
+    ran_seconds: float | None
+    locked_by: str | None
+    locked_until: _Timestamp | None
+    idempotency_key: str | None = None
+    last_error: str | None = None
+    payload: Any = Field(None, description="Any JSON value. Masked values are •••.")
+    result: Any = Field(None, description="Any JSON value. Masked values are •••.")
+
+
+class RelatedJob(BaseModel):
+    """A reference to another job."""
+
+    id: UUID
+    state: JobState
+
+
+class JobDetail(Job):
+    """A job with all its fields and its related jobs."""
+
+    chained_by: str | None
+    replays: str | None
+    replayed_by: RelatedJob | None
+
+
+class JobList(BaseModel):
+    """A page of jobs."""
+
+    jobs: list[Job]
+    next: str | None = Field(description="The cursor of the next page.")
+    ended_since: str | None = Field(description="How far back finished jobs were searched.")
+
+
+class Replay(BaseModel):
+    """The replay of a job. `created` is false if it already existed."""
+
+    id: UUID
+    created: bool
+
+
+class Changes(BaseModel):
+    """The result of canceling or replaying jobs."""
+
+    changed: int = Field(description="Canceled or replayed by this request.")
+    already: int = Field(description="Already finished or already replayed.")
+    unfit: int = Field(description="Skipped because of their state.")
+    held: int = Field(description="Skipped because another transaction kept them locked.")
+    missing: list[UUID]
+    replays: dict[UUID, Replay] = Field(description="The replays, by the ID of the original job.")
+
+
+class DryRun(BaseModel):
+    """The number of jobs that match a filter."""
+
+    expected: int = Field(description="The value to send as `expected` in the actual request.")
+    is_more: bool = Field(description="Whether more jobs match than one request may change.")
+    states: dict[JobState, int]
+    replayed: int = Field(description="Already replayed, and will be skipped.")
+    ended_since: str | None = Field(description="How far back finished jobs were searched.")

@@ -1,0 +1,252 @@
+"""The dashboard's pages.
+
+Every page works without JavaScript. Sections that update live are partial templates with a URL of their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from http import HTTPStatus
+from typing import Any, Final
+from uuid import UUID
+
+from flask import Blueprint, Response, g, redirect, render_template, request, url_for
+from flask.blueprints import BlueprintSetupState
+from flask.typing import ResponseReturnValue
+
+from sqlalchemy_brooq import __version__
+from sqlalchemy_brooq.admin import stats
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
+from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.web import charts, formatting, timeline
+from sqlalchemy_brooq.web.auth import current_auth, current_user, require_write
+from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, current_backend
+from sqlalchemy_brooq.web.forms import BulkForm, Pagination, SearchForm
+
+PAGE_SIZE: Final = 50
+_OVERVIEW_LIST_SIZE: Final = 8
+# Selected by the "note" parameter after a redirect. flash() would need a session secret.
+_MESSAGES: Final = {
+    "canceled": "Job canceled. If it is running, its handler is notified at its next check.",
+    "finished": "The job had already finished.",
+    "replayed": "Job replayed. This is the new job.",
+    "already-replayed": "The job was already replayed. This is the existing replay.",
+    "unfinished": "Only finished jobs can be replayed.",
+    "locked": "The job is locked by another transaction. Try again.",
+}
+
+views: Final = Blueprint("views", __name__)
+
+
+@views.record_once
+def _configure_templates(state: BlueprintSetupState) -> None:
+    environment = state.app.jinja_env
+    environment.trim_blocks = environment.lstrip_blocks = True
+    environment.filters.update(formatting.FILTERS)
+    environment.tests["timeout"] = lambda value: isinstance(value, QueryTimeout)
+    environment.globals.update(
+        Chart=charts.Chart,
+        Sparkline=charts.Sparkline,
+        now=lambda: datetime.now(UTC),
+        version=__version__,
+        states=list(JobState),
+        active_states=CLAIMABLE | HELD,
+        terminal_states=TERMINAL,
+        bar_width=timeline.BAR_WIDTH,
+        max_bulk_jobs=MAX_BULK_JOBS,
+        max_due_count=stats.MAX_DUE_COUNT,
+    )
+
+
+@views.get("/")
+def overview() -> str:
+    """Show the statistics, charts, running jobs and dead jobs."""
+    return render_template("overview.html", **(_summary_context() | _running_context() | _dead_context()))
+
+
+@views.get("/parts/glance")
+def summary_partial() -> Response:
+    """Render the totals and the topic table."""
+    return _render_partial("summary", **_summary_context())
+
+
+@views.get("/parts/activity")
+def activity_partial() -> Response:
+    """Render the throughput charts."""
+    return _render_partial("activity", **_activity_context())
+
+
+@views.get("/parts/flight")
+def running_partial() -> Response:
+    """Render the running jobs and busy workers."""
+    return _render_partial("running", **_running_context())
+
+
+@views.get("/parts/died")
+def dead_partial() -> Response:
+    """Render the recent dead jobs."""
+    return _render_partial("dead", **_dead_context())
+
+
+@views.get("/jobs")
+def jobs() -> ResponseReturnValue:
+    """Search for jobs. A search for just a job ID redirects to that job."""
+    form = SearchForm.parse(request.args)
+    if form.params.keys() == {"key"} and (job_id := formatting.parse_uuid(form.key)):
+        with suppress(JobNotFound):  # the UUID may be an idempotency key
+            return redirect(url_for(".job", job_id=current_backend().get_job(job_id).id))
+    try:
+        return render_template("jobs.html", **_results_context(form))
+    except InvalidQuery as error:
+        return render_template("jobs.html", form=form, error=str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
+
+
+@views.get("/jobs/part")
+def jobs_partial() -> Response:
+    """Render the search results."""
+    return _render_partial("results", **_results_context(SearchForm.parse(request.args)))
+
+
+@views.get("/jobs/bulk")
+def bulk_confirm() -> str:
+    """Ask for confirmation of a bulk action."""
+    require_write()
+    return _render_confirmation(BulkForm.parse(request.args))
+
+
+@views.post("/jobs/bulk")
+def bulk_apply() -> ResponseReturnValue:
+    """Apply a bulk action, or ask again if more jobs match than were confirmed."""
+    form = BulkForm.parse(request.form)
+    if form.everything and form.expected is None:
+        raise InvalidQuery("expected: Field required")
+    selection = form.to_query() if form.everything else form.ids
+    try:
+        counts = current_backend().apply(form.action, selection, current_user(), form.expected)
+    except TooManyJobsError as error:
+        return _render_confirmation(form, str(error)), HTTPStatus.CONFLICT
+    return render_template("bulk_result.html", form=form, counts=counts)
+
+
+@views.get("/jobs/<uuid:job_id>")
+def job(job_id: UUID) -> str:
+    """Show a job."""
+    return render_template("job.html", message=_MESSAGES.get(request.args.get("note", "")), **_job_context(job_id))
+
+
+@views.get("/jobs/<uuid:job_id>/part")
+def job_partial(job_id: UUID) -> Response:
+    """Render the details of a job."""
+    return _render_partial("job", **_job_context(job_id))
+
+
+@views.post("/jobs/<uuid:job_id>/cancel")
+def cancel(job_id: UUID) -> ResponseReturnValue:
+    """Cancel a job."""
+    changes = current_backend().apply_to_job("cancel", job_id, current_user())
+    if changes.changed:
+        return _redirect_to_job(job_id, "canceled")
+    return _redirect_to_job(job_id, "locked" if changes.held else "finished")
+
+
+@views.post("/jobs/<uuid:job_id>/replay")
+def replay(job_id: UUID) -> ResponseReturnValue:
+    """Replay a job and redirect to the new one."""
+    changes = current_backend().apply_to_job("replay", job_id, current_user())
+    if new_job := changes.replays.get(job_id):
+        return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
+    return _redirect_to_job(job_id, "locked" if changes.held else "unfinished")
+
+
+@views.get("/retention")
+def retention() -> str:
+    """Show the retention periods and the number of jobs due for deletion."""
+    return render_template("retention.html", retention=_catch_timeout(current_backend().get_retention))
+
+
+@views.get("/retention/part")
+def retention_partial() -> Response:
+    """Render the retention tables."""
+    return _render_partial("retention", retention=_catch_timeout(current_backend().get_retention))
+
+
+@views.route("/login", methods=["GET", "POST"])
+def login() -> ResponseReturnValue:
+    """Show or process the sign-in form."""
+    path = request.values.get("next", "")
+    is_local_path = path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable()
+    target = request.root_path + path if is_local_path else url_for(".overview")
+    if request.method != "POST":
+        return redirect(target) if g.grant else render_template("login.html", next=path, failed=False)
+    response = redirect(target, HTTPStatus.SEE_OTHER)
+    if current_auth().log_in(request.form.get("token", ""), response):
+        return response
+    return render_template("login.html", next=path, failed=True), HTTPStatus.UNAUTHORIZED
+
+
+@views.post("/logout")
+def logout() -> ResponseReturnValue:
+    """Sign out."""
+    response = redirect(url_for(".login"), HTTPStatus.SEE_OTHER)
+    current_auth().log_out(response)
+    return response
+
+
+def _summary_context() -> dict[str, Any]:
+    topics = _catch_timeout(current_backend().list_topics)
+    return {"topics": topics, "holders": _catch_timeout(current_backend().list_holders), **_activity_context()}
+
+
+def _activity_context() -> dict[str, Any]:
+    return {
+        "last_hour": _catch_timeout(current_backend().get_throughput, timedelta(hours=1), buckets=60),
+        "last_day": _catch_timeout(current_backend().get_throughput, timedelta(days=1), buckets=48),
+    }
+
+
+def _running_context() -> dict[str, Any]:
+    running_jobs = _catch_timeout(current_backend().list_running, _OVERVIEW_LIST_SIZE + 1)
+    holders = _catch_timeout(current_backend().list_holders)
+    return {"running_jobs": running_jobs, "holders": holders, "limit": _OVERVIEW_LIST_SIZE}
+
+
+def _dead_context() -> dict[str, Any]:
+    dead_jobs = _catch_timeout(current_backend().list_dead, _OVERVIEW_LIST_SIZE + 1)
+    return {"dead_jobs": dead_jobs, "limit": _OVERVIEW_LIST_SIZE}
+
+
+def _results_context(form: SearchForm) -> dict[str, Any]:
+    pagination, query = Pagination.parse(request.args), form.to_query()
+    page = _catch_timeout(current_backend().list_jobs, query, pagination.cursor, PAGE_SIZE)
+    return {"form": form, "pagination": pagination, "page": page, "by_end": query.by_end}
+
+
+def _job_context(job_id: UUID) -> dict[str, Any]:
+    view = current_backend().get_job(job_id, pretty=True)
+    return {"job": view, "events": timeline.iter_events(view), "segments": timeline.build_segments(view)}
+
+
+def _catch_timeout(query: Callable[..., object], *args: object, **kwargs: object) -> object:
+    """Return the result or the `QueryTimeout`, so that one slow query does not fail the whole page."""
+    try:
+        return query(*args, **kwargs)
+    except QueryTimeout as error:
+        return error
+
+
+def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
+    query = form.to_query() if form.everything else None
+    matches = None if query is None else _catch_timeout(current_backend().count_jobs, query)
+    return render_template("bulk_confirm.html", form=form, query=query, matches=matches, error=error)
+
+
+def _render_partial(name: str, **context: Any) -> Response:
+    # The header lets live.js distinguish a partial from a redirect to the sign-in page.
+    return Response(render_template(f"partials/{name}.html", **context), headers={"Brooq-Part": name})
+
+
+def _redirect_to_job(job_id: UUID, note: str) -> ResponseReturnValue:
+    return redirect(url_for(".job", job_id=job_id, note=note), HTTPStatus.SEE_OTHER)

@@ -1,0 +1,58 @@
+"""Template filters."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from sqlalchemy_brooq.web import formatting
+
+
+@pytest.mark.parametrize(
+    ("duration", "expected"),
+    [
+        (None, "\N{EN DASH}"),
+        (0, "0s"),
+        (0.0004, "1ms"),
+        (0.25, "250ms"),
+        (1.25, "1.25s"),
+        (9.5, "9.5s"),
+        (59, "59s"),
+        (61, "1m 1s"),
+        (3600, "1h"),
+        (3725, "1h 2m"),
+        (timedelta(days=3, hours=4, minutes=5), "3d 4h"),
+        (-5, "0s"),
+    ],
+)
+def test_format_duration(duration: Any, expected: str) -> None:
+    assert formatting.format_duration(duration) == expected
+
+
+def test_format_since() -> None:
+    assert formatting.format_since(timedelta(days=1)) == "in the last day"
+    assert formatting.format_since(datetime(2026, 12, 1, 8, tzinfo=UTC)) == "since 2026-12-01 08:00:00 UTC"
+
+
+@given(st.text())
+def test_sanitize_removes_markup_and_invisible_characters(value: str) -> None:
+    escaped = str(formatting.sanitize(value))
+
+    assert re.fullmatch(r'(?:[^<>"\']|<span class="codepoint">U\+[0-9A-F]{4,6}</span>)*', escaped, re.DOTALL)
+    assert not any(formatting._is_invisible(character) for character in escaped)
+
+
+def test_sanitize_shows_bidi_override_as_code_point() -> None:
+    assert formatting.sanitize("a\u202eb") == 'a<span class="codepoint">U+202E</span>b'
+
+
+@pytest.mark.parametrize(
+    ("fraction", "expected"), [(None, "\N{EN DASH}"), (0, "0%"), (0.0004, "<0.1%"), (0.073, "7.3%"), (1.0, "100%")]
+)
+def test_format_percent(fraction: float | None, expected: str) -> None:
+    assert formatting.format_percent(fraction) == expected
