@@ -1,5 +1,5 @@
-"""How fast: ours beside bare SQL, on one server, in turns. Not part of the test run.
+"""Benchmarks against bare SQL and other queues: ``python -m tests.benchmark --help``.
 
-``python -m tests.benchmark`` makes a run and prints its tables. `scenarios` say what is measured, `contestants` what
-takes part; `runner` lets them take turns, `report` makes tables of the figures.
+`scenarios` defines what is measured, and `contestants` the queues that are compared. `runner` interleaves the
+measurements, and `report` formats the results.
 """

@@ -1,163 +1,157 @@
-"""Make a run and print its tables: ``python -m tests.benchmark --help``.
-
-``publish`` makes the series that the documentation shows, and ``page`` writes it into the documentation.
-"""
+"""The benchmark's command line."""
 
 from __future__ import annotations
 
 import json
+import os
+import platform
 import signal
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from tests.benchmark import page as pages
-from tests.benchmark import publish as series
-from tests.benchmark import report
-from tests.benchmark.contestants import DEFAULT, Contestant, find
-from tests.benchmark.runner import Plan, Result, run
-from tests.benchmark.scenarios import Case, everything
-from tests.benchmark.servers import Lab
+from tests.benchmark import charts
+from tests.benchmark.contestants import load_contestant
+from tests.benchmark.environments import InstallError
+from tests.benchmark.page import PAGE_PATH, RESULTS_PATH, render_page
+from tests.benchmark.report import format_report
+from tests.benchmark.runner import OURS, PEERS, PUBLISHED_PLANS, Plan, Result
+from tests.benchmark.scenarios import SCENARIOS
+from tests.benchmark.server import Server
 
-SCENARIOS: Final = everything()
-QUICK: Final = 0.1
-"""The scale of ``--quick``."""
-MEASURE: Final = "measure"
+QUICK_SCALE: Final = 0.1
+_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+
+_only_option = click.option("--only", multiple=True, type=click.Choice(list(SCENARIOS)), help="Run only this scenario.")
+_scale_option = click.option("--scale", type=click.FloatRange(0, min_open=True), help="Multiply all sizes by this.")
+_url_option = click.option("--url", help="Superuser URL of a server to use instead of an embedded one.")
 
 
-class Default(click.Group):
-    """Commands, of which `measure` need not be named."""
-
+class _DefaultGroup(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        named = args[:1] and args[0] in {*self.commands, "--help"}
-        return super().parse_args(ctx, args if named else [MEASURE, *args])
+        has_command = args and args[0] in {*self.commands, "--help"}
+        return super().parse_args(ctx, args if has_command else ["measure", *args])
 
 
-@click.group(cls=Default)
+@click.group(cls=_DefaultGroup)
 def main() -> None:
-    """Measure how fast it is. Without the name of a command: measure, whose options `measure --help` tells."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    """Benchmark the queue. The default command is `measure`."""
 
 
-@main.command(MEASURE)
-@click.option("--only", multiple=True, type=click.Choice(list(SCENARIOS)), help="A scenario; all of them by default.")
-@click.option("--case", "cases", multiple=True, metavar="TEXT", help="Only cases whose name contains this.")
-@click.option("--contestant", "contestants", multiple=True, default=DEFAULT, show_default=True, help="Who takes part.")
-@click.option("--peers", is_flag=True, help="The other queues take part as well.")
-@click.option("--repeat", type=click.IntRange(1), help="How often each measurement is made; 3 by default.")
-@click.option("--scale", type=click.FloatRange(0, min_open=True), help="Multiplies all sizes; 1 by default.")
-@click.option("--quick", is_flag=True, help=f"A look around: --repeat 1 --scale {QUICK:g}.")
-@click.option("--url", help="A server to use, as a superuser; by default one of its own is started.")
-@click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write all figures there.")
-@click.option("--from", "earlier", multiple=True, type=click.Path(exists=True, path_type=Path), help="Print files.")
+@main.command()
+@_only_option
+@click.option("--case", "cases", multiple=True, metavar="TEXT", help="Run only cases whose name contains TEXT.")
+@click.option("--contestant", "specs", multiple=True, default=(*OURS, "bare"), show_default=True, help="Queue to run.")
+@click.option("--peers", is_flag=True, help="Include the other queue libraries.")
+@click.option("--repeat", type=click.IntRange(1), help="Number of repetitions (default: 3).")
+@_scale_option
+@click.option("--quick", is_flag=True, help=f"Same as --repeat 1 --scale {QUICK_SCALE:g}.")
+@_url_option
+@click.option("--json", "output", type=_FILE, help="Write the results to this file.")
+@click.option("--from", "saved", multiple=True, type=_FILE, help="Print saved results instead of measuring.")
 def measure(
     only: tuple[str, ...],
     cases: tuple[str, ...],
-    contestants: tuple[str, ...],
+    specs: tuple[str, ...],
     peers: bool,
     repeat: int | None,
     scale: float | None,
     quick: bool,
     url: str | None,
-    file: Path | None,
-    earlier: tuple[Path, ...],
+    output: Path | None,
+    saved: tuple[Path, ...],
 ) -> None:
-    """Measure ours beside bare SQL, in turns, and print tables."""
-    if earlier:
-        for path in earlier:
-            show(json.loads(path.read_text()))
+    """Run scenarios and print their results."""
+    if saved:
+        for path in saved:
+            click.echo(format_report(json.loads(path.read_text())))
         return
-
-    def wanted(case: Case) -> bool:
-        return not cases or any(text in case.name for text in cases)
-
-    taking_part = [find(spec) for spec in (*contestants, *(series.PEERS if peers else ()))]
-    repeat, scale = repeat or (1 if quick else 3), scale or (QUICK if quick else 1.0)
-    plan = Plan([SCENARIOS[name] for name in only or SCENARIOS], taking_part, repeat, scale, wanted)
-    show(carry_out([plan], taking_part, url, file))
+    if peers:
+        specs += PEERS
+    repeat = repeat or (1 if quick else 3)
+    scale = scale or (QUICK_SCALE if quick else 1.0)
+    _run([Plan(name, specs, repeat, cases, scale) for name in only or SCENARIOS], url, output)
 
 
 @main.command()
-@click.option("--url", help="A server to use, as a superuser; by default one of its own is started.")
-@click.option("--only", multiple=True, type=click.Choice(list(series.PARTS)), help="A part; all of them by default.")
-@click.option("--scale", type=click.FloatRange(0, min_open=True), default=1.0, help="Multiplies all sizes.")
-@click.option("--repeat", type=click.IntRange(1), help="So often at most.")
-@click.option(
-    "--json", "file", type=click.Path(dir_okay=False, path_type=Path), default=pages.FIGURES, help="Where figures go."
-)
-def publish(url: str | None, only: tuple[str, ...], scale: float, repeat: int | None, file: Path) -> None:
-    """Measure the series that the documentation shows. It takes a quarter of an hour of a machine that does nothing
-    else.
-    """
-    plans = [series.PARTS[name].plan(scale, repeat) for name in only or series.PARTS]
-    show(carry_out(plans, list(series.contestants()), url, file))
+@_url_option
+@_only_option
+@_scale_option
+@click.option("--repeat", type=click.IntRange(1), help="Maximum number of repetitions.")
+@click.option("--json", "output", type=_FILE, default=RESULTS_PATH, help="Write the results to this file.")
+def publish(url: str | None, only: tuple[str, ...], scale: float | None, repeat: int | None, output: Path) -> None:
+    """Measure the results for the documentation. This takes 15 minutes and needs an idle machine."""
+    plans = []
+    for name in only or PUBLISHED_PLANS:
+        plan = PUBLISHED_PLANS[name]
+        plans.append(replace(plan, scale=plan.scale * (scale or 1), repeat=min(plan.repeat, repeat or plan.repeat)))
+    _run(plans, url, output)
 
 
 @main.command()
-@click.option("--check", is_flag=True, help="Write nothing; end with exit code 1 if the page isn't what it would be.")
+@click.option("--check", is_flag=True, help="Write nothing, and exit with code 1 if the page is out of date.")
 def page(check: bool) -> None:
-    """Write the published figures into docs/performance.md, and draw the charts beside it."""
-    document = json.loads(pages.FIGURES.read_text())
-    text = pages.PAGE.read_text()
-    rendered = pages.rendered(text, document)
+    """Update the tables and charts in docs/performance.md from the published results."""
+    document = json.loads(RESULTS_PATH.read_text())
+    text = PAGE_PATH.read_text()
+    rendered = render_page(text, document)
     if check:
         raise SystemExit(text != rendered)
-    pages.PAGE.write_text(rendered)
-    from tests.benchmark import charts
-
-    for path in charts.draw(document, pages.FIGURES.parent):
+    PAGE_PATH.write_text(rendered)
+    for path in charts.draw(document, RESULTS_PATH.parent):
         click.echo(path)
 
 
-def carry_out(
-    plans: Sequence[Plan], contestants: Sequence[Contestant], url: str | None, file: Path | None
-) -> dict[str, Any]:
-    """Make all measurements of *plans*, one after the other, and return what came of them.
-
-    Args:
-        plans: What is measured.
-        contestants: Whose versions are told.
-        url: The server.
-        file: Where it is written, also if Ctrl-C ends it.
-    """
-    document: dict[str, Any] = {"about": {}, "results": []}
-    with Lab(url) as lab, _kept(document, file):
-        document["about"] = report.about(contestants, plans, lab)
-        for plan in plans:
-            for result in run(plan, lab):
-                progress(result)
-                document["results"].append(asdict(result))
-    return document
+def _run(plans: Sequence[Plan], url: str | None, output: Path | None) -> None:
+    with Server(url) as server:
+        document: dict[str, Any] = {"about": _describe_run(plans, server), "results": []}
+        try:
+            for plan in plans:
+                for result in plan.run(server):
+                    _print_progress(result)
+                    document["results"].append(asdict(result))
+        except KeyboardInterrupt:
+            click.echo("Interrupted. The results are incomplete.", err=True)
+        finally:
+            if output and document["results"]:
+                output.parent.mkdir(parents=True, exist_ok=True)
+                output.write_text(json.dumps(document, indent=1) + "\n")
+    click.echo(format_report(document))
 
 
-@contextmanager
-def _kept(document: dict[str, Any], file: Path | None) -> Iterator[None]:
-    """Let Ctrl-C end the block only; write *document* at its end, if anything was measured."""
-    try:
-        yield
-    except KeyboardInterrupt:
-        click.echo("ended early: this is what was measured", err=True)
-    finally:
-        if file is not None and document["results"]:
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(json.dumps(document, indent=1) + "\n")
+def _describe_run(plans: Sequence[Plan], server: Server) -> dict[str, str]:
+    versions: dict[str, str] = {}
+    for contestant in map(load_contestant, dict.fromkeys(spec for plan in plans for spec in plan.contestants)):
+        try:
+            versions |= contestant.versions()
+        except InstallError as error:
+            versions[contestant.name] = f"unavailable: {error}"
+    return {
+        "date": datetime.now(UTC).strftime("%Y-%m-%d"),
+        "machine": f"{os.cpu_count()} cores, {platform.system()} {platform.machine()}",
+        "Python": platform.python_version(),
+        **versions,
+        **{"PostgreSQL" if name == "server_version" else name: value for name, value in server.settings().items()},
+        "repetitions": _format_range([plan.repeat for plan in plans]),
+        "scale": _format_range([plan.scale for plan in plans]),
+        "load at the start": f"{os.getloadavg()[0]:.1f}",
+    }
 
 
-def progress(result: Result) -> None:
-    """Tell of a measurement on stderr."""
-    figures = result.error or ", ".join(f"{value:,.2f} {name}" for name, value in result.figures.items())
-    click.echo(f"{result.scenario} | {result.case} | {result.contestant} | {result.seconds} s | {figures}", err=True)
+def _format_range(values: Sequence[float]) -> str:
+    low, high = min(values), max(values)
+    return f"{low:g}" if low == high else f"{low:g} to {high:g}"
 
 
-def show(document: dict[str, Any]) -> None:
-    """Print the tables of a run."""
-    results = [Result.read(values) for values in document["results"]]
-    click.echo("\n".join(report.tables(document["about"], results, SCENARIOS)))
+def _print_progress(result: Result) -> None:
+    summary = result.error or ", ".join(f"{value:,.2f} {name}" for name, value in result.figures.items())
+    click.echo(f"{result.scenario} | {result.case} | {result.contestant} | {result.seconds} s | {summary}", err=True)
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     main(prog_name="python -m tests.benchmark")

@@ -1,9 +1,7 @@
-"""A process of a measurement: ``python -m tests.benchmark.child CONTESTANT ORDER``, with the order's values on
-stdin.
+"""Runs a task in a child process.
 
-It says ``ready``, waits for ``go``, does what it is told, and prints what came of it, as a line of JSON. It ends when
-the parent closes the pipe, and so also when the parent dies. Imports nothing but the standard library and the
-contestant: it may run in an environment where nothing of ours is installed.
+The child reads its task from stdin, prints ``ready``, waits for ``start`` and prints its result as JSON. A worker exits
+when stdin is closed. This module also runs in the peers' environments, so it may not import third-party packages.
 """
 
 from __future__ import annotations
@@ -12,71 +10,132 @@ import gc
 import json
 import logging
 import os
+import subprocess
 import sys
+import tempfile
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import asdict
 from pathlib import Path
+from typing import Final
 
-from tests.benchmark.contestants import Contestant, find
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import ORDERS, Bulk, Order, Prepare, Single
+from tests.benchmark import tasks
+from tests.benchmark.contestants import Contestant, load_contestant
+from tests.benchmark.tasks import Progress, Task
+
+ROOT: Final = Path(__file__).parents[2]
+EXIT_TIMEOUT: Final = 15.0
+TASK_TIMEOUT: Final = 240.0
 
 
-class Pipe:
-    """The parent, on the other end of stdin and stdout.
+class Child:
+    """The parent's handle on a child process."""
 
-    Whatever else is printed goes to stderr: a library that prints would be taken for our answer.
-    """
+    def __init__(self, contestant: Contestant, task: Task) -> None:
+        self._name = f"{contestant.spec} {type(task).__name__}"
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - closed by close()
+        self._process = subprocess.Popen(
+            [contestant.python, "-m", __name__, contestant.spec, type(task).__name__],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._stderr,
+            cwd=ROOT,
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            text=True,
+        )
+        self.pid = self._process.pid
+        self._watchdog = threading.Timer(TASK_TIMEOUT, self._process.kill)
+        self._watchdog.daemon = True
+        self._watchdog.start()
+        with suppress(BrokenPipeError):  # read_line() reports why it exited
+            print(json.dumps(asdict(task)), file=self._process.stdin, flush=True)
+
+    def start(self) -> None:
+        print("start", file=self._process.stdin, flush=True)
+
+    def read_line(self) -> str:
+        assert self._process.stdout
+        if not (line := self._process.stdout.readline()):
+            self._process.wait()
+            self.check()
+        return str(line)
+
+    def check(self) -> None:
+        """Raise an error if the process has exited."""
+        if (code := self._process.poll()) is not None:
+            self._stderr.seek(0)
+            last_line = self._stderr.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise RuntimeError(f"{self._name} exited unexpectedly with code {code}: {last_line}")
+
+    def close(self) -> None:
+        with self._process, self._stderr:
+            with suppress(subprocess.TimeoutExpired):
+                self._process.communicate(timeout=EXIT_TIMEOUT)
+            self._process.kill()
+        self._watchdog.cancel()
+
+
+@contextmanager
+def spawn(contestant: Contestant, task: Task, processes: int = 1) -> Iterator[list[Child]]:
+    """Create child processes and wait until they are ready to start."""
+    with ExitStack() as stack:
+        children = [stack.enter_context(closing(Child(contestant, task))) for _ in range(processes)]
+        for child in children:
+            child.read_line()
+        yield children
+
+
+def run_task(contestant: Contestant, task: Task) -> dict[str, float]:
+    """Run *task* in a child process and return its timings."""
+    with spawn(contestant, task) as (child,):
+        child.start()
+        return dict(json.loads(child.read_line()))
+
+
+class _ParentPipe:
+    """The child's connection to its parent."""
 
     def __init__(self) -> None:
-        self.ended = threading.Event()
-        self._out = os.fdopen(os.dup(1), "w")
+        self.finished = threading.Event()
+        # Redirect stdout to stderr, so that a library's output is not mistaken for a result.
+        self._output = os.fdopen(os.dup(1), "w")
         os.dup2(2, 1)
 
-    def wait(self) -> None:
-        """Say that everything is ready, and wait for the start."""
-        self.say("ready")
+    def send(self, message: object) -> None:
+        print(json.dumps(message), file=self._output, flush=True)
+
+    def wait_for_start(self) -> None:
+        self.send("ready")
         if not sys.stdin.readline():
             sys.exit(1)
-        threading.Thread(target=self._await_end, daemon=True).start()
+        threading.Thread(target=self._wait_for_eof, daemon=True).start()
 
-    def say(self, line: str) -> None:
-        """Send a line."""
-        self._out.write(f"{line}\n")
-        self._out.flush()
-
-    def _await_end(self) -> None:
+    def _wait_for_eof(self) -> None:
         sys.stdin.read()
-        self.ended.set()
+        self.finished.set()
 
 
-def main() -> None:
-    pipe = Pipe()
-    logging.disable(logging.INFO)  # a line for each job would measure the log
-    contestant = find(sys.argv[1])
-    order = ORDERS[sys.argv[2]](**json.loads(sys.stdin.readline()))
-    # As `brooq-worker run` does: see there.
+def _main(spec: str, task_type: str) -> None:
+    parent = _ParentPipe()
+    logging.disable(logging.INFO)  # a log line per job would dominate the measurement
+    contestant = load_contestant(spec)
+    task = getattr(tasks, task_type)(**json.loads(sys.stdin.readline()))
     gc.collect()
-    gc.freeze()
-    carry_out(contestant, order, pipe)
-
-
-def carry_out(contestant: Contestant, order: Order, pipe: Pipe) -> None:
-    """Do what *order* says, and tell what came of it."""
-    if isinstance(order, Prepare):
-        pipe.wait()
-        contestant.prepare(order.url)
-        pipe.say("{}")
-    elif isinstance(order, Bulk):
-        pipe.say(json.dumps(contestant.bulk(order, pipe)))
-    elif isinstance(order, Single):
-        with ExitStack() as stack:
-            marks = stack.enter_context(Marks(Path(order.marks), order.count)) if order.marks else None
-            pipe.say(json.dumps(contestant.single(order, marks, pipe)))
-    else:
-        with Marks(Path(order.marks), order.count) as marks:
-            contestant.work(order, marks, pipe)
+    gc.freeze()  # as `brooq-worker run` does
+    match task:
+        case tasks.CreateTables():
+            parent.wait_for_start()
+            contestant.create_tables(task.url)
+            parent.send({})
+        case tasks.EnqueueBulk():
+            parent.send(contestant.enqueue_bulk(task, parent))
+        case tasks.EnqueueSingle():
+            progress = Progress(task.progress_path, task.count) if task.progress_path else None
+            parent.send(contestant.enqueue_single(task, progress, parent))
+        case tasks.RunWorker():
+            contestant.run_worker(task, Progress(task.progress_path, task.count), parent)
 
 
 if __name__ == "__main__":
-    main()
+    _main(*sys.argv[1:])

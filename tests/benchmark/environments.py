@@ -1,7 +1,4 @@
-"""Virtual environments of the peers: made when they are first needed, and kept in a folder outside the repository.
-
-Which packages go in is decided by whoever asks. Uses the standard library alone, and knows nothing of queues.
-"""
+"""Virtual environments for the peers, created on demand and cached outside the repository."""
 
 from __future__ import annotations
 
@@ -21,135 +18,117 @@ from typing import Final
 
 HOME_VARIABLE: Final = "BROOQ_BENCH_HOME"
 PYTHON_VARIABLE: Final = "BROOQ_BENCH_PYTHON"
-FOLDER: Final = "sqlalchemy-brooq-benchmark"
-COMPLETE: Final = "complete.json"
-"""Is written last: an environment without it was left half-made."""
-NEWER: Final = ("python3.13", "python3.12", "python3.14", "python3")
-PATIENCE: Final = 600.0
-_REFUSED: Final[dict[Path, str]] = {}
-"""What couldn't be made in this run, and why: it isn't tried again for each measurement."""
-_ASK_VERSION: Final = "import sys; print(*sys.version_info[:3], sep='.')"
+CACHE_NAME: Final = "sqlalchemy-brooq-benchmark"
+VERSIONS_FILE: Final = "complete.json"
+"""Written last, so an environment without it is incomplete."""
+PYTHON_NAMES: Final = ("python3.13", "python3.12", "python3.14", "python3")
+COMMAND_TIMEOUT: Final = 600.0
+_FAILED_INSTALLS: Final[dict[Path, str]] = {}
+"""Error messages by directory, so that a failed installation is not retried for every measurement."""
+_PRINT_VERSION: Final = "import sys; print(*sys.version_info[:3], sep='.')"
 
 
-class CannotBeMade(RuntimeError):
-    """An environment can't be made here."""
+class InstallError(RuntimeError):
+    """An environment could not be created."""
 
 
 @dataclass(frozen=True)
 class Environment:
-    """An environment of a Python and what is installed.
-
-    Args:
-        name: What its folder is called first.
-        requirements: As pip takes them, each pinned.
-        least: The oldest Python that will do.
-    """
+    """A virtual environment with pinned requirements."""
 
     name: str
     requirements: tuple[str, ...]
-    least: tuple[int, int] = (3, 11)
+    min_python: tuple[int, int] = (3, 11)
 
     def python(self) -> str:
-        """Return its interpreter; make it, if that hasn't been done.
-
-        Raises:
-            CannotBeMade: There is no Python for it, or pip couldn't install what belongs into it.
-        """
+        """Return the path of the interpreter, creating the environment if necessary. Raises `InstallError`."""
         directory = self.directory
-        if directory in _REFUSED:
-            raise CannotBeMade(_REFUSED[directory])
+        if directory in _FAILED_INSTALLS:
+            raise InstallError(_FAILED_INSTALLS[directory])
         try:
             with _locked(directory):
-                if not (directory / COMPLETE).exists():
-                    self._make()
-        except CannotBeMade as trouble:
-            _REFUSED[directory] = str(trouble)
+                if not (directory / VERSIONS_FILE).exists():
+                    self._create()
+        except InstallError as error:
+            _FAILED_INSTALLS[directory] = str(error)
             raise
         return str(self._interpreter)
 
     def versions(self) -> Mapping[str, str]:
-        """Return the version of Python and of everything that was installed, once it is made."""
-        found: dict[str, str] = json.loads((self.directory / COMPLETE).read_text())
+        """Return the versions of Python and of all installed packages."""
+        found: dict[str, str] = json.loads((self.directory / VERSIONS_FILE).read_text())
         return found
 
     @property
     def directory(self) -> Path:
-        """Where it is: another one for other requirements, or another Python of our own."""
-        key = json.dumps([self.requirements, self.least, platform.python_version(), platform.machine()])
-        return home() / f"{self.name}-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
+        key = json.dumps([self.requirements, self.min_python, platform.python_version(), platform.machine()])
+        return cache_directory() / f"{self.name}-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
 
     @property
     def _interpreter(self) -> Path:
         return self.directory / "bin" / "python"
 
-    def _make(self) -> None:
+    def _create(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
-        _run(find_python(self.least), "-m", "venv", str(self.directory))
+        _run(find_python(self.min_python), "-m", "venv", str(self.directory))
         pip = (str(self._interpreter), "-m", "pip", "--disable-pip-version-check")
         _run(*pip, "install", "--quiet", *self.requirements)
         installed = json.loads(_run(*pip, "list", "--format", "json"))
         versions = {package["name"].lower(): package["version"] for package in installed}
-        versions["python"] = _run(str(self._interpreter), "-c", _ASK_VERSION).strip()
-        draft = self.directory / f"{COMPLETE}.new"
-        draft.write_text(json.dumps(versions, indent=1) + "\n")
-        draft.rename(self.directory / COMPLETE)
+        versions["python"] = _run(str(self._interpreter), "-c", _PRINT_VERSION).strip()
+        temporary = self.directory / f"{VERSIONS_FILE}.new"
+        temporary.write_text(json.dumps(versions, indent=1) + "\n")
+        temporary.rename(self.directory / VERSIONS_FILE)
 
 
-def home() -> Path:
-    """Return the folder of the environments: ``BROOQ_BENCH_HOME``, or one in the platform's cache."""
-    if given := os.environ.get(HOME_VARIABLE):
-        return Path(given)
+def cache_directory() -> Path:
+    if configured := os.environ.get(HOME_VARIABLE):
+        return Path(configured)
     if sys.platform == "darwin":
-        return Path.home() / "Library" / "Caches" / FOLDER
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / FOLDER
+        return Path.home() / "Library" / "Caches" / CACHE_NAME
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / CACHE_NAME
 
 
-def find_python(least: tuple[int, int]) -> str:
-    """Return a Python that is new enough: ours, ``BROOQ_BENCH_PYTHON``, or one on the path or of pyenv.
-
-    Raises:
-        CannotBeMade: There is none.
-    """
-    if sys.version_info >= least:
+def find_python(min_python: tuple[int, int]) -> str:
+    """Return a recent enough interpreter: this one, ``BROOQ_BENCH_PYTHON``, or one from ``PATH`` or pyenv."""
+    if sys.version_info >= min_python:
         return sys.executable
     for candidate in _candidates():
         version = _version(candidate)
-        if version >= least:
+        if version >= min_python:
             return candidate
-    needed = ".".join(map(str, least))
-    raise CannotBeMade(f"it needs Python {needed} or later, and none was found: {PYTHON_VARIABLE} can name one")
+    needed = ".".join(map(str, min_python))
+    raise InstallError(f"Python {needed} or newer is required; set {PYTHON_VARIABLE} to its path")
 
 
 def _candidates() -> Iterator[str]:
-    if given := os.environ.get(PYTHON_VARIABLE):
-        yield given
-    yield from filter(None, map(shutil.which, NEWER))
+    if configured := os.environ.get(PYTHON_VARIABLE):
+        yield configured
+    yield from filter(None, map(shutil.which, PYTHON_NAMES))
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
     yield from map(str, sorted(pyenv.glob("versions/3.*/bin/python")))
 
 
 def _version(python: str) -> tuple[int, ...]:
-    """Return what *python* says of itself; nothing, if it doesn't run."""
     try:
-        return tuple(map(int, _run(python, "-c", _ASK_VERSION).split(".")))
-    except CannotBeMade:
+        return tuple(map(int, _run(python, "-c", _PRINT_VERSION).split(".")))
+    except InstallError:
         return ()
 
 
 def _run(*command: str) -> str:
     try:
-        ran = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=True)
-    except subprocess.CalledProcessError as failed:
-        last = (failed.stderr or failed.stdout).strip().splitlines()[-1:]
-        raise CannotBeMade(f"{' '.join(command)} ended with exit code {failed.returncode}: {''.join(last)}") from failed
-    except (OSError, subprocess.TimeoutExpired) as trouble:
-        raise CannotBeMade(f"{' '.join(command)}: {trouble}") from trouble
-    return ran.stdout
+        result = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT, check=True)
+    except subprocess.CalledProcessError as error:
+        last = (error.stderr or error.stdout).strip().splitlines()[-1:]
+        raise InstallError(f"{' '.join(command)} exited with code {error.returncode}: {''.join(last)}") from error
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise InstallError(f"{' '.join(command)}: {error}") from error
+    return result.stdout
 
 
 @contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Let one run at a time make *folder*."""
     directory.parent.mkdir(parents=True, exist_ok=True)
     with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -1,144 +1,107 @@
-"""The published figures as parts of docs/performance.md.
-
-Between ``<!-- figures: NAME -->`` and ``<!-- end of figures -->`` stands what `rendered` puts there, from the
-results in docs/performance/figures.json; the rest of the page is written by hand. Measures nothing.
-"""
+"""Generates the parts of docs/performance.md between ``<!-- figures: NAME -->`` and ``<!-- end of figures -->``."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tests.benchmark import goals
-from tests.benchmark.contestants.peers import SETUPS
-from tests.benchmark.publish import PARTS
-from tests.benchmark.report import errors, pick, spread, table
-from tests.benchmark.runner import Result
-from tests.benchmark.scenarios import Figure, everything
-
-PAGE: Final = Path(__file__).parents[2] / "docs" / "performance.md"
-FIGURES: Final = PAGE.parent / "performance" / "figures.json"
-
-_BLOCK: Final = re.compile(
-    r"(?P<begin><!-- figures: (?P<name>\w+) -->\n).*?(?P<end><!-- end of figures -->)", re.DOTALL
+from tests.benchmark.contestants.peers import PEERS
+from tests.benchmark.report import (
+    by_repetition,
+    format_errors,
+    format_row,
+    format_table,
+    load_results,
+    summarize,
+    values_of,
 )
+from tests.benchmark.runner import PUBLISHED_PLANS, Result
+
+PAGE_PATH: Final = Path(__file__).parents[2] / "docs/performance.md"
+RESULTS_PATH: Final = PAGE_PATH.parent / "performance/figures.json"
+
+_SECTION: Final = re.compile(r"(<!-- figures: (\w+) -->).*?(<!-- end of figures -->)", re.DOTALL)
 
 
-@dataclass(frozen=True)
-class Column:
-    """A column of the table of all queues: its head, and which figures stand below it."""
+class Column(NamedTuple):
+    """A column of the overview table."""
 
-    head: str
     scenario: str
     case: str
-    figures: Sequence[Figure]
+    metrics: Sequence[str] = ("jobs/s",)
+    digits: int = 0
 
     def cell(self, results: Sequence[Result], contestant: str) -> str:
-        own = pick([one for one in results if one.scenario == self.scenario], self.case, contestant)
-        return " / ".join(spread(own, figure) for figure in self.figures) if own else ""
+        if not (measured := by_repetition(results, self.scenario, self.case, contestant)):
+            return ""
+        return " / ".join(summarize(values_of(measured, metric), self.digits) for metric in self.metrics)
 
 
-_RATE: Final = (Figure("jobs/s"),)
-_WAITS: Final = (Figure("p50 ms", 1), Figure("p99 ms", 1))
-OVERVIEW: Final = (
-    Column("bulk enqueue, jobs/s", "bulk", "without keys", _RATE),
-    Column("single enqueue, jobs/s", "single", "queue.enqueue", _RATE),
-    Column("drain, 1 process, jobs/s", "queues", "1 process", _RATE),
-    Column("drain, 2 processes, jobs/s", "queues", "2 processes", _RATE),
-    Column("pickup at 10 jobs/s, p50 / p99 ms", "pickup", "10 jobs/s", _WAITS),
-    Column("WAL of a drain, B/job", "queues", "1 process", (Figure("WAL B/job"),)),
+OVERVIEW_SCENARIOS: Final = ("queues", "bulk", "single", "pickup")
+OVERVIEW_COLUMNS: Final = {
+    "bulk enqueue, jobs/s": Column("bulk", "without keys"),
+    "single enqueue, jobs/s": Column("single", "queue.enqueue"),
+    "drain, 1 process, jobs/s": Column("queues", "1 process"),
+    "drain, 2 processes, jobs/s": Column("queues", "2 processes"),
+    "pickup at 10 jobs/s, p50 / p99 ms": Column("pickup", "10 jobs/s", ["p50 ms", "p99 ms"], 1),
+    "WAL of a drain, B/job": Column("queues", "1 process", ["WAL B/job"]),
+}
+#: The first cells of an extra row for this library.
+ORM_COLUMNS: Final = (
+    Column("bulk", "without keys", ["jobs/s with construction"]),
+    Column("single", "session.add, commit"),
 )
-AS_OBJECTS: Final = (
-    Column("", "bulk", "without keys", (Figure("jobs/s with construction"),)),
-    Column("", "single", "session.add, commit", _RATE),
-)
-"""What stands in the first columns of a second row of ours."""
-SERIOUS: Final = 0.5
-"""The scale below which a series says little."""
-OVERVIEW_PARTS: Final = ("queues", "bulk", "single", "pickup")
 
 
-def rendered(text: str, document: Mapping[str, Any]) -> str:
-    """Return the page *text* with all its figures as they are in *document*.
+def render_page(text: str, document: Mapping[str, Any]) -> str:
+    """Return *text* with its generated sections updated from *document*."""
+    results = load_results(document)
 
-    Raises:
-        ValueError: The page asks for figures that nobody knows.
-    """
+    def replace(match: re.Match[str]) -> str:
+        start, name, end = match.groups()
+        return "\n".join([start, "", *_section(name, document["about"], results), "", end])
 
-    def put(match: re.Match[str]) -> str:
-        return f"{match['begin']}\n{section(match['name'], document)}\n\n{match['end']}"
-
-    return _BLOCK.sub(put, text)
+    return _SECTION.sub(replace, text)
 
 
-def section(name: str, document: Mapping[str, Any]) -> str:
-    """Return the figures called *name*: those of a scenario, or one of `SECTIONS`."""
-    results = [Result.read(values) for values in document["results"]]
-    if name in SECTIONS:
-        return "\n".join(SECTIONS[name](document["about"], results))
-    if name not in PARTS:
-        raise ValueError(f"{name!r} is no part of the published series: there are {', '.join((*SECTIONS, *PARTS))}")
-    return "\n".join(_scenario(name, results))
+def _section(name: str, about: Mapping[str, str], results: Sequence[Result]) -> Iterable[str]:
+    match name:
+        case "about":
+            return ["; ".join(f"{key} {value}" for key, value in about.items() if not key.startswith("used by ")) + "."]
+        case "peers":
+            return _peers_table(about)
+        case "overview":
+            return _overview_table(results)
+        case "goals":
+            rows = [format_row(goal.cells(results)) for goal in goals.GOALS]
+            return ["| | required | goal | measured | |", "|---|--:|--:|--:|---|", *rows]
+    return [*format_table(name, results), *_command_block(PUBLISHED_PLANS[name].command())]
 
 
-def _scenario(name: str, results: Sequence[Result]) -> Iterator[str]:
-    own = [one for one in results if one.scenario == name]
-    yield from table(everything()[name], own) if own else ("Not measured in this series.",)
-    if failed := [*errors(own)]:
-        yield from ("", *failed)
-    yield from ("", *_command(PARTS[name].command()))
-
-
-def _command(command: str) -> Iterator[str]:
-    """Yield what tells how to see a table of one's own."""
-    yield from ("<!-- not run: it measures -->", "```shell", command, "```")
-
-
-def _about(about: Mapping[str, str], _results: Sequence[Result]) -> Iterator[str]:
-    own = {name: value for name, value in about.items() if not name.startswith("beside ")}
-    yield "; ".join(f"{name} {value}" for name, value in own.items()) + "."
-    if float(about["scale"].split(" to ")[-1]) < SERIOUS:
-        yield from (
-            "",
-            "**This was a look around, at a small scale: its figures show the form of this page only.**",
-        )
-
-
-def _peers(about: Mapping[str, str], _results: Sequence[Result]) -> Iterator[str]:
-    yield "| queue | version | beside it | set for a drain, and why |"
+def _peers_table(about: Mapping[str, str]) -> Iterator[str]:
+    yield "| queue | version | dependencies | drain settings |"
     yield "|---|---|---|---|"
-    for setup in SETUPS.values():
-        version = about.get(setup.shown[0], about.get(setup.label, "-"))
-        yield _row([setup.label, version, about.get(f"beside {setup.label}", "-"), setup.settings])
+    for peer in PEERS.values():
+        version = about.get(peer.packages[0], about.get(peer.label, "-"))
+        yield format_row([peer.label, version, about.get(f"used by {peer.label}", "-"), peer.settings])
 
 
-def _overview(_about: Mapping[str, str], results: Sequence[Result]) -> Iterator[str]:
-    yield _row(["queue", *(column.head for column in OVERVIEW)])
-    yield f"|---|{'--:|' * len(OVERVIEW)}"
-    for contestant in dict.fromkeys(one.contestant for one in results if one.scenario in {"queues", "bulk"}):
-        yield _row([contestant, *(column.cell(results, contestant) for column in OVERVIEW)])
+def _overview_table(results: Sequence[Result]) -> Iterator[str]:
+    results = [result for result in results if result.scenario in OVERVIEW_SCENARIOS]
+    yield format_row(["queue", *OVERVIEW_COLUMNS])
+    yield "|---|" + "--:|" * len(OVERVIEW_COLUMNS)
+    for contestant in dict.fromkeys(result.contestant for result in results):
+        yield format_row([contestant, *(column.cell(results, contestant) for column in OVERVIEW_COLUMNS.values())])
         if contestant == goals.ASYNC:
-            cells = [column.cell(results, contestant) for column in AS_OBJECTS]
-            yield _row([f"{contestant}: objects made, and added", *cells, *[""] * (len(OVERVIEW) - len(cells))])
-    if failed := [*errors([one for one in results if one.scenario in OVERVIEW_PARTS])]:
-        yield from ("", *failed)
-    only = " ".join(f"--only {name}" for name in OVERVIEW_PARTS)
-    yield from ("", *_command(f"python -m tests.benchmark publish {only} --json figures.json"))
+            cells = [column.cell(results, contestant) for column in ORM_COLUMNS]
+            yield format_row([f"{contestant}, with ORM overhead", *cells, *[""] * (len(OVERVIEW_COLUMNS) - len(cells))])
+    yield from format_errors(results)
+    only = " ".join(f"--only {name}" for name in OVERVIEW_SCENARIOS)
+    yield from _command_block(f"python -m tests.benchmark publish {only} --json figures.json")
 
 
-def _goals(_about: Mapping[str, str], results: Sequence[Result]) -> Iterator[str]:
-    yield "| | must | goal | measured | |"
-    yield "|---|--:|--:|--:|---|"
-    yield from map(_row, goals.rows(results))
-
-
-def _row(cells: Iterable[str]) -> str:
-    return f"| {' | '.join(cells)} |"
-
-
-Section = Callable[[Mapping[str, str], Sequence[Result]], Iterator[str]]
-
-SECTIONS: Final[Mapping[str, Section]] = {"about": _about, "peers": _peers, "overview": _overview, "goals": _goals}
+def _command_block(command: str) -> list[str]:
+    return ["", "<!-- not run: benchmark -->", "```shell", command, "```"]

@@ -1,131 +1,84 @@
-"""Figures as text: what a run was made with, and a table for each scenario, in Markdown.
-
-Knows results and what the scenarios are called; measures nothing.
-"""
+"""Formats results as Markdown tables."""
 
 from __future__ import annotations
 
-import os
-import platform
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
-from typing import Final
+from typing import Any, Final
 
-from tests.benchmark.contestants import Contestant
-from tests.benchmark.environments import CannotBeMade
-from tests.benchmark.runner import Plan, Result
-from tests.benchmark.scenarios import Figure, Scenario
-from tests.benchmark.servers import Lab
+from tests.benchmark.runner import Result
+from tests.benchmark.scenarios import SCENARIOS
+from tests.benchmark.trial import Metrics
 
-YARDSTICKS: Final = ("bare SQL", "pgqueuer, asyncpg")
-"""Whom the others are divided by, where they take part."""
+#: The contestants that the others are compared with.
+BASELINES: Final = ("bare SQL", "pgqueuer, asyncpg")
+
+Repetitions = Mapping[int, Metrics]
 
 
-def about(contestants: Iterable[Contestant], plans: Sequence[Plan], lab: Lab) -> dict[str, str]:
-    """Return what a reader has to know to judge the figures."""
+def load_results(document: Mapping[str, Any]) -> list[Result]:
+    return [Result(**fields) for fields in document["results"]]
+
+
+def format_report(document: Mapping[str, Any]) -> str:
+    results = load_results(document)
+    lines = [", ".join(f"{name} {value}" for name, value in document["about"].items())]
+    for name, scenario in SCENARIOS.items():
+        if any(result.scenario == name for result in results):
+            lines += ["", f"### {scenario.title}", "", *format_table(name, results)]
+    return "\n".join(lines)
+
+
+def format_table(name: str, results: Sequence[Result]) -> Iterator[str]:
+    """Yield the lines of the table for the scenario *name*, followed by its errors."""
+    scenario = SCENARIOS[name]
+    results = [result for result in results if result.scenario == name]
+    baselines = [baseline for baseline in BASELINES if any(result.contestant == baseline for result in results)]
+    first_case, first_metric = scenario.cases[0].name, next(iter(scenario.metrics))
+    base_cases = [first_case] if scenario.relative and {result.case for result in results} > {first_case} else []
+    columns = [*scenario.metrics, *(f"÷ {base}" for base in baselines + base_cases)]
+    yield format_row(["", "", *columns])
+    yield "|---|---|" + "--:|" * len(columns)
+    for case, contestant in dict.fromkeys((result.case, result.contestant) for result in results):
+        measured = by_repetition(results, name, case, contestant)
+        cells = [summarize(values_of(measured, metric), digits) for metric, digits in scenario.metrics.items()]
+        for base in [(case, other) for other in baselines] + [(other, contestant) for other in base_cases]:
+            values = ratios(measured, by_repetition(results, name, *base), first_metric, first_metric)
+            cells.append("" if base == (case, contestant) else summarize(values, 2))
+        yield format_row([case, contestant, *cells])
+    yield from format_errors(results)
+
+
+def format_errors(results: Iterable[Result]) -> list[str]:
+    lines = [f"- {result.contestant}, {result.case}: {result.error}" for result in results if result.error]
+    return ["", *dict.fromkeys(lines)] if lines else []
+
+
+def format_row(cells: Iterable[str]) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def by_repetition(results: Sequence[Result], scenario: str, case: str, contestant: str) -> Repetitions:
     return {
-        "date": datetime.now(UTC).strftime("%Y-%m-%d"),
-        "machine": f"{os.cpu_count()} cores, {platform.system()} {platform.machine()}",
-        "Python": platform.python_version(),
-        **_versions(contestants),
-        **{"PostgreSQL" if name == "server_version" else name: value for name, value in lab.settings().items()},
-        "repetitions": _distinct(f"{plan.repeat}" for plan in plans),
-        "scale": _distinct(f"{plan.scale:g}" for plan in plans),
-        "load at the start": f"{os.getloadavg()[0]:.1f}",
+        result.repetition: result.figures
+        for result in results
+        if (result.scenario, result.case, result.contestant) == (scenario, case, contestant) and not result.error
     }
 
 
-def _versions(contestants: Iterable[Contestant]) -> Mapping[str, str]:
-    found: dict[str, str] = {}
-    for contestant in contestants:
-        try:
-            found |= contestant.versions()
-        except CannotBeMade as trouble:
-            found[contestant.name] = f"can't take part: {trouble}"
-    return found
+def values_of(repetitions: Repetitions, metric: str) -> list[float]:
+    return [metrics[metric] for metrics in repetitions.values() if metric in metrics]
 
 
-def _distinct(values: Iterable[str]) -> str:
-    found = sorted(set(values), key=float)
-    return " to ".join(dict.fromkeys([*found[:1], *found[-1:]]))
+def ratios(measured: Repetitions, base: Repetitions, metric: str, base_metric: str) -> list[float]:
+    """Divide each value by the base value from the same repetition."""
+    pairs = [(measured[index].get(metric), base[index].get(base_metric)) for index in measured if index in base]
+    return [value / base_value for value, base_value in pairs if value is not None and base_value]
 
 
-def tables(facts: Mapping[str, str], results: Sequence[Result], scenarios: Mapping[str, Scenario]) -> Iterator[str]:
-    """Yield the lines of the report."""
-    yield ", ".join(f"{name} {value}" for name, value in facts.items())
-    for name, scenario in scenarios.items():
-        own = [result for result in results if result.scenario == name]
-        if own:
-            yield from ("", f"### {scenario.title}", "")
-            yield from table(scenario, own)
-            yield from errors(own)
-
-
-def errors(results: Sequence[Result]) -> Iterator[str]:
-    """Yield a line for each measurement that failed, once."""
-    yield from dict.fromkeys(f"- {one.contestant}, {one.case}: {one.error}" for one in results if one.error)
-
-
-def table(scenario: Scenario, results: Sequence[Result]) -> Iterator[str]:
-    """Yield the lines of a scenario's table."""
-    against = {case.name: case.against for case in scenario.cases()}
-    measured = {one.case for one in results}
-    yardsticks = [name for name in YARDSTICKS if any(one.contestant == name for one in results)]
-    bases = [*dict.fromkeys(base for case, base in against.items() if base in measured and case in measured)]
-    first = scenario.figures[0]
-    head = ["", "", *(figure.name for figure in scenario.figures), *(f"÷ {name}" for name in yardsticks + bases)]
-    yield _row(head)
-    yield "|---|---|" + "--:|" * (len(head) - 2)
-    for case, contestant in dict.fromkeys((one.case, one.contestant) for one in _in_order(results, list(against))):
-        own = pick(results, case, contestant)
-        cells = [case, contestant, *(spread(own, figure) for figure in scenario.figures)]
-        cells += ["" if contestant == name else _ratio(own, pick(results, case, name), first) for name in yardsticks]
-        cells += [
-            _ratio(own, pick(results, base, contestant), first) if against.get(case) == base else "" for base in bases
-        ]
-        yield _row(cells)
-
-
-def _in_order(results: Sequence[Result], cases: Sequence[str]) -> Sequence[Result]:
-    return sorted(results, key=lambda one: cases.index(one.case) if one.case in cases else len(cases))
-
-
-def pick(results: Sequence[Result], case: str, contestant: str) -> dict[int, Mapping[str, float]]:
-    """Return the figures of a contestant's case, by the repetition."""
-    return {
-        one.repetition: one.figures
-        for one in results
-        if (one.case, one.contestant) == (case, contestant) and not one.error
-    }
-
-
-def spread(own: Mapping[int, Mapping[str, float]], figure: Figure) -> str:
-    """Return the median of a figure, and what lies around it."""
-    values = [figures[figure.name] for figures in own.values() if figure.name in figures]
-    return _summary(values, lambda value: f"{value:,.{figure.digits}f}")
-
-
-def _ratio(own: Mapping[int, Mapping[str, float]], other: Mapping[int, Mapping[str, float]], figure: Figure) -> str:
-    """Return the quotient, and what lies around it."""
-    return _summary(quotients(own, other, figure.name, figure.name), lambda value: f"{value:.2f}")
-
-
-def quotients(
-    own: Mapping[int, Mapping[str, float]], other: Mapping[int, Mapping[str, float]], figure: str, base: str
-) -> list[float]:
-    """Return the quotients of two figures, each of what was measured in the same repetition."""
-    pairs = [(own[turn].get(figure), other[turn].get(base)) for turn in own if turn in other]
-    return [upper / lower for upper, lower in pairs if upper is not None and lower]
-
-
-def _summary(values: Sequence[float], shown: Callable[[float], str]) -> str:
-    """Return the median, and what lies around it."""
+def summarize(values: Sequence[float], digits: int) -> str:
+    """Format the median and, for several values, their range."""
     if not values:
         return "-"
-    middle = shown(median(values))
-    return middle if len(values) == 1 else f"{middle} ({shown(min(values))} to {shown(max(values))})"
-
-
-def _row(cells: Iterable[str]) -> str:
-    return f"| {' | '.join(cells)} |"
+    middle, low, high = (f"{value:,.{digits}f}" for value in (median(values), min(values), max(values)))
+    return middle if len(values) == 1 else f"{middle} ({low} to {high})"

@@ -1,8 +1,7 @@
-"""What takes part in the benchmark: ours, and what it is held against.
+"""The queues that are compared.
 
-A module here is a contestant, or several: `find` gives it what stands behind the colon of a name. One that lives
-elsewhere is named by its whole path, ``package.module:variant``. It is imported by the parent and by its own processes,
-which may run in another environment: what only one of them has is imported where it is needed.
+A contestant is specified as ``module:variant``, where the module is in this package or is a dotted path. Child
+processes import it too, possibly in another virtual environment.
 """
 
 from __future__ import annotations
@@ -13,111 +12,94 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import ClassVar, Literal, NamedTuple, Protocol, cast
 
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import Bulk, Single, Work
+from tests.benchmark.tasks import EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 Kind = Literal["async", "threads", "loop", "command", "peer", "producer"]
-"""What runs the jobs: ours on an event loop or on threads, a plain loop, ours by its command; another queue; or
-another one of which the bulk enqueue alone takes part.
-"""
+"""This library (``async``, ``threads``, ``command``), bare SQL (``loop``), a ``peer``, or an enqueue-only peer."""
 
 
 class Rates(NamedTuple):
-    """Jobs that are done in a second, about: measurements of contestants that differ a hundredfold shall take as
-    long.
-    """
+    """Approximate jobs per second, used to size measurements so that they take similar time for every queue."""
 
     bulk: int
     single: int
     drain: int
 
 
-class Gate(Protocol):
-    """The parent, as a process of a measurement sees it."""
+class Parent(Protocol):
+    """The parent process, as seen by a child."""
 
-    ended: threading.Event
-    """Set when the measurement is over."""
+    finished: threading.Event
+    """Set when the measurement is finished."""
 
-    def wait(self) -> None:
-        """Say that everything is ready, and wait for the start."""
+    def wait_for_start(self) -> None:
+        """Report that the child is ready, and wait for the start signal."""
 
 
 class Contestant(Protocol):
-    """A queue, as the benchmark sees it."""
+    """A queue under test. `create_tables`, `run_worker` and the enqueue methods run in a child process."""
 
     name: str
-    """As it stands in the tables."""
+    """The label in the tables."""
     spec: str
-    """As `find` found it."""
     kind: Kind
     tables: str
-    """What kind of tables it has: contestants of one kind share a template."""
+    """Identifies the schema. Contestants with the same schema share template databases."""
     rates: Rates
 
     @property
     def python(self) -> str:
-        """The Python that runs its processes."""
+        """The interpreter for its child processes."""
 
-    unsettled: str
-    """SQL whose answer is a row while a job that has begun isn't over; cheap."""
+    unsettled_sql: str
+    """A cheap query that returns a row while a started job is not yet settled."""
 
     def versions(self) -> Mapping[str, str]:
-        """Return what it is made of, and in which version."""
-
-    # -- in the parent
+        """Return the versions of its packages."""
 
     def set_up(self, url: str) -> None:
-        """Have the tables made in an empty database."""
+        """Call `create_tables` in a suitable process."""
 
-    def fill(self, url: str, kind: Stock, count: int) -> None:
-        """Have *count* jobs of a *kind* put into the tables."""
+    def fill(self, url: str, kind: JobKind, count: int) -> None:
+        """Insert *count* jobs."""
 
-    def stock(self, kind: Stock, count: int) -> str:
-        """Return the SQL that does the same, where there is such a thing."""
+    def insert_sql(self, kind: JobKind, count: int) -> str:
+        """Return a statement that inserts *count* jobs, if the queue supports that."""
 
-    # -- in a process of its own
+    def create_tables(self, url: str) -> None:
+        """Create the tables in an empty database."""
 
-    def prepare(self, url: str) -> None:
-        """Make the tables in an empty database."""
+    def run_worker(self, task: RunWorker, progress: Progress, parent: Parent) -> None:
+        """Run jobs until the measurement is finished. Each handler marks the ``n`` of its payload in *progress*."""
 
-    def work(self, order: Work, marks: Marks, gate: Gate) -> None:
-        """Run jobs until the gate says that it is over; mark each, by the ``n`` of its payload, where its handler
-        begins.
-        """
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        """Enqueue jobs one by one, numbered from 0, and return the elapsed ``seconds``."""
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        """Enqueue jobs one by one, numbered from 0, and return the ``seconds`` that it took."""
-
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        """Enqueue jobs and return the ``seconds`` that it took, and, where there is such a thing, ``building``:
-        those that it took before to make the objects.
-        """
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        """Enqueue jobs and return the elapsed ``seconds`` and, optionally, the time spent ``building`` objects."""
 
 
-Stock = Literal["ready", "finished", "others", "future"]
-"""Jobs to be drained; those that are over; ready ones of other topics, older than the first; and scheduled ones."""
-
-DEFAULT: tuple[str, ...] = ("ours:async", "ours:threads", "bare")
+JobKind = Literal["ready", "finished", "others", "future"]
+"""Jobs to drain, finished jobs, older ready jobs of other topics, or scheduled jobs."""
 
 
-def find(spec: str) -> Contestant:
-    """Return the contestant that *spec* names."""
+def load_contestant(spec: str) -> Contestant:
     module, _, variant = spec.partition(":")
     path = module if "." in module else f"{__name__}.{module}"
-    contestant = cast(Contestant, import_module(path).make(variant))
+    contestant = cast(Contestant, import_module(path).create(variant))
     contestant.spec = spec
     return contestant
 
 
-class InOurTable:
-    """A contestant whose jobs are rows of the table ``job``."""
+class JobTableContestant:
+    """Base class for contestants that use the ``job`` table."""
 
     spec = ""
     tables = "ours"
     python = sys.executable
-    unsettled = "SELECT 1 FROM job WHERE state = 'processing' AND locked_until IS NOT NULL LIMIT 1"
+    unsettled_sql = "SELECT 1 FROM job WHERE state = 'processing' AND locked_until IS NOT NULL LIMIT 1"
 
-    _STOCK: ClassVar[Mapping[Stock, str]] = {
+    _INSERT_SQL: ClassVar[Mapping[JobKind, str]] = {
         "ready": """
             INSERT INTO job (topic, payload)
             SELECT 'bench', jsonb_build_object('n', n) FROM generate_series(0, {count} - 1) n""",
@@ -127,7 +109,7 @@ class InOurTable:
             SELECT 'bench', jsonb_build_object('n', n), 'done', 1, at, at, 'host:1:00000000', at + interval '2 min',
                    at, at
             FROM (SELECT n, now() - (1 + {count} - n) * interval '1 s' AS at
-                  FROM generate_series(1, {count}) n) made""",
+                  FROM generate_series(1, {count}) n) series""",
         "others": """
             INSERT INTO job (topic, payload, available_at)
             SELECT 'other.' || n % 50, jsonb_build_object('n', n), now() - interval '1 hour'
@@ -139,16 +121,16 @@ class InOurTable:
     }
 
     def set_up(self, url: str) -> None:
-        self.prepare(url)
+        self.create_tables(url)
 
-    def prepare(self, url: str) -> None:
-        raise NotImplementedError(f"{type(self).__name__} has to make its tables itself")
+    def create_tables(self, url: str) -> None:
+        raise NotImplementedError
 
-    def fill(self, url: str, kind: Stock, count: int) -> None:
+    def fill(self, url: str, kind: JobKind, count: int) -> None:
         import psycopg
 
         with psycopg.connect(url.replace("+psycopg", "", 1), autocommit=True) as connection:
-            connection.execute(self.stock(kind, count).encode())  # made from constants and a number
+            connection.execute(self.insert_sql(kind, count).encode())
 
-    def stock(self, kind: Stock, count: int) -> str:
-        return self._STOCK[kind].format(count=count)
+    def insert_sql(self, kind: JobKind, count: int) -> str:
+        return self._INSERT_SQL[kind].format(count=count)

@@ -1,8 +1,7 @@
-"""The yardstick: ``bare``, psycopg alone on the same table; ``bare:100`` claims a hundred rows at a time.
+"""The baseline: psycopg alone, on the same table. ``bare:100`` claims 100 rows at a time.
 
-It claims k rows in one statement, settles them in another, and each commits by itself: what is left when everything is
-taken away that makes a queue of it. One topic, one order and one index for that; no lease is renewed, nothing is tried
-again, nobody can cancel.
+One autocommit statement claims a batch and another settles it. There are no topics, priorities, lease renewals, retries
+or cancellation.
 """
 
 from __future__ import annotations
@@ -18,17 +17,16 @@ from psycopg.types.json import Jsonb
 
 from sqlalchemy_brooq.models import JOB, metadata
 from sqlalchemy_brooq.util.uuid7 import new_id
-from tests.benchmark.contestants import Contestant, Gate, InOurTable, Kind, Rates
+from tests.benchmark.contestants import Contestant, JobTableContestant, Kind, Parent, Rates
 from tests.benchmark.contestants.ours import batches
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
-from tests.benchmark.servers import conninfo
+from tests.benchmark.server import conninfo
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
-BATCH: Final = 100
-LARGEST: Final = 500
-"""Beyond that more rows a statement gain nothing."""
-POLL: Final = 1.0
-TICK: Final = 0.1
+BATCH_SIZE: Final = 100
+MAX_BATCH_SIZE: Final = 500
+"""Larger batches are no faster."""
+POLL_INTERVAL: Final = 1.0
+STOP_CHECK_INTERVAL: Final = 0.1
 
 CLAIM: Final = """
     WITH picked AS MATERIALIZED (
@@ -39,8 +37,8 @@ CLAIM: Final = """
     FROM picked WHERE job.id = picked.id RETURNING job.id, job.payload, job.claimed_at"""
 SETTLE: Final = """
     UPDATE job SET state = 'done', updated_at = now()
-    FROM unnest(%(ids)s::uuid[], %(moments)s::timestamptz[]) AS ended (id, claimed_at)
-    WHERE job.id = ended.id AND state = 'processing' AND locked_by = 'bare' AND job.claimed_at = ended.claimed_at"""
+    FROM unnest(%(ids)s::uuid[], %(claimed_at)s::timestamptz[]) AS settled (id, claimed_at)
+    WHERE job.id = settled.id AND state = 'processing' AND locked_by = 'bare' AND job.claimed_at = settled.claimed_at"""
 INSERT: Final = "INSERT INTO job (id, topic, payload) VALUES (%s, %s, %s::jsonb)"
 INSERT_AND_NOTIFY: Final = f"WITH new AS ({INSERT} RETURNING 1) SELECT pg_notify('bench', '') FROM new"
 INSERT_KEYED: Final = """
@@ -49,12 +47,8 @@ INSERT_KEYED: Final = """
     ON CONFLICT (topic, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"""
 
 
-class Bare(InOurTable):
-    """psycopg, and nothing else.
-
-    Args:
-        batch: How many rows it claims at a time, whatever it is told.
-    """
+class Bare(JobTableContestant):
+    """Claims *batch* rows at a time, or by default as many as the task has slots."""
 
     kind: Kind = "loop"
     tables = "bare"
@@ -67,7 +61,7 @@ class Bare(InOurTable):
     def versions(self) -> Mapping[str, str]:
         return {"psycopg": f"{version('psycopg')} ({psycopg.pq.__impl__})"}
 
-    def prepare(self, url: str) -> None:
+    def create_tables(self, url: str) -> None:
         from sqlalchemy import create_engine
 
         engine = create_engine(url)
@@ -81,58 +75,56 @@ class Bare(InOurTable):
             )
         engine.dispose()
 
-    def work(self, order: Work, marks: Marks, gate: Gate) -> None:
-        mark = marks.stamp if order.timed else marks.mark
-        limit = self._batch or min(order.slots or BATCH, LARGEST)
-        with connected(order.url) as connection:
+    def run_worker(self, task: RunWorker, progress: Progress, parent: Parent) -> None:
+        mark = progress.stamp if task.timed else progress.mark
+        limit = self._batch or min(task.slots or BATCH_SIZE, MAX_BATCH_SIZE)
+        with connect(task.url) as connection:
             connection.execute("LISTEN bench")
             cursor = connection.cursor(binary=True)
-            gate.wait()
-            while not gate.ended.is_set():
-                if not _round(cursor, limit, mark):
-                    _await_wakeup(connection, gate)
+            parent.wait_for_start()
+            while not parent.finished.is_set():
+                if not _run_batch(cursor, limit, mark):
+                    _wait_for_notification(connection, parent)
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        statement = INSERT_AND_NOTIFY if order.pause else INSERT
-        with connected(order.url) as connection:
-            gate.wait()
-            began = time.perf_counter()
-            for number in range(order.count):
-                if order.pause:
-                    time.sleep(max(0.0, began + number * order.pause - time.perf_counter()))
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        statement = INSERT_AND_NOTIFY if task.interval else INSERT
+        with connect(task.url) as connection:
+            parent.wait_for_start()
+            started = time.perf_counter()
+            for number in range(task.count):
+                if task.interval:
+                    time.sleep(max(0.0, started + number * task.interval - time.perf_counter()))
                 connection.execute(statement, [new_id(), TOPIC, json.dumps({"n": number})])
-                if marks is not None:
-                    marks.stamp(number)
-            return {"seconds": time.perf_counter() - began}
+                if progress is not None:
+                    progress.stamp(number)
+            return {"seconds": time.perf_counter() - started}
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        with connected(order.url) as connection:
-            gate.wait()
-            began = time.perf_counter()
-            for numbers in batches(order.count):
-                (_insert_keyed if order.keyed else _copy)(connection, numbers)
-            return {"seconds": time.perf_counter() - began}
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        with connect(task.url) as connection:
+            parent.wait_for_start()
+            started = time.perf_counter()
+            for numbers in batches(task.count):
+                (_insert_keyed if task.keyed else _copy)(connection, numbers)
+            return {"seconds": time.perf_counter() - started}
 
 
-def connected(url: str) -> psycopg.Connection[tuple[Any, ...]]:
-    """Return a connection that commits each statement by itself, and has it prepared by the server."""
+def connect(url: str) -> psycopg.Connection[tuple[Any, ...]]:
     return psycopg.connect(conninfo(url), autocommit=True, prepare_threshold=1)
 
 
-def _round(cursor: psycopg.Cursor[tuple[Any, ...]], limit: int, mark: Callable[[int], None]) -> bool:
-    """Claim, run and settle; return whether there was anything."""
+def _run_batch(cursor: psycopg.Cursor[tuple[Any, ...]], limit: int, mark: Callable[[int], None]) -> bool:
+    """Claim, run and settle one batch. Return whether there were any jobs."""
     rows = cursor.execute(CLAIM, {"limit": limit}).fetchall()
     for _, payload, _ in rows:
         mark(payload["n"])
     if rows:
-        cursor.execute(SETTLE, {"ids": [row[0] for row in rows], "moments": [row[2] for row in rows]})
+        cursor.execute(SETTLE, {"ids": [row[0] for row in rows], "claimed_at": [row[2] for row in rows]})
     return bool(rows)
 
 
-def _await_wakeup(connection: psycopg.Connection[tuple[Any, ...]], gate: Gate) -> None:
-    """Wait for a notification, for a second at most."""
-    for _ in range(round(POLL / TICK)):
-        if gate.ended.is_set() or [*connection.notifies(timeout=TICK, stop_after=1)]:
+def _wait_for_notification(connection: psycopg.Connection[tuple[Any, ...]], parent: Parent) -> None:
+    for _ in range(round(POLL_INTERVAL / STOP_CHECK_INTERVAL)):
+        if parent.finished.is_set() or [*connection.notifies(timeout=STOP_CHECK_INTERVAL, stop_after=1)]:
             return
 
 
@@ -149,6 +141,5 @@ def _insert_keyed(connection: psycopg.Connection[tuple[Any, ...]], numbers: rang
     connection.execute(INSERT_KEYED, [ids, payloads, [f"key-{number}" for number in numbers]])
 
 
-def make(variant: str) -> Contestant:
-    """Return the contestant, which claims as many rows at a time as the variant says, or the worker's slots."""
+def create(variant: str) -> Contestant:
     return Bare(int(variant) if variant else None)

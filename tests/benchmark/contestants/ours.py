@@ -1,8 +1,7 @@
-"""Ours: ``ours:async`` with ``async def`` handlers, ``ours:threads`` with plain ones on eight threads and prefetch;
-and ``ours:command``, which is the first one by ``brooq-worker run``.
+"""This library, with default settings except for concurrency, prefetch and backoff.
 
-All settings but the number of slots, and of jobs that wait for one, are the defaults; where jobs fail, so is not the
-pause before the next attempt.
+``ours:async`` uses async handlers, and ``ours:threads`` sync handlers on eight threads with prefetch. ``ours:command``
+runs async handlers through ``brooq-worker run``.
 """
 
 from __future__ import annotations
@@ -24,24 +23,20 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.models import metadata
-from tests.benchmark.contestants import Contestant, Gate, InOurTable, Kind, Rates
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
+from tests.benchmark.contestants import Contestant, JobTableContestant, Kind, Parent, Rates
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 Variant = Literal["async", "threads", "command"]
 
 THREADS: Final = 8
-BATCH: Final = 10_000
-"""Jobs in a transaction of a bulk enqueue."""
+BATCH_SIZE: Final = 10_000
+"""Jobs per transaction in a bulk enqueue."""
 BACKOFF: Final = "100ms"
-ORDER_VARIABLE: Final = "BROOQ_BENCH_ORDER"
-"""How ``brooq-worker run`` is told what the process is to do."""
+TASK_VARIABLE: Final = "BROOQ_BENCH_TASK"
 COMMAND: Final = (sys.executable, "-c", "from sqlalchemy_brooq.cli import main; main(prog_name='brooq-worker')", "run")
 
 
-class Ours(InOurTable):
-    """This library."""
-
+class Ours(JobTableContestant):
     rates = Rates(100_000, 2_800, 42_000)
 
     def __init__(self, kind: Variant) -> None:
@@ -51,96 +46,95 @@ class Ours(InOurTable):
     def versions(self) -> Mapping[str, str]:
         return {name: version(name) for name in ("sqlalchemy-brooq", "SQLAlchemy", "psycopg")}
 
-    def prepare(self, url: str) -> None:
+    def create_tables(self, url: str) -> None:
         engine = create_engine(url)
         metadata.create_all(engine)
         engine.dispose()
 
-    def work(self, order: Work, marks: Marks, gate: Gate) -> None:
+    def run_worker(self, task: RunWorker, progress: Progress, parent: Parent) -> None:
         if self.kind == "command":
-            _run_command(order, gate)
+            _run_command(task, parent)
             return
-        queue = make_queue(order, marks, plain=self.kind == "threads")
-        gate.wait()
+        queue = make_queue(task, progress, sync=self.kind == "threads")
+        parent.wait_for_start()
         with queue:
-            gate.ended.wait()
+            parent.finished.wait()
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        engine = create_engine(order.url)
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        engine = create_engine(task.url)
         engine.connect().close()
         queue = brooq.Queue(engine, registry=CollectorRegistry())
-        gate.wait()
-        began = time.perf_counter()
-        for number in range(order.count):
-            if order.pause:
-                time.sleep(max(0.0, began + number * order.pause - time.perf_counter()))
-            if order.entry_point == "enqueue":
+        parent.wait_for_start()
+        started = time.perf_counter()
+        for number in range(task.count):
+            if task.interval:
+                time.sleep(max(0.0, started + number * task.interval - time.perf_counter()))
+            if task.entry_point == "enqueue":
                 queue.enqueue(brooq.Job(TOPIC, {"n": number}))
             else:
                 with Session(engine) as session:
                     session.add(brooq.Job(TOPIC, {"n": number}))
                     session.commit()
-            if marks is not None:
-                marks.stamp(number)
-        seconds = time.perf_counter() - began
+            if progress is not None:
+                progress.stamp(number)
+        seconds = time.perf_counter() - started
         engine.dispose()
         return {"seconds": seconds}
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        engine = create_engine(order.url)
-        engine.connect().close()  # as the yardstick, which is connected before it starts
-        gate.wait()
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        engine = create_engine(task.url)
+        engine.connect().close()  # bare SQL also connects before the clock starts
+        parent.wait_for_start()
         seconds = building = 0.0
-        for numbers in batches(order.count):
-            began = time.perf_counter()
+        for numbers in batches(task.count):
+            started = time.perf_counter()
             jobs = [
-                brooq.Job(TOPIC, {"n": number}, idempotency_key=f"key-{number}" if order.keyed else None)
+                brooq.Job(TOPIC, {"n": number}, idempotency_key=f"key-{number}" if task.keyed else None)
                 for number in numbers
             ]
             built = time.perf_counter()
             with Session(engine) as session:
                 brooq.enqueue_many(session, jobs)
                 session.commit()
-            building += built - began
+            building += built - started
             seconds += time.perf_counter() - built
         engine.dispose()
         return {"seconds": seconds, "building": building}
 
 
-def make_queue(order: Work, marks: Marks, *, plain: bool = False) -> brooq.Queue:
-    """Return the queue that *order* asks for.
-
-    Args:
-        order: What is to be done.
-        marks: Where the handlers note that they began.
-        plain: Whether they are plain functions, rather than ``async def`` ones.
-    """
-    mark = marks.stamp if order.timed else marks.mark
-    queue = brooq.Queue(create_engine(order.url), _config(order, plain=plain), registry=CollectorRegistry())
-    options = brooq.HandlerOptions(backoff_base=BACKOFF) if order.failing else None
-    last = step_topic(order.steps)
-    queue.register(last, (_plain if plain else _async)(order, mark), options)
-    for step in range(1, order.steps):
-        queue.register(step_topic(step), _first(step_topic(step + 1)))
+def make_queue(task: RunWorker, progress: Progress, *, sync: bool = False) -> brooq.Queue:
+    mark = progress.stamp if task.timed else progress.mark
+    queue = brooq.Queue(create_engine(task.url), _config(task, sync=sync), registry=CollectorRegistry())
+    options = brooq.HandlerOptions(backoff_base=BACKOFF) if task.fail_every else None
+    last = step_topic(task.steps)
+    queue.register(last, (_sync_handler if sync else _async_handler)(task, mark), options)
+    for step in range(1, task.steps):
+        queue.register(step_topic(step), _chaining_handler(step_topic(step + 1)))
     return queue
 
 
+def queue_from_environment() -> brooq.Queue:
+    """The queue factory that is passed to ``brooq-worker run``."""
+    task = RunWorker(**json.loads(os.environ[TASK_VARIABLE]))
+    return make_queue(task, Progress(task.progress_path, task.count))
+
+
 def step_topic(step: int) -> str:
-    """Return the topic of a chain's step, counted from 1."""
+    """Return the topic of a step in a chain, counting from 1."""
     return TOPIC if step == 1 else f"{TOPIC}.{step}"
 
 
-def _config(order: Work, *, plain: bool) -> brooq.Config:
-    if order.slots is None:
+def _config(task: RunWorker, *, sync: bool) -> brooq.Config:
+    if task.slots is None:
         return brooq.Config()
-    if order.seconds or not plain:
-        return brooq.Config(workers=order.slots)
-    return brooq.Config(workers=min(order.slots, THREADS), prefetch=max(order.slots - THREADS, 0))
+    if task.seconds or not sync:
+        return brooq.Config(workers=task.slots)
+    return brooq.Config(workers=min(task.slots, THREADS), prefetch=max(task.slots - THREADS, 0))
 
 
-def _async(order: Work, mark: Callable[[int], None]) -> Callable[[brooq.Claim], Awaitable[None]]:
-    """Return the handler; what it isn't asked to do doesn't cost it a look."""
-    if not order.seconds and not order.failing:
+def _async_handler(task: RunWorker, mark: Callable[[int], None]) -> Callable[[brooq.Claim], Awaitable[None]]:
+    """Return the handler. The no-op case has its own function, to keep branches out of the measurement."""
+    if not task.seconds and not task.fail_every:
 
         async def handle(claim: brooq.Claim) -> None:
             mark(claim.payload["n"])
@@ -148,16 +142,16 @@ def _async(order: Work, mark: Callable[[int], None]) -> Callable[[brooq.Claim], 
         return handle
 
     async def wait_or_fail(claim: brooq.Claim) -> None:
-        _fail_first(order, claim)
+        _fail_first(task, claim)
         mark(claim.payload["n"])
-        if order.seconds:
-            await asyncio.sleep(order.seconds)
+        if task.seconds:
+            await asyncio.sleep(task.seconds)
 
     return wait_or_fail
 
 
-def _plain(order: Work, mark: Callable[[int], None]) -> Callable[[brooq.Claim], None]:
-    if not order.seconds and not order.failing:
+def _sync_handler(task: RunWorker, mark: Callable[[int], None]) -> Callable[[brooq.Claim], None]:
+    if not task.seconds and not task.fail_every:
 
         def handle(claim: brooq.Claim) -> None:
             mark(claim.payload["n"])
@@ -165,43 +159,41 @@ def _plain(order: Work, mark: Callable[[int], None]) -> Callable[[brooq.Claim], 
         return handle
 
     def wait_or_fail(claim: brooq.Claim) -> None:
-        _fail_first(order, claim)
+        _fail_first(task, claim)
         mark(claim.payload["n"])
-        if order.seconds:
-            time.sleep(order.seconds)
+        if task.seconds:
+            time.sleep(task.seconds)
 
     return wait_or_fail
 
 
-def _fail_first(order: Work, claim: brooq.Claim) -> None:
-    if order.failing and claim.attempt == 1 and claim.payload["n"] % order.failing == 0:
-        raise RuntimeError("a first attempt that fails")
+def _fail_first(task: RunWorker, claim: brooq.Claim) -> None:
+    if task.fail_every and claim.attempt == 1 and claim.payload["n"] % task.fail_every == 0:
+        raise RuntimeError("simulated failure")
 
 
-def _first(following: str) -> Callable[[brooq.Claim], Awaitable[None]]:
+def _chaining_handler(next_topic: str) -> Callable[[brooq.Claim], Awaitable[None]]:
     async def chain(claim: brooq.Claim) -> None:
-        claim.chain(brooq.Job(following, claim.payload))
+        claim.chain(brooq.Job(next_topic, claim.payload))
 
     return chain
 
 
-def _run_command(order: Work, gate: Gate) -> None:
-    arguments = ["tests.benchmark.program:queue", "--listen", "off", "--processes", str(order.processes)]
-    gate.wait()
-    environment = {**os.environ, ORDER_VARIABLE: json.dumps(asdict(order))}
+def _run_command(task: RunWorker, parent: Parent) -> None:
+    arguments = [f"{__name__}:queue_from_environment", "--listen", "off", "--processes", str(task.processes)]
+    parent.wait_for_start()
+    environment = {**os.environ, TASK_VARIABLE: json.dumps(asdict(task))}
     with subprocess.Popen([*COMMAND, *arguments, "--log-level", "warning"], env=environment) as process:
-        gate.ended.wait()
+        parent.finished.wait()
         process.terminate()
 
 
 def batches(count: int) -> Iterator[range]:
-    """Yield the numbers below *count*, so many at a time as go into a transaction."""
-    for begin in range(0, count, BATCH):
-        yield range(begin, min(begin + BATCH, count))
+    for begin in range(0, count, BATCH_SIZE):
+        yield range(begin, min(begin + BATCH_SIZE, count))
 
 
-def make(variant: str) -> Contestant:
-    """Return the contestant with ``async``, ``threads`` or ``command``."""
+def create(variant: str) -> Contestant:
     if variant not in {"async", "threads", "command"}:
-        raise ValueError(f"ours:{variant} is no contestant: there are ours:async, ours:threads and ours:command")
+        raise ValueError(f"variant must be async, threads or command, got {variant!r}")
     return Ours(cast(Variant, variant))

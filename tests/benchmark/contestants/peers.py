@@ -1,8 +1,7 @@
-"""Other queues in Python: ``peers:pgqueuer-asyncpg`` and so on, each in an environment of its own.
+"""Other Python queues, such as ``peers:pgqueuer-asyncpg``, each in its own virtual environment.
 
-What a peer is made of, how it is set up and why; `tests.benchmark.peers` has what runs in its environment. Settings are
-the best that its documentation leads to, for the measurement at hand: default ones where a worker is idle, and those
-for throughput where a backlog is run. All of them log warnings only, and none has a plugin that isn't on by default.
+Idle workers use default settings, and drains use the best settings that the queue's documentation suggests. All queues
+log only warnings and use only their default plugins. The code that calls them is in `tests.benchmark.peers`.
 """
 
 from __future__ import annotations
@@ -15,13 +14,12 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, cast
 
-from tests.benchmark.contestants import Contestant, Gate, Kind, Rates, Stock
+from tests.benchmark.contestants import Contestant, JobKind, Kind, Parent, Rates
 from tests.benchmark.environments import Environment
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import Bulk, Prepare, Single, Work
+from tests.benchmark.tasks import CreateTables, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 if TYPE_CHECKING:
-    from tests.benchmark.peers import Half
+    from tests.benchmark.peers import Adapter
 
 PGQUEUER_BATCHES: Final[Mapping[str, int]] = {"asyncpg": 500, "psycopg": 200}
 PROCRASTINATE_CONCURRENCY: Final = 20
@@ -34,99 +32,87 @@ PSYCOPG: Final = "psycopg[binary,pool]==3.3.9"
 
 
 @dataclass(frozen=True)
-class Setup:
-    """How a peer takes part.
-
-    Args:
-        label: As it stands in the tables.
-        module: Its half in `tests.benchmark.peers`, and what that is given.
-        environment: What it is installed into.
-        shown: The packages whose versions are told; the first is itself.
-        unsettled: SQL whose answer is a row while any job isn't over.
-        settings: What is set for a drain, and why.
-        rates: Jobs per second, about.
-        kind: Whether it takes part in everything that peers do.
-    """
+class PeerSpec:
+    """How to install and run a peer."""
 
     label: str
     module: tuple[str, str]
+    """The adapter module in `tests.benchmark.peers`, and its variant."""
     environment: Environment
-    shown: tuple[str, ...]
-    unsettled: str
+    packages: tuple[str, ...]
+    """The packages whose versions are reported, starting with the queue itself."""
+    unsettled_sql: str
     settings: str
+    """A description of the drain settings, for the documentation."""
     rates: Rates
     kind: Kind = "peer"
 
 
 _PGQUEUER: Final = Environment("pgqueuer", ("pgqueuer[asyncpg,psycopg]==1.6.0", "asyncpg==0.32.0", PSYCOPG))
 
-SETUPS: Final[Mapping[str, Setup]] = {
-    "pgqueuer-asyncpg": Setup(
+PEERS: Final[Mapping[str, PeerSpec]] = {
+    "pgqueuer-asyncpg": PeerSpec(
         "pgqueuer, asyncpg",
         ("pgqueuer", "asyncpg"),
         _PGQUEUER,
         ("pgqueuer", "asyncpg", "uvloop"),
         "SELECT 1 FROM pgqueuer LIMIT 1",
-        "`batch_size=500` (more rows a statement; beyond that it gains nothing), `uvloop` (its own command runs on "
-        "it), no limit of concurrency (the default)",
+        "`batch_size=500` (larger batches are no faster), `uvloop` (as in its CLI), unlimited concurrency (default)",
         Rates(90_000, 3_600, 27_000),
     ),
-    "pgqueuer-psycopg": Setup(
+    "pgqueuer-psycopg": PeerSpec(
         "pgqueuer, psycopg",
         ("pgqueuer", "psycopg"),
         _PGQUEUER,
         ("pgqueuer", "psycopg", "uvloop"),
         "SELECT 1 FROM pgqueuer LIMIT 1",
-        "`batch_size=200` (with psycopg larger ones are slower), else as above",
+        "`batch_size=200` (larger batches are slower with psycopg), otherwise as above",
         Rates(65_000, 3_000, 17_000),
     ),
-    "procrastinate": Setup(
+    "procrastinate": PeerSpec(
         "procrastinate",
         ("procrastinate", ""),
         Environment("procrastinate", ("procrastinate==3.10.0", PSYCOPG)),
         ("procrastinate", "psycopg"),
         "SELECT 1 FROM procrastinate_jobs WHERE status IN ('todo', 'doing') LIMIT 1",
-        "`concurrency=20` (its statements wait for each other's locks beyond that), a connection for each and four "
-        "more",
+        "`concurrency=20` (higher values cause lock contention), 24 connections",
         Rates(24_000, 1_700, 1_000),
     ),
-    "chancy": Setup(
+    "chancy": PeerSpec(
         "chancy",
         ("chancy", ""),
         Environment("chancy", ("chancy==0.26.0", PSYCOPG)),
         ("chancy", "psycopg"),
         "SELECT 1 FROM chancy_jobs WHERE state IN ('pending', 'retrying', 'running') LIMIT 1",
-        "the async executor (the cheapest one), `concurrency=2000` and `eager_polling` (it claims again as soon as "
-        "slots are free, and outcomes are written once a second: many slots keep it busy in between)",
+        "async executor (its fastest), `eager_polling`, `concurrency=2000` (it writes outcomes once per second, so it "
+        "needs many slots to stay busy)",
         Rates(7_700, 1_800, 6_000),
     ),
-    "beanqueue": Setup(
+    "beanqueue": PeerSpec(
         "beanqueue",
         ("beanqueue", ""),
         Environment("beanqueue", ("beanqueue==1.2.0", "psycopg2-binary==2.9.13", "SQLAlchemy==2.1.9")),
         ("beanqueue", "psycopg2-binary", "SQLAlchemy"),
         "SELECT 1 FROM bq_tasks WHERE state IN ('PENDING', 'PROCESSING') LIMIT 1",
-        "`BATCH_SIZE=100` (a transaction for a hundred jobs instead of each), one thread (the default: threads settle "
-        "each job by itself)",
+        "`BATCH_SIZE=100` (one transaction per batch), one thread (default; with more, jobs are settled one by one)",
         Rates(6_600, 1_300, 1_300),
     ),
-    "oban": Setup(
+    "oban": PeerSpec(
         "oban",
         ("oban", ""),
-        Environment("oban", ("oban==0.7.0", PSYCOPG), least=(3, 12)),
+        Environment("oban", ("oban==0.7.0", PSYCOPG), min_python=(3, 12)),
         ("oban", "psycopg", "uvloop"),
         "SELECT 1 FROM oban_jobs WHERE state IN ('available', 'executing', 'scheduled', 'retryable') LIMIT 1",
-        "a queue's limit of 100 (it settles one by one, and more wait for each other), ten connections, `uvloop` (its "
-        "own command runs on it)",
+        "queue limit of 100 (higher values cause contention), 10 connections, `uvloop` (as in its CLI)",
         Rates(7_500, 1_900, 2_000),
     ),
-    "awa": Setup(
+    "awa": PeerSpec(
         "awa",
         ("awa", ""),
         Environment("awa", ("awa-pg==0.6.9",)),
         ("awa-pg",),
         "",
-        "`enqueue_many_copy`, 5,000 jobs a call (its documentation's way for many jobs)",
+        "`enqueue_many_copy`, 5,000 jobs per call (its documented bulk API)",
         Rates(100_000, 0, 0),
         "producer",
     ),
@@ -134,92 +120,86 @@ SETUPS: Final[Mapping[str, Setup]] = {
 
 
 class Peer:
-    """A queue of others."""
+    """A contestant that runs an adapter in the peer's environment."""
 
     spec = ""
 
     def __init__(self, variant: str) -> None:
-        setup = SETUPS[variant]
-        self.name = setup.label
-        self.kind: Kind = setup.kind
-        self.tables = f"peer {setup.module[0]}"
-        self.rates = setup.rates
-        self.unsettled = setup.unsettled
-        self.setup = setup
+        peer = PEERS[variant]
+        self.name = peer.label
+        self.kind: Kind = peer.kind
+        self.tables = f"peer {peer.module[0]}"
+        self.rates = peer.rates
+        self.unsettled_sql = peer.unsettled_sql
+        self.peer = peer
 
     @property
     def python(self) -> str:
-        """The Python of its environment, which is made where there is none yet."""
-        return self.setup.environment.python()
+        return self.peer.environment.python()
 
     def versions(self) -> Mapping[str, str]:
-        self.setup.environment.python()
-        found = self.setup.environment.versions()
-        own, *others = [f"{name} {found.get(name.lower(), '?')}" for name in (*self.setup.shown, "Python")]
-        name, _, version = own.rpartition(" ")
-        return {name: version, f"beside {self.name}": ", ".join(others)}
-
-    # -- in the parent
+        self.peer.environment.python()
+        found = self.peer.environment.versions()
+        package, *dependencies = [f"{name} {found.get(name.lower(), '?')}" for name in (*self.peer.packages, "Python")]
+        name, _, version = package.rpartition(" ")
+        return {name: version, f"used by {self.name}": ", ".join(dependencies)}
 
     def set_up(self, url: str) -> None:
-        from tests.benchmark.children import carry_out
+        from tests.benchmark.child import run_task
 
-        carry_out(cast(Contestant, self), Prepare(url))
+        run_task(cast(Contestant, self), CreateTables(url))
 
-    def fill(self, url: str, kind: Stock, count: int) -> None:
-        from tests.benchmark.children import carry_out
+    def fill(self, url: str, kind: JobKind, count: int) -> None:
+        from tests.benchmark.child import run_task
 
         if kind != "ready":
-            raise ValueError(
-                f"{self.name} can't be given {kind} jobs: peers take ready ones, by their own bulk enqueue"
-            )
-        carry_out(cast(Contestant, self), Bulk(url, count))
+            raise ValueError(f"{self.name} supports only ready jobs, got {kind!r}")
+        run_task(cast(Contestant, self), EnqueueBulk(url, count))
 
-    def stock(self, kind: Stock, count: int) -> str:
-        raise NotImplementedError(f"{self.name} has tables of its own: {kind} jobs are put in by its own bulk enqueue")
+    def insert_sql(self, kind: JobKind, count: int) -> str:
+        raise NotImplementedError(f"{self.name} cannot be filled with SQL")
 
-    # -- in a process of its own
+    def create_tables(self, url: str) -> None:
+        self._load_adapter().create_tables(url)
 
-    def prepare(self, url: str) -> None:
-        self._half().prepare(url)
+    def run_worker(self, task: RunWorker, progress: Progress, parent: Parent) -> None:
+        self._load_adapter().run_worker(
+            task, progress.stamp if task.timed else progress.mark, _ExitWhenFinished(parent)
+        )
 
-    def work(self, order: Work, marks: Marks, gate: Gate) -> None:
-        self._half().work(order, marks.stamp if order.timed else marks.mark, _LastGate(gate))
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        return self._load_adapter().enqueue_single(task, progress, parent)
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        return self._half().single(order, marks, gate)
-
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        if order.keyed:
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        if task.keyed:
             raise NotImplementedError(f"{self.name} is measured without keys only")
-        return self._half().bulk(order, gate)
+        return self._load_adapter().enqueue_bulk(task, parent)
 
-    def _half(self) -> Half:
-        module, variant = self.setup.module
-        half = cast("Half", import_module(f"tests.benchmark.peers.{module}").make(variant))
-        gc.collect()  # as is done for ours, once all is imported
+    def _load_adapter(self) -> Adapter:
+        module, variant = self.peer.module
+        adapter = cast("Adapter", import_module(f"tests.benchmark.peers.{module}").create(variant))
+        gc.collect()  # after all imports, as for this library
         gc.freeze()
-        return half
+        return adapter
 
 
-class _LastGate:
-    """A gate that ends the process when the measurement is over: how long a peer takes to stop is not measured."""
+class _ExitWhenFinished:
+    """Wraps `Parent` to exit as soon as the measurement is finished, skipping the peer's shutdown."""
 
-    def __init__(self, gate: Gate) -> None:
-        self.ended = gate.ended
-        self._gate = gate
+    def __init__(self, parent: Parent) -> None:
+        self.finished = parent.finished
+        self._parent = parent
 
-    def wait(self) -> None:
-        self._gate.wait()
-        threading.Thread(target=self._leave, daemon=True).start()
+    def wait_for_start(self) -> None:
+        self._parent.wait_for_start()
+        threading.Thread(target=self._exit, daemon=True).start()
 
-    def _leave(self) -> None:
-        self.ended.wait()
+    def _exit(self) -> None:
+        self.finished.wait()
         os._exit(0)
 
 
-def make(variant: str) -> Contestant:
-    """Return the peer that *variant* names."""
-    if variant not in SETUPS:
-        raise ValueError(f"peers:{variant} is no contestant: there are {', '.join(f'peers:{name}' for name in SETUPS)}")
+def create(variant: str) -> Contestant:
+    if variant not in PEERS:
+        raise ValueError(f"variant must be one of {', '.join(PEERS)}, got {variant!r}")
     return cast(Contestant, Peer(variant))

@@ -1,4 +1,4 @@
-"""awa, whose core is in Rust: its bulk enqueue, by COPY. It takes part in that alone."""
+"""Adapter for awa, which has a Rust core. Only its COPY-based bulk enqueue is measured."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ from urllib.parse import parse_qsl, quote, urlsplit
 
 from awa import AsyncClient
 
-from tests.benchmark.contestants import Gate
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
-from tests.benchmark.peers import Half, Mark, batches, conninfo
+from tests.benchmark.contestants import Parent
+from tests.benchmark.peers import Adapter, Mark, batches, conninfo
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
-COPIED = 5_000
-"""Jobs in one call."""
+COPY_BATCH_SIZE = 5_000
 
 
 @dataclass
@@ -24,41 +22,39 @@ class Noop:
 
 
 class Awa:
-    """awa, as far as it takes part."""
-
-    def prepare(self, url: str) -> None:
-        async def prepared() -> None:
-            client = AsyncClient(_address(url))
+    def create_tables(self, url: str) -> None:
+        async def main() -> None:
+            client = AsyncClient(_driver_url(url))
             await client.migrate()
             await client.install_queue_storage(reset=True)
             await client.close()
 
-        asyncio.run(prepared())
+        asyncio.run(main())
 
-    def work(self, order: Work, mark: Mark, gate: Gate) -> None:
-        raise NotImplementedError("awa takes part in the bulk enqueue alone")
+    def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
+        raise NotImplementedError("only bulk enqueue is measured for awa")
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        raise NotImplementedError("awa takes part in the bulk enqueue alone")
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        raise NotImplementedError("only bulk enqueue is measured for awa")
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> dict[str, float]:
-            client = AsyncClient(_address(order.url))
-            gate.wait()
-            began = time.perf_counter()
-            jobs = [Noop(number) for number in range(order.count)]
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        async def main() -> dict[str, float]:
+            client = AsyncClient(_driver_url(task.url))
+            parent.wait_for_start()
+            started = time.perf_counter()
+            jobs = [Noop(number) for number in range(task.count)]
             built = time.perf_counter()
-            for numbers in batches(order.count, COPIED):
+            for numbers in batches(task.count, COPY_BATCH_SIZE):
                 await client.enqueue_many_copy(jobs[numbers.start : numbers.stop], queue=TOPIC)
             seconds = time.perf_counter() - built
             await client.close()
-            return {"seconds": seconds, "building": built - began}
+            return {"seconds": seconds, "building": built - started}
 
-        return asyncio.run(enqueued())
+        return asyncio.run(main())
 
 
-def _address(url: str) -> str:
-    """Return the URL as its driver reads it: a socket's folder stands where the host does."""
+def _driver_url(url: str) -> str:
+    """Move the socket directory to the host part of the URL, where awa's driver expects it."""
     parts = urlsplit(conninfo(url))
     query = dict(parse_qsl(parts.query))
     if "host" not in query:
@@ -67,6 +63,5 @@ def _address(url: str) -> str:
     return f"postgresql://{host}:{query.get('port', 5432)}{parts.path}"
 
 
-def make(_variant: str) -> Half:
-    """Return it."""
+def create(_variant: str) -> Adapter:
     return Awa()

@@ -1,4 +1,4 @@
-"""chancy: jobs are claimed in batches, and what came of them is written once a second."""
+"""Adapter for chancy, which claims jobs in batches and writes outcomes once per second."""
 
 from __future__ import annotations
 
@@ -10,78 +10,75 @@ from typing import Any
 from chancy import Chancy as App
 from chancy import Queue, Worker, job
 
-from tests.benchmark.contestants import Gate
+from tests.benchmark.contestants import Parent
 from tests.benchmark.contestants.peers import CHANCY_CONCURRENCY
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
-from tests.benchmark.peers import Half, Mark, conninfo, one_by_one
+from tests.benchmark.peers import Adapter, Mark, conninfo, enqueue_one_by_one
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 
 @dataclass
-class _Handling:
-    """What the handler does. It is found by its module's name, so it can't be a closure."""
+class _HandlerState:
+    """Global state, because the handler is imported by name and cannot be a closure."""
 
     mark: Mark = lambda _number: None
     seconds: float = 0.0
 
 
-HANDLING = _Handling()
+STATE = _HandlerState()
 
 
 @job(queue=TOPIC)
 async def handle(*, n: int) -> None:
-    HANDLING.mark(n)
-    if HANDLING.seconds:
-        await asyncio.sleep(HANDLING.seconds)
+    STATE.mark(n)
+    if STATE.seconds:
+        await asyncio.sleep(STATE.seconds)
 
 
 class Chancy:
-    """chancy with its async executor."""
-
-    def prepare(self, url: str) -> None:
-        async def prepared() -> None:
+    def create_tables(self, url: str) -> None:
+        async def main() -> None:
             async with App(conninfo(url)) as app:
                 await app.migrate()
                 await app.declare(Queue(TOPIC, executor=App.Executor.Async, concurrency=100))
 
-        asyncio.run(prepared())
+        asyncio.run(main())
 
-    def work(self, order: Work, mark: Mark, gate: Gate) -> None:
-        HANDLING.mark, HANDLING.seconds = mark, order.seconds
+    def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
+        STATE.mark, STATE.seconds = mark, task.seconds
 
-        async def worked() -> None:
-            async with App(conninfo(order.url)) as app:
-                if order.slots is not None:
-                    await app.declare(_best(order), upsert=True)
-                gate.wait()
+        async def main() -> None:
+            async with App(conninfo(task.url)) as app:
+                if task.slots is not None:
+                    await app.declare(_tuned_queue(task), upsert=True)
+                parent.wait_for_start()
                 async with Worker(app, register_signal_handlers=False) as worker:
                     await worker.wait_for_shutdown()
 
-        asyncio.run(worked())
+        asyncio.run(main())
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> dict[str, float]:
-            async with App(conninfo(order.url)) as app:
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        async def main() -> dict[str, float]:
+            async with App(conninfo(task.url)) as app:
                 await app.pool.open()
-                return await one_by_one(lambda number: app.push(_job(number)), order, marks, gate)
+                return await enqueue_one_by_one(lambda number: app.push(_job(number)), task, progress, parent)
 
-        return asyncio.run(enqueued())
+        return asyncio.run(main())
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> float:
-            async with App(conninfo(order.url)) as app:
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        async def main() -> float:
+            async with App(conninfo(task.url)) as app:
                 await app.pool.open()
-                gate.wait()
-                began = time.perf_counter()
-                async for _ in app.push_many([_job(number) for number in range(order.count)]):
+                parent.wait_for_start()
+                started = time.perf_counter()
+                async for _ in app.push_many([_job(number) for number in range(task.count)]):
                     pass
-                return time.perf_counter() - began
+                return time.perf_counter() - started
 
-        return {"seconds": asyncio.run(enqueued())}
+        return {"seconds": asyncio.run(main())}
 
 
-def _best(order: Work) -> Any:
-    concurrency = order.slots if order.seconds else CHANCY_CONCURRENCY
+def _tuned_queue(task: RunWorker) -> Any:
+    concurrency = task.slots if task.seconds else CHANCY_CONCURRENCY
     return Queue(TOPIC, executor=App.Executor.Async, concurrency=concurrency, eager_polling=True)
 
 
@@ -89,6 +86,5 @@ def _job(number: int) -> Any:
     return handle.job.with_kwargs(n=number)
 
 
-def make(_variant: str) -> Half:
-    """Return it."""
+def create(_variant: str) -> Adapter:
     return Chancy()

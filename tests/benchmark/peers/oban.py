@@ -1,4 +1,4 @@
-"""oban: jobs are claimed in batches, and settled one by one."""
+"""Adapter for oban, which claims jobs in batches and settles them one by one."""
 
 from __future__ import annotations
 
@@ -14,73 +14,70 @@ from oban import Oban as App
 from oban import worker
 from oban.schema import install
 
-from tests.benchmark.contestants import Gate
+from tests.benchmark.contestants import Parent
 from tests.benchmark.contestants.peers import OBAN_CONNECTIONS, OBAN_LIMIT
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
-from tests.benchmark.peers import Half, Mark, batches, conninfo, one_by_one, until_over
+from tests.benchmark.peers import Adapter, Mark, batches, conninfo, enqueue_one_by_one, wait_until_finished
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 
 @dataclass
-class _Handling:
-    """What the handler does. It is found by its module's name, so it can't be a closure."""
+class _HandlerState:
+    """Global state, because the handler is imported by name and cannot be a closure."""
 
     mark: Mark = lambda _number: None
     seconds: float = 0.0
 
 
-HANDLING = _Handling()
+STATE = _HandlerState()
 
 
 @worker(queue=TOPIC)
 class Handle:
-    new: ClassVar[Any]  # the decorator's
+    new: ClassVar[Any]  # added by the decorator
 
     async def process(self, job: Any) -> None:
-        HANDLING.mark(job.args["n"])
-        if HANDLING.seconds:
-            await asyncio.sleep(HANDLING.seconds)
+        STATE.mark(job.args["n"])
+        if STATE.seconds:
+            await asyncio.sleep(STATE.seconds)
 
 
 class Oban:
-    """oban for Python."""
-
-    def prepare(self, url: str) -> None:
-        async def prepared() -> None:
+    def create_tables(self, url: str) -> None:
+        async def main() -> None:
             async with _pool(url) as pool:
                 await install(pool)
 
-        uvloop.run(prepared())
+        uvloop.run(main())
 
-    def work(self, order: Work, mark: Mark, gate: Gate) -> None:
-        HANDLING.mark, HANDLING.seconds = mark, order.seconds
-        limit = 10 if order.slots is None else order.slots if order.seconds else OBAN_LIMIT
+    def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
+        STATE.mark, STATE.seconds = mark, task.seconds
+        limit = 10 if task.slots is None else task.slots if task.seconds else OBAN_LIMIT
 
-        async def worked() -> None:
-            async with _pool(order.url, OBAN_CONNECTIONS) as pool:
-                gate.wait()
+        async def main() -> None:
+            async with _pool(task.url, OBAN_CONNECTIONS) as pool:
+                parent.wait_for_start()
                 async with App(pool=pool, queues={TOPIC: limit}):
-                    await until_over(gate)
+                    await wait_until_finished(parent)
 
-        uvloop.run(worked())
+        uvloop.run(main())
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> dict[str, float]:
-            async with _pool(order.url) as pool, App(pool=pool) as app:
-                return await one_by_one(lambda number: app.enqueue(_job(number)), order, marks, gate)
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        async def main() -> dict[str, float]:
+            async with _pool(task.url) as pool, App(pool=pool) as app:
+                return await enqueue_one_by_one(lambda number: app.enqueue(_job(number)), task, progress, parent)
 
-        return dict(uvloop.run(enqueued()))
+        return dict(uvloop.run(main()))
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> float:
-            async with _pool(order.url) as pool, App(pool=pool) as app:
-                gate.wait()
-                began = time.perf_counter()
-                for numbers in batches(order.count):
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        async def main() -> float:
+            async with _pool(task.url) as pool, App(pool=pool) as app:
+                parent.wait_for_start()
+                started = time.perf_counter()
+                for numbers in batches(task.count):
                     await app.enqueue_many([_job(number) for number in numbers])
-                return time.perf_counter() - began
+                return time.perf_counter() - started
 
-        return {"seconds": uvloop.run(enqueued())}
+        return {"seconds": uvloop.run(main())}
 
 
 def _job(number: int) -> Any:
@@ -96,6 +93,5 @@ async def _pool(url: str, connections: int = 4) -> AsyncIterator[Any]:
         await pool.close()
 
 
-def make(_variant: str) -> Half:
-    """Return it."""
+def create(_variant: str) -> Adapter:
     return Oban()

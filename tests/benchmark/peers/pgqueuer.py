@@ -1,4 +1,4 @@
-"""pgqueuer, on asyncpg or psycopg: batches of jobs are claimed and settled, rows are moved to a log."""
+"""Adapter for pgqueuer, which claims and settles jobs in batches and moves finished rows to a log table."""
 
 from __future__ import annotations
 
@@ -14,66 +14,65 @@ from pgqueuer import QueueManager
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
-from tests.benchmark.contestants import Gate
+from tests.benchmark.contestants import Parent
 from tests.benchmark.contestants.peers import PGQUEUER_BATCHES
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
-from tests.benchmark.peers import Half, Mark, batches, conninfo, one_by_one
+from tests.benchmark.peers import Adapter, Mark, batches, conninfo, enqueue_one_by_one
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 
 class PgQueuer:
-    """pgqueuer on one of its drivers."""
-
     def __init__(self, driver: str) -> None:
         self._driver = driver
 
-    def prepare(self, url: str) -> None:
-        async def prepared() -> None:
+    def create_tables(self, url: str) -> None:
+        async def main() -> None:
             async with self._queries(url) as queries:
                 await queries.install()
 
-        asyncio.run(prepared())
+        asyncio.run(main())
 
-    def work(self, order: Work, mark: Mark, gate: Gate) -> None:
-        async def worked() -> None:
-            async with self._queries(order.url) as queries:
+    def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
+        async def main() -> None:
+            async with self._queries(task.url) as queries:
                 manager = QueueManager(queries)
 
                 @manager.entrypoint(TOPIC)
                 async def handle(job: Job) -> None:
                     mark(int(job.payload))
-                    if order.seconds:
-                        await asyncio.sleep(order.seconds)
+                    if task.seconds:
+                        await asyncio.sleep(task.seconds)
 
-                gate.wait()
-                await manager.run(**self._settings(order))
+                parent.wait_for_start()
+                await manager.run(**self._settings(task))
 
-        uvloop.run(worked())
+        uvloop.run(main())
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> dict[str, float]:
-            async with self._queries(order.url) as queries:
-                return await one_by_one(lambda number: queries.enqueue(TOPIC, b"%d" % number, 0), order, marks, gate)
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        async def main() -> dict[str, float]:
+            async with self._queries(task.url) as queries:
+                return await enqueue_one_by_one(
+                    lambda number: queries.enqueue(TOPIC, b"%d" % number, 0), task, progress, parent
+                )
 
-        return dict(uvloop.run(enqueued()))
+        return dict(uvloop.run(main()))
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> float:
-            async with self._queries(order.url) as queries:
-                gate.wait()
-                began = time.perf_counter()
-                for numbers in batches(order.count):
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        async def main() -> float:
+            async with self._queries(task.url) as queries:
+                parent.wait_for_start()
+                started = time.perf_counter()
+                for numbers in batches(task.count):
                     payloads = [b"%d" % number for number in numbers]
                     await queries.enqueue([TOPIC] * len(numbers), payloads, [0] * len(numbers))
-                return time.perf_counter() - began
+                return time.perf_counter() - started
 
-        return {"seconds": uvloop.run(enqueued())}
+        return {"seconds": uvloop.run(main())}
 
-    def _settings(self, order: Work) -> dict[str, Any]:
-        if order.slots is None:
+    def _settings(self, task: RunWorker) -> dict[str, Any]:
+        if task.slots is None:
             return {}
-        if order.seconds:
-            return {"batch_size": order.slots // 2, "max_concurrent_tasks": order.slots}
+        if task.seconds:
+            return {"batch_size": task.slots // 2, "max_concurrent_tasks": task.slots}
         return {"batch_size": PGQUEUER_BATCHES[self._driver], "dequeue_timeout": timedelta(seconds=30)}
 
     @asynccontextmanager
@@ -95,6 +94,5 @@ class PgQueuer:
                 yield Queries(PsycopgDriver(connection))
 
 
-def make(driver: str) -> Half:
-    """Return it on *driver*."""
+def create(driver: str) -> Adapter:
     return PgQueuer(driver)

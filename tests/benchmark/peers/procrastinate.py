@@ -1,4 +1,4 @@
-"""procrastinate: a row for each job and rows for its events, claimed one by one."""
+"""Adapter for procrastinate, which claims jobs one by one and records their events in a second table."""
 
 from __future__ import annotations
 
@@ -8,57 +8,54 @@ from typing import Any
 
 from procrastinate import App, PsycopgConnector
 
-from tests.benchmark.contestants import Gate
+from tests.benchmark.contestants import Parent
 from tests.benchmark.contestants.peers import PROCRASTINATE_CONCURRENCY
-from tests.benchmark.marks import Marks
-from tests.benchmark.orders import TOPIC, Bulk, Single, Work
-from tests.benchmark.peers import Half, Mark, batches, conninfo, one_by_one
+from tests.benchmark.peers import Adapter, Mark, batches, conninfo, enqueue_one_by_one
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 
 class Procrastinate:
-    """procrastinate with psycopg's pool."""
-
-    def prepare(self, url: str) -> None:
-        async def prepared() -> None:
+    def create_tables(self, url: str) -> None:
+        async def main() -> None:
             app, _ = _app(url)
             async with app.open_async():
                 await app.schema_manager.apply_schema_async()
 
-        asyncio.run(prepared())
+        asyncio.run(main())
 
-    def work(self, order: Work, mark: Mark, gate: Gate) -> None:
-        async def worked() -> None:
+    def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
+        async def main() -> None:
             concurrency = PROCRASTINATE_CONCURRENCY
-            if order.slots is None:
+            if task.slots is None:
                 concurrency = 1  # its default
-            elif order.seconds:
-                concurrency = order.slots
-            app, _ = _app(order.url, concurrency + 4, mark, order.seconds)
+            elif task.seconds:
+                concurrency = task.slots
+            app, _ = _app(task.url, concurrency + 4, mark, task.seconds)
             async with app.open_async():
-                gate.wait()
+                parent.wait_for_start()
                 await app.run_worker_async(concurrency=concurrency, install_signal_handlers=False)
 
-        asyncio.run(worked())
+        asyncio.run(main())
 
-    def single(self, order: Single, marks: Marks | None, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> dict[str, float]:
-            app, job = _app(order.url)
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        async def main() -> dict[str, float]:
+            app, job = _app(task.url)
             async with app.open_async():
-                return await one_by_one(lambda number: job.defer_async(n=number), order, marks, gate)
+                return await enqueue_one_by_one(lambda number: job.defer_async(n=number), task, progress, parent)
 
-        return asyncio.run(enqueued())
+        return asyncio.run(main())
 
-    def bulk(self, order: Bulk, gate: Gate) -> dict[str, float]:
-        async def enqueued() -> float:
-            app, job = _app(order.url)
+    def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
+        async def main() -> float:
+            app, job = _app(task.url)
             async with app.open_async():
-                gate.wait()
-                began = time.perf_counter()
-                for numbers in batches(order.count):
+                parent.wait_for_start()
+                started = time.perf_counter()
+                for numbers in batches(task.count):
                     await job.batch_defer_async(*[{"n": number} for number in numbers])
-                return time.perf_counter() - began
+                return time.perf_counter() - started
 
-        return {"seconds": asyncio.run(enqueued())}
+        return {"seconds": asyncio.run(main())}
 
 
 def _app(url: str, connections: int = 4, mark: Mark = lambda _number: None, seconds: float = 0.0) -> tuple[Any, Any]:
@@ -73,6 +70,5 @@ def _app(url: str, connections: int = 4, mark: Mark = lambda _number: None, seco
     return app, handle
 
 
-def make(_variant: str) -> Half:
-    """Return it."""
+def create(_variant: str) -> Adapter:
     return Procrastinate()

@@ -1,0 +1,137 @@
+"""The building blocks of the scenarios: timing a drain, an enqueue or the pickup of jobs."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from statistics import median, quantiles
+from typing import Any, Final
+
+from tests.benchmark.child import Child, run_task, spawn
+from tests.benchmark.contestants import Contestant, JobKind
+from tests.benchmark.server import Database, Server
+from tests.benchmark.tasks import EnqueueBulk, EnqueueSingle, Progress, RunWorker
+
+DRAIN_POLL_INTERVAL: Final = 0.002
+#: A drain that takes longer is cut short, and its rate is computed from the jobs started so far.
+DRAIN_TIMEOUT: Final = 60.0
+WAIT_TIMEOUT: Final = 30.0
+#: Seconds for a connected worker to finish starting up.
+WARMUP_SECONDS: Final = 1.0
+
+Metrics = dict[str, float]
+PollCallback = Callable[[Progress, Child], None]
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One measurement of one contestant."""
+
+    server: Server
+    contestant: Contestant
+    scale: float
+
+    def scaled(self, count: float, *, minimum: int = 20) -> int:
+        return max(round(count * self.scale), minimum)
+
+    @contextmanager
+    def database(self, jobs: Mapping[JobKind, int] | None = None, *, insert: int = 0) -> Iterator[Database]:
+        """Create a vacuumed database from a template with *jobs*, plus *insert* newly inserted ready jobs."""
+        with self.server.database(self.contestant, jobs) as database:
+            if insert:
+                database.execute(self.contestant.insert_sql("ready", insert))
+            database.vacuum_and_checkpoint()
+            yield database
+
+    def enqueue(self, database: Database, task: EnqueueSingle | EnqueueBulk) -> Metrics:
+        wal_before = database.wal_bytes()
+        timings = run_task(self.contestant, task)
+        return {
+            "jobs/s": task.count / timings["seconds"],
+            "jobs/s with construction": task.count / (timings["seconds"] + timings.get("building", 0.0)),
+            "WAL B/job": (database.wal_bytes() - wal_before) / task.count,
+        }
+
+    def drain(
+        self,
+        database: Database,
+        count: int,
+        slots: int,
+        processes: int = 1,
+        on_poll: PollCallback | None = None,
+        **options: Any,
+    ) -> Metrics:
+        """Run the *count* ready jobs in *database*. The *options* are passed to `RunWorker`."""
+        with temporary_progress(count) as progress:
+            task = RunWorker(database.url, progress.path, count, slots, **options)
+            with spawn(self.contestant, task, processes) as workers:
+                wal_before = database.wal_bytes()
+                for worker in workers:
+                    worker.start()
+                rate = self.wait_for_drain(database, progress, workers, on_poll)
+                return {"jobs/s": rate, "WAL B/job": (database.wal_bytes() - wal_before) / progress.started_count()}
+
+    def wait_for_drain(
+        self, database: Database, progress: Progress, workers: Sequence[Child], on_poll: PollCallback | None = None
+    ) -> float:
+        """Return the jobs per second, from the start of the first job until the last one is settled."""
+        deadline = time.monotonic() + DRAIN_TIMEOUT
+        while not progress.all_started() and time.monotonic() < deadline:
+            if on_poll:
+                on_poll(progress, workers[0])
+            for worker in workers:
+                worker.check()
+            time.sleep(DRAIN_POLL_INTERVAL)
+        while database.has_rows(self.contestant.unsettled_sql) and time.monotonic() < deadline:
+            time.sleep(DRAIN_POLL_INTERVAL)
+        elapsed = time.monotonic() - progress.first_started_at
+        if not (count := progress.started_count()):
+            raise TimeoutError(f"no job started within {DRAIN_TIMEOUT:g} s")
+        return count / elapsed
+
+    def pickup(self, count: int, interval: float, slots: int | None = None, steps: int = 1) -> Metrics:
+        """Measure the latency from the producer's commit to the start of the (last) handler."""
+        with (
+            self.server.database(self.contestant) as database,
+            temporary_progress(count) as committed,
+            temporary_progress(count) as started,
+        ):
+            worker_task = RunWorker(database.url, started.path, count, slots, timed=True, steps=steps)
+            producer_task = EnqueueSingle(database.url, count, interval=interval, progress_path=committed.path)
+            with spawn(self.contestant, worker_task) as (worker,):
+                warm_up(worker, database)
+                seconds = run_task(self.contestant, producer_task)["seconds"]
+                _wait_until(started.all_started, worker, "all jobs to start")
+            pairs = zip(committed.timestamps(), started.timestamps(), strict=True)
+            latencies = [(start - commit) * 1000 for commit, start in pairs]
+        return {
+            "p50 ms": median(latencies),
+            "p99 ms": quantiles(latencies, n=100, method="inclusive")[-1],
+            "max ms": max(latencies),
+            "enqueued/s": count / seconds,
+        }
+
+
+@contextmanager
+def temporary_progress(count: int) -> Iterator[Progress]:
+    with tempfile.NamedTemporaryFile(prefix="brooq-bench-") as file, Progress(file.name, count) as progress:
+        yield progress
+
+
+def warm_up(worker: Child, database: Database, connections: int = 1) -> None:
+    """Start *worker* and wait until it is connected and idle."""
+    worker.start()
+    _wait_until(lambda: database.session_count() >= connections, worker, "the worker to connect")
+    time.sleep(WARMUP_SECONDS)
+
+
+def _wait_until(condition: Callable[[], bool], worker: Child, description: str) -> None:
+    deadline = time.monotonic() + WAIT_TIMEOUT
+    while not condition():
+        worker.check()
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"timed out after {WAIT_TIMEOUT:g} s waiting for {description}")
+        time.sleep(0.02)
