@@ -1,7 +1,4 @@
-"""The load: jobs of every kind of handler, each of which leaves a trace that can be counted.
-
-Owns the handlers, the tables of their effects, and the log of every job's moves. Knows nothing of faults.
-"""
+"""The workload: handlers of every kind, each of which records its effects in a table."""
 
 from __future__ import annotations
 
@@ -17,173 +14,158 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 
-LEASE: Final = 2.0
-"""Seconds; short, so that what a killed worker held is back soon, and a freeze needn't be long to outlive it."""
+LEASE_SECONDS: Final = 2.0
 SLOTS: Final = 8
-FOLLOW: Final = "follow"
+FOLLOW_UP_TOPIC: Final = "follow"
 
-#: What is enqueued, and how many of it in ten jobs. Each ``chained`` job enqueues a ``follow`` when it is done.
-SHARES: Final = {"plain": 3, "async": 3, "transactional": 2, "chained": 2}
-#: Topics whose handlers write with a connection of their own: at least once.
-OUTSIDE: Final = ("plain", "async", "chained")
-#: Topics whose handlers, or their callbacks, write in the transaction of the outcome: exactly once.
-INSIDE: Final = ("transactional", "chained", FOLLOW)
-#: One job in so many fails by itself on its first attempt, so that retries are part of the load.
-FAILING: Final = 9
+TOPIC_WEIGHTS: Final = {"sync": 3, "async": 3, "transactional": 2, "chained": 2}
+"""Each ``chained`` job also enqueues a follow-up job."""
+EXTERNAL_TOPICS: Final = ("sync", "async", "chained")
+"""These handlers write on their own connection: at least once."""
+TRANSACTIONAL_TOPICS: Final = ("transactional", "chained", FOLLOW_UP_TOPIC)
+"""These handlers or their callbacks write in the outcome's transaction: exactly once."""
+FAIL_EVERY: Final = 9
+"""Every n-th job fails on its first attempt."""
 
-Kind = Literal["plain", "async"]
+EngineKind = Literal["sync", "async"]
 
-#: No key keeps an effect from being written twice. Every update of a terminal row is logged, whatever it changes, and
-#: with each move who held the job until when, and who made it.
 TABLES: Final = """
-CREATE TABLE effect (job_id uuid NOT NULL, place text NOT NULL, worker text NOT NULL);
-CREATE INDEX ON effect (place, job_id);
-CREATE TABLE move (
+CREATE TABLE effect (job_id uuid NOT NULL, kind text NOT NULL, worker text NOT NULL);
+CREATE INDEX ON effect (kind, job_id);
+CREATE TABLE transition (
     job_id uuid NOT NULL, old text NOT NULL, new text NOT NULL, holder text, held boolean, writer text NOT NULL
 );
-CREATE FUNCTION log_move() RETURNS trigger LANGUAGE plpgsql AS
+CREATE FUNCTION log_transition() RETURNS trigger LANGUAGE plpgsql AS
     $$ BEGIN
-        INSERT INTO move VALUES (
+        INSERT INTO transition VALUES (
             OLD.id, OLD.state, NEW.state, split_part(OLD.locked_by, ':', 2), OLD.locked_until >= now(),
             current_setting('application_name')
         );
         RETURN NULL;
     END $$;
-CREATE TRIGGER log_move AFTER UPDATE ON job FOR EACH ROW
-    WHEN (OLD.state <> NEW.state OR OLD.state IN ('done', 'dead', 'canceled')) EXECUTE FUNCTION log_move();
+CREATE TRIGGER log_transition AFTER UPDATE ON job FOR EACH ROW
+    WHEN (OLD.state <> NEW.state OR OLD.state IN ('done', 'dead', 'canceled')) EXECUTE FUNCTION log_transition();
 """
-EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :place, :worker)")
+"""``effect`` has no unique key, so duplicates show. The trigger logs state changes and updates of finished jobs."""
+INSERT_EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :kind, :worker)")
 
 
-def make_tables(connection: Connection) -> None:
-    """Make the tables of effects and of moves."""
+def create_tables(connection: Connection) -> None:
     connection.execute(text(TABLES))
 
 
 def jobs(first: int, last: int) -> list[brooq.Job]:
-    """Return the jobs with the numbers from *first* up to *last*, keyed by them: a producer may send them again."""
-    turns = [topic for topic, share in SHARES.items() for _ in range(share)]
-    return [brooq.Job(turns[n % len(turns)], {"n": n}, idempotency_key=str(n)) for n in range(first, last)]
+    """Return jobs numbered from *first* up to *last*, with idempotency keys so that the producer can retry."""
+    topics = [topic for topic, weight in TOPIC_WEIGHTS.items() for _ in range(weight)]
+    return [brooq.Job(topics[n % len(topics)], {"n": n}, idempotency_key=str(n)) for n in range(first, last)]
 
 
-def build_queue(url: URL, kind: Kind, seconds: float) -> brooq.Queue:
-    """Return a queue with all handlers.
-
-    Args:
-        url: The database, for psycopg.
-        kind: Which engine the queue gets, and so how transactional handlers are written.
-        seconds: How long a handler takes on average.
-    """
+def build_queue(url: URL, kind: EngineKind, seconds: float) -> brooq.Queue:
+    """Return a queue with a sync or async engine, whose handlers take *seconds* on average."""
     config = brooq.Config(
         workers=SLOTS,
         poll_interval="200ms",
-        lease=f"{LEASE:g}s",
+        lease=f"{LEASE_SECONDS:g}s",
         reaper_period="250ms",
         backoff_base="50ms",
         backoff_max="500ms",
         shutdown_grace="10s",
     )
     registry = CollectorRegistry()
-    outside = Outside(url)
+    external = ExternalEffects(url)
     if kind == "async":
         engine = create_async_engine(url.set(drivername="postgresql+psycopg_async"), pool_pre_ping=True)
         queue = brooq.Queue(engine, config, registry=registry)
-        _register_async(queue, outside, seconds)
+        _register_async(queue, external, seconds)
     else:
         queue = brooq.Queue(create_engine(url), config, registry=registry)
-        _register_plain(queue, outside, seconds)
+        _register_sync(queue, external, seconds)
     return queue
 
 
-class Outside:
-    """The world outside of the queue's transactions, where an effect is there as soon as it is made."""
+class ExternalEffects:
+    """Writes effects with autocommit, outside the queue's transactions."""
 
     def __init__(self, url: URL) -> None:
-        self._plain: Engine = create_engine(url, isolation_level="AUTOCOMMIT", pool_size=SLOTS)
+        self._sync: Engine = create_engine(url, isolation_level="AUTOCOMMIT", pool_size=SLOTS)
         self._async: AsyncEngine = create_async_engine(
             url.set(drivername="postgresql+psycopg_async"), isolation_level="AUTOCOMMIT", pool_size=SLOTS
         )
 
     def write(self, claim: brooq.Claim) -> None:
-        """Make the effect of *claim*."""
-        with self._plain.connect() as connection:
-            connection.execute(EFFECT, effect(claim, "outside"))
+        with self._sync.connect() as connection:
+            connection.execute(INSERT_EFFECT, effect_row(claim, "external"))
 
     async def awrite(self, claim: brooq.Claim) -> None:
-        """Make the effect of *claim*."""
         async with self._async.connect() as connection:
-            await connection.execute(EFFECT, effect(claim, "outside"))
+            await connection.execute(INSERT_EFFECT, effect_row(claim, "external"))
 
 
-def effect(claim: brooq.Claim, place: str) -> dict[str, Any]:
-    """Return the row of an effect of *claim*."""
-    return {"job_id": claim.id, "place": place, "worker": claim.lease.worker}
+def effect_row(claim: brooq.Claim, kind: str) -> dict[str, Any]:
+    return {"job_id": claim.id, "kind": kind, "worker": claim.lease.worker}
 
 
-def _register_plain(queue: brooq.Queue, outside: Outside, seconds: float) -> None:
+def _register_sync(queue: brooq.Queue, external: ExternalEffects, seconds: float) -> None:
     @queue.handler("chained")
     def chained(claim: brooq.Claim) -> None:
         fail_first(claim)
-        claim.wait(some(seconds))
-        outside.write(claim)
-        claim.chain(brooq.Job(FOLLOW, {"parent": str(claim.id)}))
-        claim.on_success(lambda session: session.execute(EFFECT, effect(claim, "inside")))
+        claim.wait(jitter(seconds))
+        external.write(claim)
+        claim.chain(brooq.Job(FOLLOW_UP_TOPIC, {"parent": str(claim.id)}))
+        claim.on_success(lambda session: session.execute(INSERT_EFFECT, effect_row(claim, "transactional")))
 
-    def write_inside(claim: brooq.Claim, session: Session) -> None:
-        session.execute(EFFECT, effect(claim, "inside"))
-        time.sleep(some(seconds))  # with the transaction open
+    def write_transactional(claim: brooq.Claim, session: Session) -> None:
+        session.execute(INSERT_EFFECT, effect_row(claim, "transactional"))
+        time.sleep(jitter(seconds))  # with the transaction open
         fail_first(claim)
 
-    queue.register("transactional", write_inside, brooq.HandlerOptions(transactional=True))
-    queue.register(FOLLOW, write_inside, brooq.HandlerOptions(transactional=True))
-    _register_outside(queue, outside, seconds)
+    queue.register("transactional", write_transactional, brooq.HandlerOptions(transactional=True))
+    queue.register(FOLLOW_UP_TOPIC, write_transactional, brooq.HandlerOptions(transactional=True))
+    _register_external(queue, external, seconds)
 
 
-def _register_async(queue: brooq.Queue, outside: Outside, seconds: float) -> None:
+def _register_async(queue: brooq.Queue, external: ExternalEffects, seconds: float) -> None:
     @queue.handler("chained")
     async def chained(claim: brooq.Claim) -> None:
         fail_first(claim)
-        await asyncio.sleep(some(seconds))
-        await outside.awrite(claim)
-        claim.chain(brooq.Job(FOLLOW, {"parent": str(claim.id)}))
+        await asyncio.sleep(jitter(seconds))
+        await external.awrite(claim)
+        claim.chain(brooq.Job(FOLLOW_UP_TOPIC, {"parent": str(claim.id)}))
 
-        async def call_back(session: AsyncSession) -> None:
-            await session.execute(EFFECT, effect(claim, "inside"))
+        async def callback(session: AsyncSession) -> None:
+            await session.execute(INSERT_EFFECT, effect_row(claim, "transactional"))
 
-        claim.on_success(call_back)
+        claim.on_success(callback)
 
-    async def write_inside(claim: brooq.Claim, session: AsyncSession) -> None:
-        await session.execute(EFFECT, effect(claim, "inside"))
-        await asyncio.sleep(some(seconds))
+    async def write_transactional(claim: brooq.Claim, session: AsyncSession) -> None:
+        await session.execute(INSERT_EFFECT, effect_row(claim, "transactional"))
+        await asyncio.sleep(jitter(seconds))
         fail_first(claim)
 
-    queue.register("transactional", write_inside, brooq.HandlerOptions(transactional=True))
-    queue.register(FOLLOW, write_inside, brooq.HandlerOptions(transactional=True))
-    _register_outside(queue, outside, seconds)
+    queue.register("transactional", write_transactional, brooq.HandlerOptions(transactional=True))
+    queue.register(FOLLOW_UP_TOPIC, write_transactional, brooq.HandlerOptions(transactional=True))
+    _register_external(queue, external, seconds)
 
 
-def _register_outside(queue: brooq.Queue, outside: Outside, seconds: float) -> None:
-    """Register what is the same with both kinds of engine: one function of each kind."""
+def _register_external(queue: brooq.Queue, external: ExternalEffects, seconds: float) -> None:
 
-    @queue.handler("plain")
-    def plain(claim: brooq.Claim) -> None:
-        time.sleep(some(seconds))  # hears of no interruption: it outlives its lease when its process was frozen
+    @queue.handler("sync")
+    def sync_handler(claim: brooq.Claim) -> None:
+        time.sleep(jitter(seconds))  # ignores interruptions, so it outlives its lease after a freeze
         fail_first(claim)
-        outside.write(claim)
+        external.write(claim)
 
     @queue.handler("async")
-    async def in_loop(claim: brooq.Claim) -> None:
-        await outside.awrite(claim)
-        await asyncio.sleep(some(seconds))
+    async def async_handler(claim: brooq.Claim) -> None:
+        await external.awrite(claim)
+        await asyncio.sleep(jitter(seconds))
         fail_first(claim)
 
 
 def fail_first(claim: brooq.Claim) -> None:
-    """Fail on the first attempt at some of the jobs."""
-    if claim.attempt == 1 and claim.payload.get("n", 1) % FAILING == 0:
+    if claim.attempt == 1 and claim.payload.get("n", 1) % FAIL_EVERY == 0:
         raise RuntimeError("the first attempt fails")
 
 
-def some(seconds: float) -> float:
-    """Return a time around *seconds*."""
+def jitter(seconds: float) -> float:
     return random.uniform(0.5, 1.5) * seconds

@@ -1,0 +1,129 @@
+"""Read-only queries for the progress and the results of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from sqlalchemy import Engine, text
+
+from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
+from tests.chaos.workload import EXTERNAL_TOPICS, FOLLOW_UP_TOPIC, TRANSACTIONAL_TOPICS
+
+EFFECTS_PER_JOB: Final = """
+SELECT count(effect.job_id) FROM job LEFT JOIN effect ON effect.job_id = job.id AND effect.kind = :kind
+WHERE job.topic = ANY(:topics) GROUP BY job.id
+"""
+FOLLOW_UPS_PER_JOB: Final = """
+SELECT count(follow.id) FROM job LEFT JOIN job AS follow
+    ON follow.topic = :follow AND follow.payload ->> 'parent' = job.id::text
+WHERE job.topic = 'chained' GROUP BY job.id
+"""
+ORPHAN_EFFECTS: Final = "SELECT count(*) FROM effect WHERE NOT EXISTS (SELECT FROM job WHERE job.id = effect.job_id)"
+"""Effects of jobs that don't exist, such as a follow-up that ran although its enqueue was rolled back."""
+UNFENCED_WRITES: Final = """
+SELECT count(*) FROM transition WHERE new IN ('done', 'failed', 'dead') AND writer IS DISTINCT FROM holder
+"""
+EARLY_REQUEUES: Final = """
+SELECT count(*) FROM transition WHERE old = 'processing' AND new = 'pending' AND held AND writer NOT IN (holder, '')
+"""
+"""Leases revoked by the fault injector are excluded: its connections have no application name."""
+DONE_TWICE: Final = (
+    "SELECT count(*) FROM (SELECT FROM transition WHERE new = 'done' GROUP BY job_id HAVING count(*) > 1) AS twice"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """Counts from the database after a run. External effects are at-least-once, transactional ones exactly-once."""
+
+    jobs: int
+    """Jobs from the producer, excluding follow-ups."""
+    follow_ups: int
+    not_done: int
+    lost_external: int
+    repeated_external: int
+    lost_transactional: int
+    duplicated_transactional: int
+    lost_follow_ups: int
+    duplicated_follow_ups: int
+    orphan_effects: int
+    done_twice: int
+    terminal_updates: int
+    invalid_transitions: int
+    unfenced_writes: int
+    """Outcomes written by a worker that did not hold the job."""
+    early_requeues: int
+    """Jobs requeued by another worker before their lease expired."""
+    requeued: int
+    failed: int
+    """Failed attempts."""
+
+    @property
+    def lost(self) -> int:
+        return self.not_done + self.lost_external + self.lost_transactional + self.lost_follow_ups
+
+    @property
+    def duplicated(self) -> int:
+        return self.duplicated_transactional + self.duplicated_follow_ups + self.orphan_effects + self.done_twice
+
+
+class Auditor:
+    """Counts jobs, effects and transitions."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def audit(self) -> Audit:
+        external = self._column(EFFECTS_PER_JOB, kind="external", topics=list(EXTERNAL_TOPICS))
+        transactional = self._column(EFFECTS_PER_JOB, kind="transactional", topics=list(TRANSACTIONAL_TOPICS))
+        follow_ups = self._column(FOLLOW_UPS_PER_JOB, follow=FOLLOW_UP_TOPIC)
+        transitions = self._rows("SELECT old, new, count(*) FROM transition GROUP BY old, new")
+        return Audit(
+            jobs=self._scalar("SELECT count(*) FROM job WHERE topic <> :follow", follow=FOLLOW_UP_TOPIC),
+            follow_ups=self._scalar("SELECT count(*) FROM job WHERE topic = :follow", follow=FOLLOW_UP_TOPIC),
+            not_done=self._scalar("SELECT count(*) FROM job WHERE state <> 'done'"),
+            lost_external=external.count(0),
+            repeated_external=sum(count > 1 for count in external),
+            lost_transactional=transactional.count(0),
+            duplicated_transactional=sum(count > 1 for count in transactional),
+            lost_follow_ups=follow_ups.count(0),
+            duplicated_follow_ups=sum(count > 1 for count in follow_ups),
+            orphan_effects=self._scalar(ORPHAN_EFFECTS),
+            done_twice=self._scalar(DONE_TWICE),
+            terminal_updates=sum(count for old, _, count in transitions if old in TERMINAL),
+            invalid_transitions=sum(count for old, new, count in transitions if not _is_allowed(old, new)),
+            unfenced_writes=self._scalar(UNFENCED_WRITES),
+            early_requeues=self._scalar(EARLY_REQUEUES),
+            requeued=self._scalar("SELECT coalesce(sum(requeues), 0) FROM job"),
+            failed=sum(count for _, new, count in transitions if new == "failed"),
+        )
+
+    def unfinished(self) -> int:
+        return self._scalar("SELECT count(*) FROM job WHERE state IN ('pending', 'processing', 'failed')")
+
+    def done(self) -> int:
+        return self._scalar("SELECT count(*) FROM job WHERE state = 'done'")
+
+    def held_by(self, *workers: str) -> int:
+        return self._scalar(
+            "SELECT count(*) FROM job WHERE state = 'processing' AND locked_by = ANY(:workers)", workers=list(workers)
+        )
+
+    def processing(self) -> int:
+        return self._scalar("SELECT count(*) FROM job WHERE state = 'processing'")
+
+    def _scalar(self, query: str, **parameters: Any) -> int:
+        (value,) = self._column(query, **parameters)
+        return value
+
+    def _column(self, query: str, **parameters: Any) -> list[int]:
+        return [row[0] for row in self._rows(query, **parameters)]
+
+    def _rows(self, query: str, **parameters: Any) -> list[Any]:
+        with self._engine.connect() as connection:
+            return list(connection.execute(text(query), parameters))
+
+
+def _is_allowed(old: str, new: str) -> bool:
+    return any(old in sources and new == target for sources, target in TRANSITIONS.values())
