@@ -1,10 +1,7 @@
-"""Our own alembic environment, for work in a checkout: ``alembic upgrade head``, ``alembic check``, ``alembic
-revision``.
+"""The alembic environment for developing this library: ``alembic upgrade head``, ``check`` and ``revision``.
 
-The database is the one that ``DATABASE_URL`` names in the process's environment; nothing is read from a file,
-so that no password is ever in one. Writing SQL (``--sql``) needs no database. The environment sees our table alone:
-``check`` is right also where the database holds other tables. The version table is alembic's default one, as in
-a consumer's environment; ``brooq-worker migrate`` has its own.
+It connects to ``DATABASE_URL``; ``--sql`` needs no database. Only the job table is compared, so the database may hold
+other tables. Like an application's environment, it uses alembic's default version table.
 """
 
 from __future__ import annotations
@@ -22,41 +19,41 @@ from sqlalchemy_brooq.migrations import database_url
 from sqlalchemy_brooq.models import metadata
 
 
-def ours(name: str | None, kind: str, _parents: object) -> bool:
-    """Tell alembic which of the database's tables to compare."""
+def include_name(name: str | None, kind: str, _parents: object) -> bool:
+    """Compare only this library's tables."""
     return kind != "table" or name in metadata.tables
 
 
-def tell(*, step: MigrationInfo, **_rest: Any) -> None:
-    """Say what was done; alembic itself only logs it."""
-    done = "upgraded to" if step.is_upgrade else "downgraded from"
-    context.config.print_stdout(f"{done} {step.up_revision_id}")
+def print_step(*, step: MigrationInfo, **_rest: Any) -> None:
+    """Print a completed step, which alembic only logs."""
+    action = "upgraded to" if step.is_upgrade else "downgraded from"
+    context.config.print_stdout(f"{action} {step.up_revision_id}")
 
 
-def online() -> None:
-    """Run on the database of ``DATABASE_URL``."""
+def run_migrations_online() -> None:
+    """Run the migrations on ``DATABASE_URL``."""
     value = os.environ.get("DATABASE_URL")
     if not value:
-        raise CommandError("DATABASE_URL is not set: export it, like postgresql://user:password@localhost/database")
+        raise CommandError("DATABASE_URL is not set: expected postgresql://user:password@localhost/database")
     try:
         engine = create_engine(database_url(value), poolclass=NullPool)
     except ConfigError as error:
-        raise CommandError(f"DATABASE_URL is refused: {error}") from error
+        raise CommandError(f"DATABASE_URL is invalid: {error}") from error
     with engine.connect() as connection:
         context.configure(
             connection=connection,
             target_metadata=metadata,
-            include_name=ours,
-            # While a revision is being written, the model is ahead of the table, which the plugin would refuse.
+            include_name=include_name,
+            # While a revision is being written, the model is ahead of the table, which the plugin would reject.
             autogenerate_plugins=["alembic.autogenerate.*", "~alembic.autogenerate.brooq"],
             compare_server_default=True,
-            on_version_apply=tell,  # type: ignore[arg-type] # alembic passes keywords
+            on_version_apply=print_step,  # type: ignore[arg-type] # alembic passes keywords
         )
         with context.begin_transaction():
             context.run_migrations()
 
 
-def offline() -> None:
+def run_migrations_offline() -> None:
     """Write the SQL instead of running it."""
     context.configure(dialect_name="postgresql", literal_binds=True, dialect_opts={"paramstyle": "named"})
     with context.begin_transaction():
@@ -64,6 +61,6 @@ def offline() -> None:
 
 
 if context.is_offline_mode():
-    offline()
+    run_migrations_offline()
 else:
-    online()
+    run_migrations_online()

@@ -1,6 +1,4 @@
-"""
-${message}.
-"""
+"""${message}."""
 
 from __future__ import annotations
 
@@ -14,14 +12,10 @@ depends_on = ${repr(depends_on)}
 
 
 def upgrade() -> None:
-    """
-    Say what changes, and change the table's comment to the new version mark.
-    """
+    """Describe the change, and set the table comment to the new revision."""
     ${upgrades if upgrades else "pass"}
 
 
 def downgrade() -> None:
-    """
-    Take all of it back, the version mark included.
-    """
+    """Revert the change, including the table comment."""
     ${downgrades if downgrades else "pass"}

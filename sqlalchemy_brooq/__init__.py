@@ -1,9 +1,9 @@
 """A job queue with no broker, as a SQLAlchemy extension on PostgreSQL.
 
-This namespace has all public names, but for those of ``sqlalchemy_brooq.testing`` and ``sqlalchemy_brooq.web``.
+This namespace holds all public names except those of ``sqlalchemy_brooq.testing`` and ``sqlalchemy_brooq.web``.
 Importing it connects to no database, reads no environment variable, starts no thread and imports no driver.
 
-PYTEST_DONT_REWRITE: this word keeps pytest from warning that it can't rewrite the assertions of this package, which is
+PYTEST_DONT_REWRITE: this keeps pytest from warning that it can't rewrite the assertions of this package, which is
 imported before our pytest plugin is loaded.
 """
 

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, validate_topic
-from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
@@ -76,7 +76,7 @@ class Queue:
         self.around = around
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
-        self.metrics.count_enqueued(api.subscribe)
+        self.metrics.count_enqueued(notify.subscribe)
         self._lock = threading.Lock()
         self._worker: Worker | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -384,7 +384,7 @@ class Queue:
             self._worker, self._loop = worker, loop
             self.metrics.workers.inc(self.config.workers)
             self.metrics.init_topics(self.topics)
-            self._unsubscribe = api.subscribe(self._on_commit)
+            self._unsubscribe = notify.subscribe(self._on_commit)
 
     def _check_deadlock(self) -> None:
         if self._loop is not None and running_loop() is self._loop:
@@ -426,7 +426,7 @@ class Queue:
             thread.join(SIGNAL_POLL_INTERVAL)
         return report.result() or StopReport(0, 0)
 
-    def _on_commit(self, changes: api.CommittedChanges) -> None:
+    def _on_commit(self, changes: notify.CommittedChanges) -> None:
         """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
         worker = self._worker
         if worker is None:

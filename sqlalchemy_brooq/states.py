@@ -1,6 +1,6 @@
-"""The states and events of jobs, and the rules for moves between states. Imports the standard library only.
+"""Job states, events and the transitions between states. Imports only the standard library.
 
-`TRANSITIONS` is the only such list. The SQL statements, the checks in Python, the documentation and the tests use it.
+`TRANSITIONS` is the single source for the SQL statements, the documentation and the tests.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ CLAIMABLE: Final = frozenset({JobState.PENDING, JobState.FAILED})
 HELD: Final = frozenset({JobState.PROCESSING})
 TERMINAL: Final = frozenset({JobState.DONE, JobState.DEAD, JobState.CANCELED})
 
-#: event -> (states it may leave, state it enters). There is no other list of moves.
+#: event -> (source states, target state)
 TRANSITIONS: Final[Mapping[Event, tuple[frozenset[JobState], JobState]]] = MappingProxyType(
     {
         Event.CLAIMED: (CLAIMABLE, JobState.PROCESSING),
@@ -86,37 +86,37 @@ TRANSITIONS: Final[Mapping[Event, tuple[frozenset[JobState], JobState]]] = Mappi
 
 PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
-"""The most characters of a topic, and of an idempotency key."""
+"""The maximum length of a topic or an idempotency key."""
 MAX_ERROR_LENGTH: Final = 4_000
-"""The most characters of ``last_error``."""
+"""The maximum length of ``last_error``."""
 REPLAY_KEY_PREFIX: Final = "replay:"
-"""The beginning of the idempotency key of a replay. The id of the replayed job follows."""
+"""The prefix of the idempotency key of a replay. The id of the replayed job follows."""
 CHANNEL: Final = "brooq"
 """The ``NOTIFY`` channel that wakes workers. Its payload is a topic, or `CANCEL_PREFIX` and the name of a worker."""
 CANCEL_PREFIX: Final = "cancel:"
-"""Begins the notification that one of a worker's jobs was canceled. No topic has a colon."""
+"""The prefix of a cancellation notification. It cannot clash with a topic, which has no colon."""
 
 
 class Enqueued(NamedTuple):
     """The result of enqueuing a job."""
 
     id: UUID
-    """The id of the job's row. If the idempotency key existed already, it is that of the existing job."""
+    """The id of the job's row. If the idempotency key already existed, it is that of the existing job."""
     created: bool
-    """False if a job with this topic and idempotency key existed already."""
+    """False if a job with this topic and idempotency key already existed."""
 
 
 class JobEvent(NamedTuple):
-    """An event of a job, as the callbacks of `Queue.on` get it."""
+    """An event of a job, as passed to the callbacks of `Queue.on`."""
 
     event: Event
-    """The event. It compares equal to a text such as ``"JobDead"``."""
+    """The event. It compares equal to a string such as ``"JobDead"``."""
     job_id: UUID
     """The job's ``id``."""
     topic: str
     """The job's topic."""
     attempt: int
-    """The number of the attempt, from 1."""
+    """The number of the attempt, starting at 1."""
     error: str | None = None
     """The error message, as in ``last_error``; ``None`` if there was no error."""
 
@@ -131,7 +131,7 @@ class Lease(NamedTuple):
 
 
 class OutcomeLabel(StrEnum):
-    """How an attempt has ended: the label ``outcome`` of the metric `brooq_settle_total`."""
+    """The values of the ``outcome`` label of `brooq_settle_total`."""
 
     DONE = "done"
     FAILED = "failed"
@@ -144,7 +144,7 @@ class OutcomeLabel(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of an attempt, as it is to be written."""
+    """The result of an attempt, to be written to the job's row."""
 
     event: Event
     delay: timedelta = timedelta(0)

@@ -1,12 +1,11 @@
-"""The revisions of the table ``job``, and the ways to run them.
+"""The revisions of the ``job`` table, and the functions that run them.
 
 - An application that uses alembic lists ``sqlalchemy_brooq:migrations/versions`` in ``version_locations``, or calls
-  `upgrade` and `downgrade` in a revision of its own.
-- `migrate`, which ``brooq-worker migrate`` calls, uses an alembic environment and a version table of this package.
-  `stamp` lets it manage a table that was created otherwise, and `migration_sql` returns its SQL.
+  `upgrade` and `downgrade` from one of its own revisions.
+- `migrate`, which ``brooq-worker migrate`` calls, uses this package's own alembic environment and version table.
+  `stamp` lets it take over an existing table, and `migration_sql` returns its SQL.
 
-A worker never imports this package, as it never runs DDL. Alembic imports `plugin` while alembic itself is being
-imported, so the modules here import alembic only inside of functions.
+Alembic is imported only inside functions, so that importing ``sqlalchemy_brooq`` does not load it.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Decides what alembic's autogenerate and ``alembic check`` do with the table ``job``.
+"""Protect the job table from alembic's autogenerate and ``alembic check``.
 
-These commands compare an application's database with its models. If `brooq.metadata` is not among the models, they
-would propose to drop ``job``; if it is, and the table doesn't exist, they would propose to create it without its
-storage settings. Alembic asks this module through `plugin` or through ``include_object``.
+Without `brooq.metadata` among the targets, they would propose to drop the table. With it, they would propose to create
+a missing table without its storage parameters. They reach this module through the ``alembic_brooq`` plugin, or through
+`include_object`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import MetaData, Table
@@ -21,20 +21,22 @@ from sqlalchemy_brooq.db.schema import (
     translated_schema,
     version_location,
 )
-from sqlalchemy_brooq.migrations.helpers import schema_option
+from sqlalchemy_brooq.migrations.helpers import command_error, schema_option
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
 from sqlalchemy_brooq.models import JOB, REVISION
+from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
 
 if TYPE_CHECKING:
+    from alembic.autogenerate.api import AutogenContext
     from alembic.migration import MigrationContext
-    from alembic.util import CommandError
+    from alembic.operations.ops import UpgradeOps
 
 
 def include_object(object_: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:
     """Exclude this library's tables from autogenerate: ``context.configure(include_object=brooq.include_object)``.
 
     This is needed for alembic before 1.18. Later versions load a plugin that does the same. The application's tables
-    are compared as always.
+    are compared as usual.
 
     Args:
         object_: The object in question. Alembic passes this and the other arguments.
@@ -50,109 +52,80 @@ def include_object(object_: Any, name: str | None, type_: str, reflected: bool, 
         alembic.util.CommandError: The comparison would propose to change this library's table, or to turn another table
             of that name into it.
     """
-    if type_ != "table":
-        return True
-    return included(object_, name, reflected=reflected, compare_to=compare_to, migration=_migration_under_way())
-
-
-def included(
-    table: Table,
-    name: str | None,
-    *,
-    reflected: bool,
-    compare_to: Table | None,
-    migration: MigrationContext | None,
-) -> bool:
-    """Return whether autogenerate should compare *table*.
-
-    Args:
-        table: A table of the metadata or, if *reflected*, a table that exists only in the database.
-        name: The table's name.
-        reflected: Whether the table is missing in the metadata.
-        compare_to: The table of that name in the database, or ``None``.
-        migration: The context of the comparison, if known.
-
-    Raises:
-        alembic.util.CommandError: Only one of *table* and *compare_to* is this library's, or they are of different
-            revisions.
-    """
-    if reflected:
-        return name != VERSION_TABLE and not is_ours(table)
-    if is_ours(table):
-        return _is_comparable(table, compare_to, migration)
-    if compare_to is not None and is_ours(compare_to):
-        raise _error(
-            f"the table {name} in the database is sqlalchemy-brooq's, and a model of yours has the same name: "
-            "give it another name or schema, as it would be rewritten"
-        )
-    return True
-
-
-def is_ours(table: Table) -> bool:
-    """Return whether *table* has this library's version mark."""
-    return table.name == JOB.name and state_from_comment(table.comment).verdict is not SchemaStatus.FOREIGN
-
-
-def refuse_twins(targets: Iterable[MetaData]) -> None:
-    """Raise ``CommandError`` if another table among the *targets* has the name and schema of this library's table."""
-    tables = [table for target in targets for table in target.tables.values()]
-    for ours in filter(is_ours, tables):
-        if any(other.key == ours.key and other is not ours for other in tables):
-            raise _error(
-                f"two of the target_metadata have a table {ours.key}, yours and sqlalchemy-brooq's: leave out "
-                "brooq.metadata, and name another schema than that of your table by the option brooq_schema"
-            )
-
-
-def _migration_under_way() -> MigrationContext | None:
-    """Return the context of the running alembic environment, or ``None``: ``compare_metadata()`` works without one."""
     from alembic import context
 
     try:
-        return context.get_context()
-    except (NameError, AttributeError):  # before the first environment, and after the last
-        return None
+        migration = context.get_context()
+    except (NameError, AttributeError):  # compare_metadata() also works outside of an environment
+        migration = None
+    return _include(migration, object_, name, type_, reflected, compare_to)
 
 
-def _is_comparable(table: Table, compare_to: Table | None, migration: MigrationContext | None) -> bool:
-    """Return whether this library's *table*, which is among the targets, should be compared with the database's."""
-    if migration is not None and migration.dialect.name != "postgresql":
-        raise _error(
-            f"brooq.metadata is among the target_metadata, and this database is {migration.dialect.name}: "
-            "sqlalchemy-brooq works on postgresql alone, so leave it out"
-        )
-    if compare_to is not None:
-        state = state_from_comment(compare_to.comment, table.schema)
-    else:
-        state = _state_elsewhere(table, migration) or SchemaState(SchemaStatus.MISSING, schema=table.schema)
+def install_filter(context: AutogenContext) -> None:
+    """Add the equivalent of `include_object` to the filters of a comparison."""
+    targets = [context.metadata] if isinstance(context.metadata, MetaData) else context.metadata or ()
+    tables = [table for target in targets for table in target.tables.values()]
+    for job_table in filter(_is_job_table, tables):
+        if any(other.key == job_table.key and other is not job_table for other in tables):
+            raise command_error(
+                f"target_metadata has two tables named {job_table.key}: remove brooq.metadata from it, "
+                "and set brooq_schema to a schema other than that of your table"
+            )
+    # The list is private to alembic. If a future version lacks it, `remove_drops` still protects the table.
+    if isinstance(filters := getattr(context, OBJECT_FILTERS, None), list):
+        filters.append(partial(_include, context.migration_context))
+
+
+def remove_drops(operations: UpgradeOps) -> None:
+    """Remove the operations that would drop this library's tables and their indexes."""
+    from alembic.operations.ops import DropTableOp, ModifyTableOps
+
+    for drop in [op for op in operations.ops if isinstance(op, DropTableOp) and _is_library_table(op.to_table())]:
+        for op in [op for op in operations.ops if isinstance(op, DropTableOp | ModifyTableOps)]:
+            if (op.schema, op.table_name) == (drop.schema, drop.table_name):
+                operations.ops.remove(op)
+
+
+def _include(
+    migration: MigrationContext | None, table: Any, name: str | None, type_: str, reflected: bool, compare_to: Any
+) -> bool:
+    if type_ != "table":
+        return True
+    if reflected:
+        return not _is_library_table(table)
+    if _is_job_table(table):
+        _check_up_to_date(table, compare_to, migration)
+        return compare_to is not None
+    if compare_to is not None and _is_job_table(compare_to):
+        raise command_error(f"table {name} belongs to sqlalchemy-brooq; give your model another table name or schema")
+    return True
+
+
+def _is_job_table(table: Table) -> bool:
+    return table.name == JOB.name and state_from_comment(table.comment).verdict is not SchemaStatus.FOREIGN
+
+
+def _is_library_table(table: Table) -> bool:
+    return table.name == VERSION_TABLE or _is_job_table(table)
+
+
+def _check_up_to_date(table: Table, reflected: Table | None, migration: MigrationContext | None) -> None:
+    """Raise ``CommandError`` unless the database has the current revision of the job table."""
+    if migration and (dialect := migration.dialect.name) != "postgresql":
+        raise command_error(f"brooq.metadata requires postgresql, not {dialect}; remove it from target_metadata")
+    state = SchemaState(SchemaStatus.MISSING, schema=table.schema)
+    if reflected is not None:
+        state = state_from_comment(reflected.comment, table.schema)
+    elif migration and migration.connection and table.schema is None:
+        # The table may be in a schema that alembic did not search.
+        schema = schema_option(migration) or translated_schema(migration.connection)
+        state = schema_state(migration.connection, schema) if schema else state
     if state.verdict is SchemaStatus.MISSING:
-        raise _error(_missing(state))
+        locations = " and ".join(map(version_location, REVISIONS))
+        raise command_error(
+            f"{state.found}, and autogenerate cannot create it: list {locations} in version_locations, "
+            "then run `alembic merge heads` and `alembic upgrade head`; or call "
+            f"brooq.migrations.upgrade(op, to={REVISION!r}) in your own revision; or run `brooq-worker migrate`"
+        )
     if state.problem is not None:
-        raise _error(state.problem)
-    return compare_to is not None
-
-
-def _state_elsewhere(table: Table, migration: MigrationContext | None) -> SchemaState | None:
-    """Return the state of the table in the schema that the migrations use, or ``None`` if that is the schema of
-    *table*.
-    """
-    connection = migration.connection if migration is not None else None
-    if migration is None or connection is None or table.schema is not None:
-        return None
-    schema = schema_option(migration) or translated_schema(connection)
-    return schema_state(connection, schema) if schema is not None else None
-
-
-def _missing(state: SchemaState) -> str:
-    return (
-        f"{state.found}, and autogenerate can't write all of it (storage settings are missing): list "
-        f"{' and '.join(map(version_location, REVISIONS))} in version_locations, then `alembic merge heads` and "
-        f"`alembic upgrade head`; or call brooq.migrations.upgrade(op, to={REVISION!r}) in a revision of yours; or run "
-        "`brooq-worker migrate`"
-    )
-
-
-def _error(text: str) -> CommandError:
-    from alembic.util import CommandError
-
-    return CommandError(text)
+        raise command_error(state.problem)

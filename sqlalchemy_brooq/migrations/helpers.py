@@ -1,13 +1,13 @@
-"""What a revision does first: find the schema to work in, and check that the table there is the one that it changes.
+"""Helpers for revisions: find the target schema, and check the state of the table before changing it.
 
-Released revisions import this module and are never changed, so the functions here have to keep their meaning.
+Released revisions import this module and never change, so `begin` must stay backward compatible.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Protocol
 
-from sqlalchemy import Connection, column, func, select, table
+from sqlalchemy import Connection, inspect
 
 from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, creation_schema, schema_state
 from sqlalchemy_brooq.errors import SchemaMismatch
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from alembic.migration import MigrationContext
 
 SCHEMA_OPTION: Final = "brooq_schema"
-"""The option of alembic's configuration that names the schema of ``job``."""
+"""The alembic configuration option that names the schema of the job table."""
 
 
 class Op(Protocol):
@@ -32,7 +32,7 @@ class Op(Protocol):
 def begin(op: Op, since: str | None) -> str | None:
     """Check that the table has the revision *since*, and return the schema to pass to each operation.
 
-    Offline, when SQL is written and no database can be read, nothing is checked.
+    In offline mode the table is not checked.
 
     Args:
         op: Alembic's ``op``.
@@ -45,16 +45,12 @@ def begin(op: Op, since: str | None) -> str | None:
         alembic.util.CommandError: The table is missing, isn't this library's, or has another revision. Nothing was
             changed.
     """
-    from alembic.util import CommandError
-
     context = op.get_context()
     if context.dialect.name != "postgresql":
-        raise CommandError(f"sqlalchemy-brooq works on postgresql alone, and this database is {context.dialect.name}")
+        raise command_error(f"sqlalchemy-brooq requires postgresql, but this database is {context.dialect.name}")
     schema = schema_option(context)
     if not context.as_sql:
-        state = state_in(op.get_bind(), schema)
-        if (problem := _obstacle(state, since)) is not None:
-            raise CommandError(problem)
+        _check_revision(read_state(op), since)
     return schema
 
 
@@ -64,44 +60,35 @@ def schema_option(context: MigrationContext) -> str | None:
     return (config.get_alembic_option(SCHEMA_OPTION) or None) if config is not None else None
 
 
-def state_in(connection: Connection, schema: str | None) -> SchemaState:
-    """Return the state of the table in *schema*; with ``None``, in the schema where ``CREATE TABLE job`` would
-    create it.
-
-    Raises:
-        alembic.util.CommandError: There is no such schema.
-    """
-    from alembic.util import CommandError
-
+def read_state(op: Op) -> SchemaState:
+    """Return the state of the table in the target schema. Raise ``CommandError`` if that schema does not exist."""
+    connection, schema = op.get_bind(), schema_option(op.get_context())
     if schema is None:
         try:
             return schema_state(connection, creation_schema(connection))
         except SchemaMismatch as error:
-            raise CommandError(str(error)) from None
-    names = table("pg_namespace", column("nspname"), schema="pg_catalog").c.nspname
-    if connection.scalar(select(func.count()).where(names == schema)) == 0:
-        raise CommandError(
-            f"the schema {schema!r}, which the option {SCHEMA_OPTION} names, doesn't exist: create it first"
-        )
+            raise command_error(str(error)) from None
+    if not inspect(connection).has_schema(schema):
+        raise command_error(f"the schema {schema!r} named by {SCHEMA_OPTION} does not exist; create it first")
     return schema_state(connection, schema)
 
 
-def _obstacle(state: SchemaState, since: str | None) -> str | None:
-    """Return why a revision that builds on *since* can't run, in one line, or ``None`` if it can."""
-    if state.revision == since and state.verdict is not SchemaStatus.FOREIGN:
-        return None
+def command_error(message: str) -> Exception:
+    """Return a ``CommandError``, which alembic prints without a traceback."""
+    from alembic.util import CommandError
+
+    return CommandError(message)
+
+
+def _check_revision(state: SchemaState, expected: str | None) -> None:
     if state.verdict is SchemaStatus.FOREIGN:
-        return (
-            f"{state.found}, so it isn't touched: name another schema by the option {SCHEMA_OPTION}, "
-            "or rename that table and its constraint job_pkey"
+        raise command_error(
+            f"{state.found}; set {SCHEMA_OPTION} to another schema, or rename that table and its constraint job_pkey"
         )
-    if since is None:
-        return (
-            f"{state.found}, and this revision would create it: if `brooq-worker migrate` made it, "
-            f"take it over with `alembic stamp {state.revision}`; if another application's revisions did, "
-            "leave it to them, and remove sqlalchemy-brooq's from yours"
+    if expected is None and state.revision is not None:
+        raise command_error(
+            f"{state.found}, but this revision would create it. If `brooq-worker migrate` created it, run `alembic "
+            f"stamp {state.revision}`; if another application manages it, remove these revisions from your project"
         )
-    return (
-        f"{state.found}, but this revision builds on {since}: something else changed it; "
-        "restore what is recorded, or correct the record with `alembic stamp`"
-    )
+    if state.revision != expected:
+        raise command_error(f"{state.found}, expected revision {expected}; restore the table or run `alembic stamp`")

@@ -1,48 +1,45 @@
-"""Validates jobs and inserts them. All functions that enqueue jobs end here.
+"""Validate jobs and insert their rows. Every way of enqueuing a job ends here.
 
-It works on a connection, with values that were read from `Job` objects; it uses no session and changes no object. For
-COPY it uses the driver's own connection.
+The functions work on a connection and know nothing about sessions.
 """
 
 from __future__ import annotations
 
-import contextlib
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import Connection
-from sqlalchemy.dialects import postgresql
+from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
 
-from sqlalchemy_brooq.db.sql.enqueue import GIVEN, CopyJobs, delete_unclaimed, find_jobs, insert_job, insert_jobs
-from sqlalchemy_brooq.errors import BrooqError, InvalidJob
-from sqlalchemy_brooq.models import JOB, Job, Later, validate_topic
+from sqlalchemy_brooq import tracing
+from sqlalchemy_brooq.db.sql import enqueue as sql
+from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
+from sqlalchemy_brooq.models import JOB, Job, NowPlus, validate_topic
 from sqlalchemy_brooq.payload import Serializer, encode_payload
+from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued
 from sqlalchemy_brooq.util.uuid7 import new_id
 
-BATCH: Final = 1_000
-"""The most jobs in one statement."""
-BATCH_SIZE: Final = 2**20
-"""The most characters of payloads in one statement, unless a single payload is longer."""
+MAX_TRIES: Final = 50
+"""How often a statement is tried while other transactions or triggers keep it from taking effect."""
 COPY_THRESHOLD: Final = 100
-"""The number of jobs from which on COPY is faster than INSERT, including the savepoint that it needs."""
-_COPYING: Final = frozenset({"psycopg", "psycopg_async"})
-"""The drivers whose COPY is supported."""
-_UNESCAPED: Final = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call] # in SQLAlchemy itself
-"""Compiles COPY without doubled percent signs, since it has no parameters."""
-ROUNDS: Final = 50
-"""How often an insert or a change is tried again while other transactions or triggers prevent it."""
-_FOUND_BY: Final = ("id", "topic", "idempotency_key")
-_ENGINE_COLUMNS: Final = frozenset(JOB.c.keys()) - GIVEN.keys()
-_NO_EXTRA: Final[Mapping[str, Any]] = MappingProxyType({})
+"""The number of rows at which COPY, including its savepoint, becomes faster than INSERT."""
+_COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
+_MAX_STATEMENT_ROWS: Final = 1_000
+_MAX_STATEMENT_CHARS: Final = 2**20
+_EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()) - sql.PARAMETER_TYPES.keys()
+_CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
 
 
-class Draft(NamedTuple):
-    """The values to insert for a job: those of `GIVEN`, and in ``extra`` those of other columns that its object has."""
+class InsertParams(NamedTuple):
+    """The validated values to insert for a job. ``payload`` and ``meta`` are serialized JSON."""
 
+    job: Job
     id: UUID
     topic: str
     priority: int
@@ -51,246 +48,257 @@ class Draft(NamedTuple):
     delay: timedelta | None
     idempotency_key: str | None
     meta: str | None
-    extra: Mapping[str, Any]
+    extra: Mapping[str, Any] | None
+    """Other columns that were set on the object, such as ``state``."""
 
 
-class Answer(NamedTuple):
-    """The row for a draft, and whether it was inserted or existed already."""
+class InsertResult(NamedTuple):
+    """The row of a job, and whether it was inserted or already existed."""
 
     id: UUID
     created: bool
     available_at: datetime | None = None
     created_at: datetime | None = None
-    row: Mapping[str, Any] | None = None
-    """All columns of an existing row, if `write` was called with *whole*."""
+    existing: Mapping[str, Any] | None = None
+    """All columns of the existing row, if they were requested."""
 
 
-def draft(job: Job, serializer: Serializer | None) -> Draft:
+def attach_span(job: Job) -> None:
+    """Store the current span in *job*, if tracing is enabled."""
+    if (tracer := tracing.active) is not None:
+        tracer.stamp(job)
+
+
+def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
     """Return the values to insert for *job*, and validate those that may have changed since it was created.
 
     Args:
         job: The job.
-        serializer: The engine's ``json_serializer``; ``None`` means the standard library's.
+        serializer: The engine's ``json_serializer``, or ``None`` for that of the standard library.
 
     Raises:
-        InvalidJob: It has no topic, or its id is not a UUID.
-        PayloadError: ``jsonb`` can't store the payload or the meta, or the serializer refuses the payload.
+        InvalidJob: The job has no topic, or its id is not a UUID.
+        PayloadError: The payload or meta cannot be serialized, or ``jsonb`` cannot store it.
     """
+    if tracing.active and instance_state(job).session_id is None:  # a pending job keeps the span of session.add()
+        attach_span(job)
     values = job.__dict__
     job_id = values.get("id")
-    if job_id is None:  # it was deleted or set to None, which is how one makes a copy of an object
+    if job_id is None:  # unsetting the id is the usual way to clone an ORM object
         job_id = values["id"] = new_id()
     elif not isinstance(job_id, UUID):
-        raise InvalidJob(f"id {job_id!r} is refused: a UUID")
-    moment, meta = values.get("available_at"), values.get("meta")
-    delay = moment.delay if isinstance(moment, Later) else None
-    extra = _NO_EXTRA
-    if given := values.keys() & _ENGINE_COLUMNS:
-        extra = {name: values[name] for name in given if values[name] is not None}
-    return Draft(
+        raise InvalidJob(f"id must be a UUID, got {job_id!r}")
+    available_at, meta = values.get("available_at"), values.get("meta")
+    delay = available_at.delay if isinstance(available_at, NowPlus) else None
+    extra = values.keys() & _EXTRA_COLUMNS
+    return InsertParams(
+        job,
         job_id,
         values.get("topic") or validate_topic(""),
         values.get("priority", 0),
         encode_payload(values.get("payload", {}), serializer),
-        None if delay is not None else moment,
+        None if delay is not None else available_at,
         delay,
         values.get("idempotency_key"),
         None if meta is None else encode_payload(meta, what="the meta"),
-        extra,
+        {name: values[name] for name in extra if values[name] is not None} if extra else None,
     )
 
 
-def write(
+def insert_rows(
     connection: Connection,
-    drafts: Sequence[Draft],
+    rows: Sequence[InsertParams],
     *,
-    moments: bool = False,
-    whole: bool = False,
-    copying: bool = True,
-) -> dict[UUID, Answer]:
-    """Insert the jobs of *drafts* that don't exist, and return an answer for each, by the draft's id.
+    timestamps: bool = False,
+    load_existing: bool = False,
+    allow_copy: bool = False,
+) -> list[InsertResult]:
+    """Insert the *rows* that do not exist yet, and return one result for each, in the same order.
 
-    Jobs with keys are inserted in the order of their keys, so that two transactions that write the same keys can't
-    deadlock. If two drafts have the same key, the first one is inserted.
+    Rows with a key are inserted in key order, so that transactions that write the same keys cannot deadlock. Of several
+    rows with the same key or id, the first is inserted.
 
     Args:
-        connection: The connection, in the consumer's transaction.
-        drafts: Validated jobs. Their ids must differ.
-        moments: Whether to return ``available_at`` and ``created_at`` of new rows.
-        whole: Whether to return all columns of existing rows.
-        copying: Whether COPY may be used. It returns no times.
+        connection: A connection in the application's transaction.
+        rows: The values returned by `prepare`.
+        timestamps: Whether to return ``available_at`` and ``created_at`` of new rows.
+        load_existing: Whether to return all columns of existing rows.
+        allow_copy: Whether COPY may be used. It returns no timestamps.
     """
-    if len(drafts) == 1:
-        return _write(connection, drafts, moments=moments, whole=whole)
-    keyed = sorted((one for one in drafts if one.idempotency_key), key=_key)
-    ordered = [*(one for one in drafts if not one.idempotency_key), *keyed]
-    answers: dict[UUID, Answer] = {}
-    if copying and connection.dialect.driver in _COPYING:
-        answers = _copied(connection, [one for one in ordered if _is_plain(one)])
-        ordered = [one for one in ordered if one.id not in answers] if answers else ordered
-    for batch in _batches(ordered):
-        answers.update(_write(connection, batch, moments=moments, whole=whole))
-    return answers
+    if len(rows) == 1:
+        return [_insert_or_find(connection, rows, timestamps, load_existing)[rows[0].id]]
+    by_id: dict[UUID, InsertParams] = {}
+    unique = [row for row in rows if by_id.setdefault(row.id, row) is row]
+    keyed = sorted((row for row in unique if row.idempotency_key), key=lambda row: (row.topic, row.idempotency_key))
+    unkeyed = [row for row in unique if not row.idempotency_key]
+    results = _try_copy(connection, unkeyed) if allow_copy else {}
+    for chunk in _split_statements([*(row for row in unkeyed if row.id not in results), *keyed]):
+        results.update(_insert_or_find(connection, chunk, timestamps, load_existing))
+    return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
 
-def take_back(connection: Connection, ids: Sequence[UUID]) -> None:
+def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: PendingChanges) -> list[Enqueued]:
+    """Insert jobs whose objects stay transient. Set their ``id`` and ``created``, and count them in *changes*."""
+    results = insert_rows(connection, rows, allow_copy=True)
+    # Backwards, so that an object that occurs twice keeps its first result.
+    for row, result in zip(reversed(rows), reversed(results), strict=True):
+        row.job.__dict__.update(id=result.id, created=result.created)  # a transient object needs no change tracking
+        changes.counts[row.topic, result.created] += 1
+    return [Enqueued(result.id, result.created) for result in results]
+
+
+def insert_replay(connection: Connection, job_id: UUID) -> tuple[str, Enqueued]:
+    """Insert the replay of a job, or find the existing one. Return its topic and the result."""
+    meta: dict[str, Any] = {"replays": str(job_id)}
+    if (tracer := tracing.active) is not None:
+        meta = tracer.inject(meta)
+    replay_id = new_id()
+    lookup = {"job_id": job_id, "key": f"{REPLAY_KEY_PREFIX}{job_id}"}
+    for _ in range(MAX_TRIES):
+        topic = connection.scalar(sql.replay_job(), {**lookup, "id": replay_id, "meta": json.dumps(meta)})
+        if topic is not None:
+            return topic, Enqueued(replay_id, created=True)
+        row = connection.execute(sql.find_replay(), lookup).one_or_none()
+        if row is None:
+            raise JobNotFound(job_id)
+        if row.state not in TERMINAL:
+            raise InvalidJob(f"job {job_id} is {row.state}: only a job that is done, dead or canceled can be replayed")
+        if row.id is not None:
+            return row.topic, Enqueued(row.id, created=False)
+    raise BrooqError(f"could not insert or find the replay of job {job_id} {_CONFLICT_HINT}")
+
+
+def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
     """Delete jobs that were just inserted.
 
-    In autocommit mode a worker may have claimed some of them already; these stay. If a foreign key references one of
-    them, all stay.
+    In autocommit mode a worker may already have claimed some of them; those are kept. If a foreign key references one
+    of the jobs, all are kept.
     """
-    with _undone_by_errors(connection):
-        for start in range(0, len(ids), BATCH):
-            connection.execute(delete_unclaimed(), {"id": ids[start : start + BATCH]})
+    with _savepoint(connection):
+        for start in range(0, len(ids), _MAX_STATEMENT_ROWS):
+            connection.execute(sql.delete_unclaimed(), {"id": ids[start : start + _MAX_STATEMENT_ROWS]})
 
 
-def _batches(drafts: Sequence[Draft]) -> Iterator[Sequence[Draft]]:
-    """Yield the drafts for each statement. A draft with ``extra`` columns has a statement of its own."""
-    batch: list[Draft] = []
-    size = 0
-    for one in drafts:
-        if one.extra:
+def _savepoint(connection: Connection) -> AbstractContextManager[Any]:
+    is_autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False)
+    return nullcontext() if is_autocommit else connection.begin_nested()
+
+
+def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertParams]]:
+    """Yield the rows for each INSERT. A row with extra columns needs its own statement."""
+    chunk: list[InsertParams] = []
+    chars = 0
+    for row in rows:
+        if row.extra:
             continue
-        size += len(one.payload)
-        if batch and (len(batch) == BATCH or size > BATCH_SIZE):
-            yield batch
-            batch, size = [], len(one.payload)
-        batch.append(one)
-    if batch:
-        yield batch
-    yield from ([one] for one in drafts if one.extra)
+        chars += len(row.payload)
+        if chunk and (len(chunk) == _MAX_STATEMENT_ROWS or chars > _MAX_STATEMENT_CHARS):
+            yield chunk
+            chunk, chars = [], len(row.payload)
+        chunk.append(row)
+    if chunk:
+        yield chunk
+    yield from ([row] for row in rows if row.extra)
 
 
-def _key(one: Draft) -> tuple[str, str]:
-    return one.topic, one.idempotency_key or ""
+def _insert_or_find(
+    connection: Connection, rows: Sequence[InsertParams], timestamps: bool, load_existing: bool
+) -> dict[UUID, InsertResult]:
+    """Insert *rows* and look up the conflicting ones. Retry if a conflicting row is deleted in between."""
+    results: dict[UUID, InsertResult] = {}
+    for _ in range(MAX_TRIES):
+        for new in _execute_insert(connection, rows, timestamps):
+            results[new[0]] = InsertResult(new[0], True, *new[1:])
+        if rows := [row for row in rows if row.id not in results]:
+            lookup = sql.find_jobs(all_columns=load_existing)
+            for old in connection.execute(lookup, _to_arrays(rows, sql.LOOKUP_COLUMNS)):
+                results[old[0]] = InsertResult(old[1], False, existing=old._asdict() if load_existing else None)
+            rows = [row for row in rows if row.id not in results]
+        if not rows:
+            return results
+    raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {_CONFLICT_HINT}")
 
 
-def _write(connection: Connection, drafts: Sequence[Draft], *, moments: bool, whole: bool) -> dict[UUID, Answer]:
-    """Insert *drafts*, and look up the rows that were in the way. Repeat it for those that were deleted in between."""
-    answers: dict[UUID, Answer] = {}
-    missing = drafts
-    for _ in range(ROUNDS):
-        for row in _inserted(connection, missing, moments=moments):
-            answers[row[0]] = Answer(row[0], True, *row[1:])
-        missing = [one for one in missing if one.id not in answers]
-        if not missing:
-            return answers
-        for row in connection.execute(find_jobs(whole=whole), _arrays(missing, _FOUND_BY)):
-            answers[row[0]] = Answer(row[1], False, row=row._asdict() if whole else None)
-        missing = [one for one in missing if one.id not in answers]
-        if not missing:
-            return answers
-    raise BrooqError(
-        f"job {missing[0].id} of topic {missing[0].topic} can be neither inserted nor found, {ROUNDS} times over:"
-        " either a unique index that isn't this library's refuses it, or a row with its key comes and goes"
-    )
+def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
+    """Return ``(id,)`` for each inserted row, or ``(id, available_at, created_at)`` with *timestamps*."""
+    if len(rows) > 1:
+        payloads = f"[{','.join(row.payload for row in rows)}]"
+        arrays = _to_arrays(rows, sql.PARAMETER_TYPES.keys() - {"payload"})
+        return connection.execute(sql.insert_jobs(timestamps=timestamps), {**arrays, "payloads": payloads}).all()
+    row, extra = rows[0], rows[0].extra or {}
+    values = {name: getattr(row, name) for name in sql.PARAMETER_TYPES}
+    result = connection.execute(sql.insert_job(*sorted(extra), timestamps=timestamps), {**values, **extra})
+    return result.all() if timestamps else [(row.id,)] * result.rowcount
 
 
-def _inserted(connection: Connection, drafts: Sequence[Draft], *, moments: bool) -> Sequence[Sequence[Any]]:
-    """Insert *drafts* whose id and key are free, and return a row for each: its id, and with *moments* its times."""
-    if len(drafts) > 1:
-        payloads = f"[{','.join(one.payload for one in drafts)}]"
-        arrays = _arrays(drafts, GIVEN.keys() - {"payload"})
-        return connection.execute(insert_jobs(moments=moments), {**arrays, "payloads": payloads}).all()
-    values = drafts[0]._asdict()
-    extra = values.pop("extra")
-    result = connection.execute(insert_job(*sorted(extra), moments=moments), {**values, **extra})
-    return result.all() if moments else [(drafts[0].id,)] * result.rowcount
+def _to_arrays(rows: Sequence[InsertParams], names: Iterable[str]) -> dict[str, list[Any]]:
+    return {name: [getattr(row, name) for row in rows] for name in names}
 
 
-def _arrays(drafts: Sequence[Draft], names: Iterable[str]) -> dict[str, list[Any]]:
-    columns = dict(zip(Draft._fields, zip(*drafts, strict=True), strict=True))
-    return {name: list(columns[name]) for name in names}
+class _IncompleteCopyError(Exception):
+    """A trigger skipped some of the copied rows."""
 
 
-# -- COPY
+def _try_copy(connection: Connection, unkeyed: Sequence[InsertParams]) -> dict[UUID, InsertResult]:
+    """Write the rows that COPY can handle, if there are enough of them. Return their results by id.
 
-
-def _is_plain(one: Draft) -> bool:
-    """Return whether COPY can write the job: it has no key that may exist, and no time that has to be computed."""
-    return not (one.idempotency_key or one.available_at or one.delay or one.extra)
-
-
-def _copied(connection: Connection, drafts: Sequence[Draft]) -> dict[UUID, Answer]:
-    """Write *drafts* by COPY. Returns an empty dictionary if there are too few, or if COPY fails: then use INSERT.
-
-    COPY fails if an id exists already, since it can't skip conflicts, and if the table has row-level security. The
-    INSERT that follows handles the former, and raises SQLAlchemy's error for the latter.
+    COPY fails if an id exists, since it cannot skip conflicts, and if the table has row-level security. Nothing is
+    written then, and the caller falls back to INSERT, which succeeds or raises a regular SQLAlchemy error.
     """
-    from psycopg import Error
-
-    if len(drafts) < COPY_THRESHOLD:
+    rows = [row for row in unkeyed if not (row.available_at or row.delay or row.extra)]
+    if len(rows) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
         return {}
+    import psycopg
+
     try:
-        with _undone_by_errors(connection):
-            _copy(connection, drafts)
-    except (Error, UnicodeError, _Swallowed):
+        with _savepoint(connection):
+            _copy(connection, rows)
+    except (psycopg.Error, UnicodeError, _IncompleteCopyError):
         return {}
-    return {one.id: Answer(one.id, True) for one in drafts}
+    return {row.id: InsertResult(row.id, True) for row in rows}
 
 
-class _Swallowed(Exception):  # noqa: N818 - names what happened
-    """A trigger of the consumer's has prevented that a row is inserted."""
-
-
-def _undone_by_errors(connection: Connection) -> contextlib.AbstractContextManager[Any]:
-    """Return a savepoint; in autocommit mode a context manager that does nothing."""
-    if getattr(connection.connection.dbapi_connection, "autocommit", False):
-        return contextlib.nullcontext()
-    return connection.begin_nested()
-
-
-def _copy(connection: Connection, drafts: Sequence[Draft]) -> None:
-    """Write *drafts* by COPY on the driver's own connection, in its current transaction."""
-    statement = _copy_statement(connection.get_execution_options().get("schema_translate_map"))
-    driver: Any = connection.connection.driver_connection
+def _copy(connection: Connection, rows: Sequence[InsertParams]) -> None:
+    statement = sql.copy_jobs(connection.get_execution_options().get("schema_translate_map"))
+    arguments = connection.connection.driver_connection, statement, _format_chunks(rows)
     try:
-        if connection.dialect.is_async:
-            written = await_only(_asend(driver, statement, _lines(drafts)))
-        else:
-            written = _send(driver, statement, _lines(drafts))
-    except Exception:
+        count = await_only(_copy_async(*arguments)) if connection.dialect.is_async else _copy_sync(*arguments)
+    except BaseException as error:
+        if not isinstance(error, Exception):
+            # A canceled task or Ctrl-C. The server may still be busy with the COPY, so the connection is unusable.
+            connection.invalidate(error)
         raise
-    except BaseException as broken_off:
-        # Such as a canceled task. The server may still be busy with the COPY, so the connection can't be used again.
-        connection.invalidate(broken_off)
-        raise
-    if written != len(drafts):
-        raise _Swallowed
+    if count != len(rows):
+        raise _IncompleteCopyError
 
 
-def _send(driver: Any, statement: str, parts: Iterable[str]) -> int:
-    with driver.cursor() as cursor:
+def _copy_sync(driver_connection: Any, statement: str, chunks: Iterable[str]) -> int:
+    with driver_connection.cursor() as cursor:
         with cursor.copy(statement) as copy:
-            for part in parts:
-                copy.write(part)
+            for chunk in chunks:
+                copy.write(chunk)
         return int(cursor.rowcount)
 
 
-async def _asend(driver: Any, statement: str, parts: Iterable[str]) -> int:
-    async with driver.cursor() as cursor:
+async def _copy_async(driver_connection: Any, statement: str, chunks: Iterable[str]) -> int:
+    async with driver_connection.cursor() as cursor:
         async with cursor.copy(statement) as copy:
-            for part in parts:
-                await copy.write(part)
+            for chunk in chunks:
+                await copy.write(chunk)
         return int(cursor.rowcount)
 
 
-def _copy_statement(schemas: Any) -> str:
-    translated = {"schema_translate_map": schemas, "render_schema_translate": True} if schemas else {}
-    return str(CopyJobs().compile(dialect=_UNESCAPED, **translated))
+def _format_chunks(rows: Sequence[InsertParams]) -> Iterator[str]:
+    """Yield *rows* in COPY's text format. The server reads one chunk while the next is being built."""
+    for start in range(0, len(rows), _MAX_STATEMENT_ROWS):
+        yield "".join(map(_format_row, rows[start : start + _MAX_STATEMENT_ROWS]))
 
 
-def _lines(drafts: Sequence[Draft]) -> Iterator[str]:
-    """Yield *drafts* in COPY's text format, in parts: the server reads one while the next one is built."""
-    for start in range(0, len(drafts), BATCH):
-        yield "".join(map(_line, drafts[start : start + BATCH]))
+def _format_row(row: InsertParams) -> str:
+    meta = r"\N" if row.meta is None else _escape(row.meta)
+    return f"{row.id.hex}\t{row.topic}\t{row.priority}\t{_escape(row.payload)}\t{meta}\n"
 
 
-def _line(one: Draft) -> str:
-    meta = r"\N" if one.meta is None else _escaped(one.meta)
-    return f"{one.id.hex}\t{one.topic}\t{one.priority}\t{_escaped(one.payload)}\t{meta}\n"
-
-
-def _escaped(document: str) -> str:
-    """Escape a JSON document for COPY. The consumer's serializer may have put tabs and line breaks into it."""
+def _escape(document: str) -> str:
+    # A custom serializer may indent the document with tabs and line breaks.
     return document.replace("\\", r"\\").replace("\t", r"\t").replace("\n", r"\n").replace("\r", r"\r")

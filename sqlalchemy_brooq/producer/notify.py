@@ -1,46 +1,69 @@
-"""Tells workers of transactions that enqueue or cancel jobs: by ``NOTIFY`` in other processes, by callbacks in this
-one.
+"""Notify workers about enqueued and canceled jobs.
 
-Both are hints that may get lost; workers also poll. For a `Connection` without a session this module also collects what
-its open transaction does. It remembers recent notifications, so that not every commit sends one.
+`send` reaches other processes with ``NOTIFY`` inside the transaction. `publish` calls the subscribers in this process
+when it commits. Both are hints that may get lost, so workers also poll.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, ExceptionContext, TwoPhaseTransaction, event
 
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX
-from sqlalchemy_brooq.util.forks import fork_safe_lock
 
-_logger = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
+
 THROTTLE_INTERVAL: Final = 0.020
-"""Seconds after a notification in which no further one is sent. A worker that was woken looks again for longer."""
-_MAX_NOTIFICATION: Final = 7_999
-"""The most bytes in the payload of a notification."""
-_MANY: Final = 1_000
-"""If more notifications than this are remembered, the old ones are removed."""
-_NOTHING: Final[Mapping[tuple[str, bool], int]] = MappingProxyType({})
-_NEVER: Final = (float("-inf"), 0.0)
+"""Minimum seconds between two notifications for a topic. A notified worker keeps checking for longer than this."""
+_MAX_PAYLOAD_BYTES: Final = 7_999
+_PRUNE_THRESHOLD: Final = 1_000
+"""The number of throttled topics above which expired entries are removed."""
 
 
-@dataclass(frozen=True, slots=True)
-class CommittedChanges:
+class PendingChanges:
+    """What an open transaction or savepoint has enqueued and canceled. See `CommittedChanges` for the attributes."""
+
+    __slots__ = ("counts", "holders", "sent")
+
+    def __init__(self, counts: Mapping[tuple[str, bool], int] | None = None, holders: Iterable[str] = ()) -> None:
+        self.counts = defaultdict(int, counts or {})
+        self.holders = set(holders)
+        self.sent: list[SentNotifications] = []
+
+    def __bool__(self) -> bool:
+        return bool(self.counts or self.holders)
+
+    def merge(self, *others: PendingChanges) -> PendingChanges:
+        """Add *others* to these changes, and return ``self``."""
+        for other in others:
+            for key, count in other.counts.items():
+                self.counts[key] += count
+            self.holders |= other.holders
+            self.sent += other.sent
+        return self
+
+    def wakeups(self) -> set[str]:
+        """Return the ``NOTIFY`` payloads for these changes."""
+        wakeups = {topic for topic, created in self.counts if created}
+        cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
+        return wakeups.union(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_PAYLOAD_BYTES)
+
+
+class CommittedChanges(NamedTuple):
     """What a committed transaction has enqueued and canceled."""
 
     counts: Mapping[tuple[str, bool], int]
-    """How many jobs were enqueued, by (topic, whether the job was created or existed already)."""
+    """The number of enqueued jobs by ``(topic, created)``."""
     holders: frozenset[str]
-    """The workers that were running the jobs which were canceled."""
+    """The workers that hold the leases of the canceled jobs."""
 
     @property
     def topics(self) -> frozenset[str]:
@@ -49,227 +72,159 @@ class CommittedChanges:
 
 
 class SentNotifications(NamedTuple):
-    """The topics that a transaction has notified workers of."""
+    """The topics for which a transaction has sent ``NOTIFY``."""
 
     dialect: Dialect
-    """The engine's. Each engine has its own, so it identifies the database."""
+    """Identifies the database, since each engine has its own dialect object."""
     topics: frozenset[str]
     sent_at: float
-    """When the notification was sent or left out, by the monotonic clock."""
+    """In seconds of the monotonic clock."""
 
 
-class PendingChanges:
-    """Collects what a transaction or a savepoint has enqueued and canceled."""
-
-    __slots__ = ("announced", "counts", "holders")
-
-    def __init__(self, counts: Mapping[tuple[str, bool], int] = _NOTHING, holders: Iterable[str] = ()) -> None:
-        self.counts = defaultdict(int, counts)
-        self.holders = set(holders)
-        self.announced: list[SentNotifications] = []
-
-    def __bool__(self) -> bool:
-        return bool(self.counts or self.holders)
-
-    def merge(self, other: PendingChanges) -> None:
-        """Add what *other* counted."""
-        for told, count in other.counts.items():
-            self.counts[told] += count
-        self.holders |= other.holders
-        self.announced += other.announced
-
-    def wakeups(self) -> set[str]:
-        """Return the payloads of the notifications to send."""
-        wakeups = {topic for topic, created in self.counts if created}
-        cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
-        wakeups.update(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_NOTIFICATION)
-        return wakeups
+def send(connection: Connection, changes: PendingChanges, wakeups: set[str] | None = None) -> None:
+    """Send the *wakeups* that are not throttled, by default all of *changes*. PostgreSQL delivers them on commit."""
+    if isinstance(connection.get_transaction(), TwoPhaseTransaction):
+        return  # PostgreSQL cannot prepare a transaction that has executed NOTIFY
+    now = time.monotonic()
+    if due := _throttle.due(connection.dialect, changes.wakeups() if wakeups is None else wakeups, now):
+        connection.execute(notify(), {"wakeups": sorted(due)})
+        topics = frozenset(wakeup for wakeup in due if not wakeup.startswith(CANCEL_PREFIX))
+        changes.sent.append(SentNotifications(connection.dialect, topics, now))
 
 
-class _Subscribers:
-    """The callbacks of this process that are called after commits."""
+def is_throttled(connection: Connection, topic: str) -> bool:
+    """Return whether a recent notification also covers a job of *topic* that is committed now."""
+    return not _throttle.due(connection.dialect, (topic,), time.monotonic())
 
-    def __init__(self) -> None:
-        self._lock = fork_safe_lock()
-        self._callbacks: tuple[Callable[[CommittedChanges], object], ...] = ()
 
-    def subscribe(self, callback: Callable[[CommittedChanges], object]) -> Callable[[], None]:
-        """Call *callback* after each commit in this process that has enqueued or canceled jobs.
+def subscribe(callback: Callable[[CommittedChanges], object]) -> Callable[[], None]:
+    """Call *callback* after each commit in this process that enqueued or canceled jobs.
 
-        It runs in the thread that commits, so it must be fast. Exceptions are logged. For a ``Connection`` without a
-        session it is called just before the commit, when other transactions can't see the rows yet.
+    It runs in the committing thread, so it must be fast. Its exceptions are logged. For a ``Connection`` without a
+    session it is called just before the commit, when other transactions cannot see the rows yet.
 
-        Returns:
-            A function that ends the subscription.
-        """
-        with self._lock:
-            self._callbacks = (*self._callbacks, callback)
+    Returns:
+        A function that ends the subscription.
+    """
+    token = object()
+    _subscribers[token] = callback
 
-        def unsubscribe() -> None:
-            with self._lock:
-                self._callbacks = tuple(other for other in self._callbacks if other is not callback)
+    def unsubscribe() -> None:
+        _subscribers.pop(token, None)
 
-        return unsubscribe
+    return unsubscribe
 
-    def publish(self, tally: PendingChanges) -> None:
-        """Call the callbacks with what a committed transaction did."""
-        if not tally:
-            return
-        for announcement in tally.announced:
-            _recent.record(announcement)
-        note = CommittedChanges(dict(tally.counts), frozenset(tally.holders))
-        for callback in self._callbacks:
-            try:
-                callback(note)
-            except Exception:
-                _logger.exception("a subscriber failed on %r; the commit stands", note)
+
+def publish(changes: PendingChanges) -> None:
+    """Report the *changes* of a committed transaction to the throttle and the subscribers."""
+    if not changes:
+        return
+    for sent in changes.sent:
+        _throttle.record(sent)
+    committed = CommittedChanges(dict(changes.counts), frozenset(changes.holders))
+    for callback in _subscribers.copy().values():
+        try:
+            callback(committed)
+        except Exception:
+            log.exception("a subscriber failed on %r; the commit is not affected", committed)
+
+
+def publish_on_commit(connection: Connection, changes: PendingChanges) -> None:
+    """Publish *changes* when *connection* commits, unless the current transaction or savepoint is rolled back."""
+    if connection not in _connection_states:
+        _connection_states[connection] = _ConnectionState()
+    _connection_states[connection].record(connection, changes)
 
 
 class _Throttle:
-    """The notifications that this process has sent recently, in transactions that have committed.
-
-    It needs no lock, which could stay locked in a forked process: each step is a single operation of a dictionary.
-    """
+    """Tracks the notifications that this process has committed recently."""
 
     def __init__(self) -> None:
+        # topic -> (time of the commit, seconds between NOTIFY and the commit)
         self._sent: WeakKeyDictionary[Dialect, dict[str, tuple[float, float]]] = WeakKeyDictionary()
 
     def due(self, dialect: Dialect, wakeups: Iterable[str], now: float) -> set[str]:
-        """Return those of *wakeups* that have to be sent now.
+        """Return the *wakeups* that have to be sent.
 
-        A notification can be left out if workers still look for jobs when the transaction commits, because of an
-        earlier notification. The commit is expected to take as long as the last one. Cancels are always sent.
+        One can be skipped if, when the transaction commits, workers will still be checking for jobs because of an
+        earlier one. The commit is assumed to take as long as the previous one. Cancellations are never skipped.
         """
-        sent = self._sent.get(dialect)
-        if sent is None:
-            return set(wakeups)
+        recent = self._sent.get(dialect, {})
         due = set()
         for wakeup in wakeups:
-            moment, took = sent.get(wakeup, _NEVER)
-            if now + took >= moment + THROTTLE_INTERVAL:
+            committed_at, duration = recent.get(wakeup, (-math.inf, 0.0))
+            if now + duration >= committed_at + THROTTLE_INTERVAL:
                 due.add(wakeup)
         return due
 
-    def record(self, announcement: SentNotifications) -> None:
-        """Remember the notifications of a transaction that has committed."""
+    def record(self, sent: SentNotifications) -> None:
+        """Record the notifications of a committed transaction."""
         now = time.monotonic()
-        sent = self._sent.setdefault(announcement.dialect, {})
-        if len(sent) > _MANY:
-            sent = self._sent[announcement.dialect] = {
-                topic: told for topic, told in list(sent.items()) if now < told[0] + THROTTLE_INTERVAL
-            }
-        for topic in announcement.topics:
-            sent[topic] = now, now - announcement.sent_at
+        recent = self._sent.setdefault(sent.dialect, {})
+        if len(recent) > _PRUNE_THRESHOLD:
+            recent = {topic: entry for topic, entry in recent.copy().items() if now < entry[0] + THROTTLE_INTERVAL}
+            self._sent[sent.dialect] = recent
+        for topic in sent.topics:
+            recent[topic] = now, now - sent.sent_at
 
-    def forget(self, context: ExceptionContext) -> None:
-        """Forget all notifications after an error that belongs to no statement: it may be the commit that has
-        failed.
-        """
+    def on_error(self, context: ExceptionContext) -> None:
+        """Reset after an error outside of any statement, which may be a failed commit."""
         if context.statement is None:
             self._sent.pop(context.dialect, None)
 
 
-_subscribers: Final = _Subscribers()
-subscribe: Final = _subscribers.subscribe
-publish: Final = _subscribers.publish
-_recent: Final = _Throttle()
-
-
-def is_quiet(connection: Connection, topic: str) -> bool:
-    """Return whether a job of *topic*, if it is committed now, needs no notification because of an earlier one."""
-    return not _recent.due(connection.dialect, (topic,), time.monotonic())
-
-
-def wake(connection: Connection, wakeups: set[str]) -> SentNotifications:
-    """Notify the workers of other processes. PostgreSQL delivers the notifications when the transaction commits.
-
-    Those that are not needed are left out: see `_Throttle.due`. In a two-phase transaction nothing is sent, since
-    PostgreSQL can't prepare a transaction that has notified.
-    """
-    now = time.monotonic()
-    due: set[str] = set()
-    if not isinstance(connection.get_transaction(), TwoPhaseTransaction):
-        due = _recent.due(connection.dialect, wakeups, now)
-    if due:
-        connection.execute(notify(), {"wakeups": sorted(due)})
-    topics = frozenset(wakeup for wakeup in due if not wakeup.startswith(CANCEL_PREFIX))
-    return SentNotifications(connection.dialect, topics, now)
-
-
-def keep(connection: Connection, tally: PendingChanges) -> None:
-    """Publish *tally* when the transaction of *connection* commits, unless it or its savepoint is rolled back."""
-    ledger = _ledgers.get(connection)
-    if ledger is None:
-        ledger = _ledgers[connection] = _Ledger()
-    ledger.watch(connection)
-    ledger.tallies.append(tally)
-
-
-class _Ledger:
-    """Collects what the open transaction of a connection does, and publishes it when the transaction commits."""
-
-    __slots__ = ("_older", "_savepoints", "_watched", "tallies")
+class _ConnectionState:
+    """Collects the changes in the open transaction of a ``Connection``, and publishes them when it commits."""
 
     def __init__(self) -> None:
-        self.tallies: list[PendingChanges] = []
-        self._watched: set[str] = set()
+        self._changes: list[PendingChanges] = []
+        self._events: set[str] = set()
         self._savepoints: list[int] = []
-        """The length of `tallies` when each of the open savepoints began."""
-        self._older = 0
-        """The same for savepoints that were open before we listened for them."""
+        """The length of `_changes` at the start of each open savepoint."""
+        self._untracked_start = 0
+        """The same for savepoints that were opened before the listeners were registered."""
 
-    def watch(self, connection: Connection) -> None:
-        """Register listeners for the ends of transactions on *connection*; those for savepoints only if it has one.
+    def record(self, connection: Connection, changes: PendingChanges) -> None:
+        """Add *changes*, and register the listeners that the current transaction needs.
 
-        Each listener takes time to register. They can't be registered on the engine, since other threads may use it.
+        Registering is slow, so it is done on demand. It cannot be done on the engine, which other threads may be using.
         """
-        if not self._watched:
-            self._listen(connection, "commit", self._on_commit)
-            self._listen(connection, "rollback", self._on_rollback)
-            if not event.contains(connection.dialect, "handle_error", _recent.forget):
-                event.listen(connection.dialect, "handle_error", _recent.forget)
-        if "savepoint" not in self._watched and connection.in_nested_transaction():
-            # Nothing was done in the savepoints that are open: otherwise we would have registered the listeners then.
-            self._older = len(self.tallies)
-            self._listen(connection, "savepoint", self._on_savepoint)
-            self._listen(connection, "release_savepoint", self._on_release_savepoint)
-            self._listen(connection, "rollback_savepoint", self._on_rollback_savepoint)
-        if "commit_twophase" not in self._watched and isinstance(connection.get_transaction(), TwoPhaseTransaction):
-            self._listen(connection, "commit_twophase", self._on_commit)
-            self._listen(connection, "rollback_twophase", self._on_rollback)
+        if not self._events:
+            self._listen(connection, commit=self._commit, rollback=self._reset)
+            if not event.contains(connection.dialect, "handle_error", _throttle.on_error):
+                event.listen(connection.dialect, "handle_error", _throttle.on_error)
+        if "savepoint" not in self._events and connection.in_nested_transaction():
+            self._untracked_start = len(self._changes)
+            self._listen(connection, savepoint=self._push, release_savepoint=self._pop, rollback_savepoint=self._undo)
+        if "commit_twophase" not in self._events and isinstance(connection.get_transaction(), TwoPhaseTransaction):
+            self._listen(connection, commit_twophase=self._commit, rollback_twophase=self._reset)
+        self._changes.append(changes)
 
-    def _listen(self, connection: Connection, name: str, listener: Callable[..., object]) -> None:
-        self._watched.add(name)
-        event.listen(connection, name, listener)
+    def _listen(self, connection: Connection, **listeners: Callable[..., object]) -> None:
+        self._events.update(listeners)
+        for name, listener in listeners.items():
+            event.listen(connection, name, listener)
 
-    def _on_savepoint(self, *_: Any) -> None:
-        self._savepoints.append(len(self.tallies))
+    def _push(self, *_: object) -> None:
+        self._savepoints.append(len(self._changes))
 
-    def _on_release_savepoint(self, *_: Any) -> None:
-        self._left()
+    def _pop(self, *_: object) -> int:
+        return self._savepoints.pop() if self._savepoints else self._untracked_start
 
-    def _on_rollback_savepoint(self, *_: Any) -> None:
-        del self.tallies[self._left() :]
+    def _undo(self, *_: object) -> None:
+        del self._changes[self._pop() :]
 
-    def _left(self) -> int:
-        """Remove the innermost savepoint, and return the length of `tallies` when it began."""
-        return self._savepoints.pop() if self._savepoints else self._older
-
-    def _on_rollback(self, *_: Any) -> None:
-        self.tallies.clear()
+    def _reset(self, *_: object) -> None:
+        self._changes.clear()
         self._savepoints.clear()
 
-    def _on_commit(self, *_: Any) -> None:
-        told = PendingChanges()
-        for tally in self.tallies:
-            told.merge(tally)
-        self._on_rollback()
-        publish(told)
+    def _commit(self, *_: object) -> None:
+        changes = PendingChanges().merge(*self._changes)
+        self._reset()
+        publish(changes)
 
 
-_ledgers: Final[WeakKeyDictionary[Connection, _Ledger]] = WeakKeyDictionary()
-
-
-def send(connection: Connection, changes: PendingChanges) -> None:
-    """Notify the workers of other processes about *changes*."""
-    changes.announced.append(wake(connection, changes.wakeups()))
+# These need no lock, which a fork could leave locked: every access is a single dictionary operation.
+_throttle: Final = _Throttle()
+_subscribers: Final[dict[object, Callable[[CommittedChanges], object]]] = {}
+_connection_states: Final[WeakKeyDictionary[Connection, _ConnectionState]] = WeakKeyDictionary()

@@ -1,517 +1,422 @@
-"""Makes ``session.add(Job(...))`` work: event listeners write new jobs just before the flush that would insert them.
+"""Session events that make ``session.add(Job(...))`` enqueue a job.
 
-If the flush inserted them, an idempotency key that exists would be an error, and the consumer's transaction would fail.
-So they are inserted before it with ``ON CONFLICT DO NOTHING``, many in a statement. Their objects are then persistent,
-and the flush has nothing to insert.
+If the flush inserted the jobs, a duplicate idempotency key would abort the application's transaction. So they are
+inserted just before the flush, with ``ON CONFLICT DO NOTHING``, and their objects are made persistent. A rollback makes
+them transient again.
 
-The listeners are registered on the class `sqlalchemy.orm.Session`, so that this works in every session, without a call
-to set it up. A session without jobs pays for an ``isinstance`` for each added object, and for a look into its ``info``
-in each flush and commit.
+The listeners are registered on the `sqlalchemy.orm.Session` class, so they work in every session without setup. A
+session without jobs pays one ``isinstance()`` per added or changed object, and one dictionary lookup per event.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable
 from datetime import datetime
-from enum import Enum, auto
 from typing import Any, Final, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session, SessionTransaction
-from sqlalchemy.orm.attributes import flag_dirty, instance_state
+from sqlalchemy import ClauseElement, Connection, event
+from sqlalchemy.orm import Session, SessionTransaction, object_mapper
+from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_value
 
-from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.errors import InvalidJob, PayloadError
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, WRITING, Job
-from sqlalchemy_brooq.payload import Serializer
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, NowPlus
+from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import insert, instances, notify
-from sqlalchemy_brooq.producer.insert import Answer, Draft
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
 
-# Keeps track of the jobs in a session's transaction: what to write, what to tell workers, and what to undo.
-#
-# There is one `SessionState` for each session; it is created when the first job is added. The listeners in
-# `unit_of_work` decide what to do with rows and objects.
-
-
-_KEY: Final = "sqlalchemy_brooq"
-"""The key of the book in `Session.info`."""
-
-
-class Stage(Enum):
-    """The progress of the flush that is running."""
-
-    BEGUN = auto()
-    """The jobs that were added before are not written yet."""
-    WRITTEN = auto()
-    """They are written. A job that is added now was not among them."""
-    FLUSHED = auto()
-    """The flush is done. A job that is added now waits for the next one."""
+_INFO_KEY: Final = "sqlalchemy_brooq"
 
 
 class SessionState:
-    """The jobs of a session's transaction: which are still to be written, and what to undo if it is rolled back.
+    """The jobs in a session's transaction: what to insert, what to report on commit and what to undo on rollback.
 
-    Args:
-        announcing: Whether workers are notified as soon as jobs are written. This is so once the commit has begun;
-            before that, the notifications are collected.
+    It is stored in ``Session.info`` when the session first handles a job.
     """
 
-    def __init__(self, *, announcing: bool) -> None:
-        self.announcing = announcing
+    def __init__(self, *, notify_immediately: bool) -> None:
+        self.notify_immediately = notify_immediately
+        """Whether notifications are sent as jobs are inserted. They are deferred until the commit begins."""
         self.committing = False
-        """Whether the session's commit has begun."""
-        self.stage = Stage.WRITTEN
-        """The initial value is for a book that is created during a flush, in which our listener was not called."""
-        self.watching = False
-        """Whether our listener for flushes is registered on the session."""
+        self.has_flush_listener = False
+        self.past_insert = True
+        """Whether the running flush is past `_insert_added`. True at first, for a state created during a flush."""
         self.added: list[Job] = []
-        """Jobs to write before the next flush."""
-        self.left: list[Job] = []
-        """Jobs that were added during a flush, and that the flush inserts."""
-        self.gave_way: dict[Job, Job] = {}
-        """Jobs that were added during a flush, each with the object that the session had for the same row already."""
-        self.returned: list[object] = []
-        """Objects of any class that were inserted, and that a rollback has made transient again."""
-        self._announced: set[str] = set()
-        self._tallies: dict[SessionTransaction, PendingChanges] = {}
-        self._saved: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
-        self._shown: WeakKeyDictionary[Job, SessionTransaction] = WeakKeyDictionary()
+        """Jobs to insert before the next flush."""
+        self.left_to_flush: list[Job] = []
+        """Jobs that were added during a flush, and that the flush inserts itself."""
+        self.replacements: dict[Job, Job] = {}
+        """Duplicates that were added during a flush, with the session's object for the same row."""
+        self.rolled_back: list[object] = []
+        """Objects of any class that a rollback has made transient."""
+        self.synchronized: WeakKeyDictionary[Job, SessionTransaction] = WeakKeyDictionary()
+        """Objects that `synchronize` has updated."""
+        self.changes: defaultdict[SessionTransaction, PendingChanges] = defaultdict(PendingChanges)
+        self._notified: set[str] = set()
+        self._snapshots: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
 
-    def waiting(self, session: Session) -> list[Job]:
-        """Return the pending jobs, in the order in which they were added."""
-        return [job for job in self.added if is_pending(session, job)]
+    def pending_jobs(self, session: Session) -> list[Job]:
+        """Return the pending jobs in the order in which they were added."""
+        return [job for job in self.added if _is_pending(session, job)]
 
     def save(self, session: Session, job: Job) -> None:
         """Save the attributes of *job*, to restore them if the transaction or savepoint is rolled back."""
-        self._saved.setdefault(job, (_innermost(session), instances.snapshot(job)))
+        self._snapshots.setdefault(job, (_current_transaction(session), instances.snapshot(job)))
 
-    def showed(self, session: Session, job: Job) -> None:
-        """Remember that *job* has values that this transaction has written, to expire them if it is rolled back."""
-        self._shown.setdefault(job, _innermost(session))
+    def record(self, session: Session, changes: PendingChanges) -> None:
+        """Add *changes* to the current transaction or savepoint."""
+        self.changes[_current_transaction(session)].merge(changes)
+        self.notify(session)
 
-    def note(self, session: Session, tally: PendingChanges) -> None:
-        """Add *tally* to that of the session's transaction, and notify workers if the commit has begun."""
-        transaction = _innermost(session)
-        if (known := self._tallies.get(transaction)) is None:
-            self._tallies[transaction] = tally
-        else:
-            known.merge(tally)
-        self.announce(session)
-
-    def announce(self, session: Session) -> None:
-        """Send the notifications that were not sent yet, if the commit has begun."""
-        if not self.announcing or session.in_nested_transaction():
+    def notify(self, session: Session) -> None:
+        """Send the outstanding notifications, unless they are still deferred."""
+        if not self.notify_immediately or session.in_nested_transaction():
             return
-        wakeups = set[str]().union(*(tally.wakeups() for tally in self._tallies.values())) - self._announced
-        if wakeups:
-            self._announced |= wakeups
-            # session.connection() raises in a session that is committed within `with session.begin_nested()`.
-            transaction = _innermost(session)
-            announcement = notify.wake(transaction.connection(MAPPER, clause=WRITING), wakeups)
-            self._tallies.setdefault(transaction, PendingChanges()).announced.append(announcement)
+        if wakeups := {wakeup for changes in self.changes.values() for wakeup in changes.wakeups()} - self._notified:
+            self._notified |= wakeups
+            # session.connection() raises if the session is committed inside `with session.begin_nested()`.
+            transaction = _current_transaction(session)
+            connection = transaction.connection(MAPPER, clause=BIND_ARGUMENTS["clause"])
+            notify.send(connection, self.changes[transaction], wakeups)
 
-    def take_back(self, ended: SessionTransaction) -> None:
-        """Restore the jobs that were written in *ended*, which was rolled back, or in savepoints within it.
-
-        When a flush fails, *ended* is the flush's own part of the transaction. SQLAlchemy has then rolled back the
-        savepoint or transaction around it as well. If that is a savepoint, there may be no event for it.
-        """
+    def rollback(self, session: Session, ended: SessionTransaction) -> None:
+        """Restore the jobs that were written in the transaction *ended* or in its savepoints."""
+        # After a failed flush, `ended` is the flush's subtransaction. SQLAlchemy has then rolled back the enclosing
+        # savepoint or transaction too, possibly without another event.
         while not ended.nested and ended.parent is not None:
             ended = ended.parent
-        self.left.clear()
-        moved = set()
-        for job, (transaction, saved) in list(self._saved.items()):
-            if _within(transaction, ended):
-                del self._saved[job]
+        self.left_to_flush.clear()
+        with_new_id = set()
+        for job, (transaction, saved) in list(self._snapshots.items()):
+            if _is_within(transaction, ended):
+                del self._snapshots[job]
                 if instances.restore(job, saved):
-                    moved.add(job)
-        if moved:
-            for owner in self.returned:
-                instances.point_anew(owner, moved)
-        self.returned.clear()
-        for job, transaction in list(self._shown.items()):
-            if _within(transaction, ended):
-                del self._shown[job]
-                instances.forget_state(job)
-        for transaction in [one for one in self._tallies if _within(one, ended)]:
-            del self._tallies[transaction]
+                    with_new_id.add(job)
+        for parent in self.rolled_back if with_new_id else ():
+            instances.flag_references(parent, with_new_id)
+        self.rolled_back.clear()
+        for job, transaction in list(self.synchronized.items()):
+            if _is_within(transaction, ended):
+                del self.synchronized[job]
+                if job in session:
+                    session.expire(job, ["state", "updated_at"])
+        for transaction in [key for key in self.changes if _is_within(key, ended)]:
+            del self.changes[transaction]
 
-    def is_open(self) -> bool:
-        """Return whether there is anything for `take_back` or `close` to do. What was done to jobs has a tally."""
-        return bool(self.announcing or self.added or self._tallies)
-
-    def close(self) -> PendingChanges:
-        """Reset the book for the next transaction, and return what the last one did."""
-        done = PendingChanges()
-        for tally in self._tallies.values():
-            done.merge(tally)
-        for kept in (
-            *(self.left, self.gave_way, self.returned),
-            *(self._announced, self._tallies, self._saved, self._shown),
-        ):
-            if kept:  # testing is faster than clearing an empty one
-                kept.clear()
-        self.announcing = self.committing = False
-        return done
+    def reset(self) -> None:
+        """Prepare for the next transaction."""
+        self.notify_immediately = self.committing = False
+        for collection in (self.left_to_flush, self.replacements, self.rolled_back, self.changes, self._notified):
+            collection.clear()
+        for weak_mapping in (self.synchronized, self._snapshots):
+            if weak_mapping:  # clearing is slow even if it is empty
+                weak_mapping.clear()
 
 
-def existing_book(session: Session) -> SessionState | None:
-    """Return the book of *session*; ``None`` if the session never had a job."""
-    book: SessionState | None = session.info.get(_KEY)
-    return book
+def enqueue(session: Session, job: Job) -> Enqueued:
+    """Insert *job* now and make it persistent in *session*.
 
-
-def book_of(session: Session) -> SessionState:
-    """Return the book of *session*, and create it if there is none."""
-    book = existing_book(session)
-    if book is None:
-        # Nothing tells whether a running flush belongs to a commit, so in that case notifications are not delayed.
-        book = session.info[_KEY] = SessionState(announcing=is_flushing(session))
-    return book
-
-
-def get_connection(session: Session) -> Connection:
-    """Return the session's connection to the database that has the table ``job``.
-
-    Our statements use it instead of ``session.execute()``, so that the session's events, autoflush and loader criteria
-    don't apply to them.
+    With autoflush, jobs that were added earlier are inserted first. During a flush, a job that cannot conflict is left
+    to the flush, and stays pending until it ends.
     """
-    return session.connection(bind_arguments=BIND_ARGUMENTS)
+    is_new = job not in session
+    if not instance_state(job).transient:
+        session.add(job)  # raises if the object belongs to another session
+    if identity := instance_state(job).identity:
+        return Enqueued(identity[0], created=False)
+    if is_flushing(session) and _flush_can_insert(job):
+        _prepare(session, [job])
+        add_quietly(session, job)
+        return Enqueued(job.id, created=is_new)
+    earlier = get_state(session).pending_jobs(session) if session.autoflush else []
+    _insert(session, [*earlier, job])
+    return Enqueued(job.id, created=bool(job.created))
 
 
-def is_pending(session: Session, job: Job) -> bool:
-    """Return whether *job* is pending in *session*: added, and not written yet."""
+def insert_pending(session: Session, jobs: Collection[Job]) -> set[Job]:
+    """Insert those of *jobs* that are pending in *session*. Return the ones for which a row was created."""
+    for job in jobs:
+        if instance_state(job).session_id is not None and job not in session:
+            session.add(job)  # raises, because the object belongs to another session
+    pending = [job for job in jobs if _is_pending(session, job)]
+    _insert(session, [*_jobs_to_autoflush(session), *pending])
+    return {job for job in pending if job.created}
+
+
+def synchronize(session: Session, job_id: UUID, job_state: str, updated_at: datetime) -> None:
+    """Copy the state of a row to the session's objects for it, without marking them as changed."""
+    for mapper in MAPPER.self_and_descendants:
+        if (job := instances.find_loaded(session, mapper, job_id)) is not None:
+            set_committed_value(job, "state", job_state)
+            set_committed_value(job, "updated_at", updated_at)
+            get_state(session).synchronized.setdefault(job, _current_transaction(session))
+
+
+def start_notifying(session: Session) -> None:
+    """Send the deferred notifications of *session* now, and later ones as soon as their jobs are inserted."""
+    if state := _find_state(session):
+        state.notify_immediately = True
+        state.notify(session)
+
+
+def get_connection(target: Session | Connection) -> Connection:
+    """Return the connection to the database that has the job table.
+
+    Statements run on it instead of ``session.execute()`` to bypass the session's events, autoflush and loader criteria.
+    """
+    return target.connection(bind_arguments=BIND_ARGUMENTS) if isinstance(target, Session) else target
+
+
+def autoflush_and_connect(target: Session | Connection) -> Connection:
+    """Like `get_connection`, but first insert the pending jobs of a session that has autoflush enabled."""
+    if isinstance(target, Session):
+        _insert(target, _jobs_to_autoflush(target))
+    return get_connection(target)
+
+
+def get_serializer(target: Session | Connection) -> Serializer | None:
+    """Return the ``json_serializer`` of the engine that is used for jobs, without connecting."""
+    bind = target.get_bind(**BIND_ARGUMENTS) if isinstance(target, Session) else target
+    return json_serializer(bind.dialect)
+
+
+def get_state(session: Session) -> SessionState:
+    """Return the state of *session*, creating it if necessary."""
+    if (state := _find_state(session)) is None:
+        # A running flush may be part of a commit, whose before_commit event has already passed.
+        state = session.info[_INFO_KEY] = SessionState(notify_immediately=is_flushing(session))
+    return state
+
+
+def _find_state(session: Session) -> SessionState | None:
+    return session.info.get(_INFO_KEY)
+
+
+def _jobs_to_autoflush(session: Session) -> list[Job]:
+    state = _find_state(session)
+    return state.pending_jobs(session) if state and session.autoflush and not is_flushing(session) else []
+
+
+def _insert(session: Session, jobs: Collection[Job]) -> None:
+    """Insert *jobs*, and make their objects represent the rows."""
+    if not jobs:
+        return
+    rows = _prepare(session, dict.fromkeys(jobs))
+    state, connection = get_state(session), get_connection(session)
+    # Fetch no values that the running commit is about to expire.
+    timestamps = not (state.committing and session.expire_on_commit and not session.twophase)
+    load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
+    results = insert.insert_rows(connection, rows, timestamps=timestamps, load_existing=load_existing)
+    counts = state.changes[_current_transaction(session)].counts
+    duplicates = {}
+    for row, result in zip(rows, results, strict=True):
+        state.save(session, row.job)
+        counts[row.topic, result.created] += 1
+        if result.created:
+            instances.mark_inserted(session, row.job, result)
+        else:
+            duplicates[row.job] = result
+    state.notify(session)
+    if duplicates:  # last, because they may duplicate one of the new rows
+        _resolve_duplicates(session, duplicates)
+
+
+def _resolve_duplicates(session: Session, duplicates: dict[Job, insert.InsertResult]) -> None:
+    """Make each job represent its existing row, or replace it with the object that the session has for that row."""
+    deleted = session.deleted
+    deleted_ids = []
+    replacements = {}
+    for job, result in duplicates.items():
+        loaded = instances.find_loaded(session, object_mapper(job), result.id)
+        if loaded is None:
+            instances.attach_existing(session, job, result)
+        elif loaded in deleted:
+            _expunge(session, job)
+            deleted_ids.append(result.id)
+        else:
+            replacements[job] = loaded
+    instances.replace_references(session, replacements)
+    for job in replacements:
+        _expunge(session, job)
+        job.__dict__.update(id=duplicates[job].id, created=False)
+    if is_flushing(session):
+        get_state(session).replacements.update(replacements)
+    if deleted_ids:
+        raise InvalidJob(f"job {deleted_ids[0]} has the same key and is marked for deletion; flush the deletion first")
+
+
+def _prepare(session: Session, jobs: Iterable[Job]) -> list[insert.InsertParams]:
+    """Validate *jobs*. Expunge all invalid ones, so that the next flush succeeds, and raise the first error."""
+    serializer = get_serializer(session)
+    rows, errors = [], []
+    for job in jobs:
+        try:
+            rows.append(insert.prepare(job, serializer))
+        except InvalidJob as error:
+            errors.append(error)
+            _expunge(session, job)
+    if errors:
+        raise errors[0]
+    return rows
+
+
+def _validate_dirty(session: Session) -> None:
+    """Validate the changed payload and meta of persistent jobs. Discard invalid changes, and raise the first error.
+
+    Validating on assignment is not enough: the engine's serializer may reject a value, and a payload may be changed in
+    place and marked with ``flag_modified()``.
+    """
+    errors = []
+    for job in [instance for instance in session.dirty if isinstance(instance, Job)]:
+        for name in ("payload", "meta"):
+            value = job.__dict__.get(name)
+            if name in instance_state(job).committed_state and not isinstance(value, ClauseElement | None):
+                try:
+                    encode_payload(value, get_serializer(session), f"the {name}")
+                except PayloadError as error:
+                    errors.append(error)
+                    session.expire(job, [name])
+    if errors:
+        raise errors[0]
+
+
+def _flush_can_insert(job: Job) -> bool:
+    """Return whether a regular INSERT is enough: the job has no key, no delay and no row yet."""
+    has_delay = isinstance(job.__dict__.get("available_at"), NowPlus)
+    return not job.__dict__.get("idempotency_key") and not has_delay and job.created is None
+
+
+def _expunge(session: Session, job: Job) -> None:
+    if job in session:
+        session.expunge(job)
+
+
+def _is_pending(session: Session, job: Job) -> bool:
     return instance_state(job).key is None and job in session
 
 
-def _innermost(session: Session) -> SessionTransaction:
-    """Return the session's innermost savepoint, or else its transaction. A session that has a job always has one."""
+def _current_transaction(session: Session) -> SessionTransaction:
     return cast("SessionTransaction", session.get_nested_transaction() or session.get_transaction())
 
 
-def _within(inner: SessionTransaction | None, outer: SessionTransaction) -> bool:
+def _is_within(inner: SessionTransaction | None, outer: SessionTransaction) -> bool:
     while inner is not None and inner is not outer:
         inner = inner.parent
     return inner is not None
 
 
-def enqueue(session: Session, job: Job) -> Enqueued:
-    """Insert *job* now; its object is persistent in *session* afterwards.
-
-    With autoflush, jobs that were added to the session before are inserted first. While a flush is running, a job that
-    can't conflict with another one is left to the flush, and is pending until it ends.
-    """
-    state = instance_state(job)
-    fresh = job not in session
-    if state.session_id is not None:
-        session.add(job)  # raises where the object is another session's
-    if state.identity is not None:
-        session.add(job)
-        return Enqueued(state.identity[0], created=False)
-    if is_flushing(session) and _can_be_left(job):
-        _drafts(session, [job])
-        add_quietly(session, job)
-        return Enqueued(job.id, created=fresh)
-    if fresh and (tracer := tracing.active) is not None:
-        tracer.stamp(job)
-    before = book_of(session).waiting(session) if session.autoflush else []
-    _write(session, [*before, job])
-    return Enqueued(job.id, created=bool(job.created))
-
-
-def connect(session: Session) -> Connection:
-    """Return the session's connection to the database that has the table ``job``.
-
-    With autoflush, jobs that were added to the session are inserted first, as a session does before any query.
-    """
-    book = existing_book(session)
-    if book is not None and session.autoflush and not is_flushing(session):
-        _write(session, book.waiting(session))
-    return get_connection(session)
-
-
-def write_pending(session: Session, jobs: Iterable[Job]) -> None:
-    """Insert those of *jobs* that are pending in *session*."""
-    _write(session, [job for job in jobs if is_pending(session, job)])
-
-
-def note(session: Session, tally: PendingChanges) -> None:
-    """Publish *tally* once the session's transaction has committed, unless its savepoint is rolled back."""
-    book_of(session).note(session, tally)
-
-
-def show(session: Session, job_id: UUID, values: dict[str, Any]) -> None:
-    """Set *values* on the objects that *session* has for a row, without marking them as changed."""
-    for job in instances.all_held(session, job_id):
-        instances.show(job, values)
-        book_of(session).showed(session, job)
-
-
-def serializer_of(session: Session) -> Serializer | None:
-    """Return the ``json_serializer`` of the engine that the session uses for jobs, if it has one. Does not connect."""
-    return json_serializer(session.get_bind(**BIND_ARGUMENTS).dialect)
-
-
-def _write(session: Session, jobs: Sequence[Job]) -> None:
-    """Insert *jobs*, and make their objects represent the rows.
-
-    Raises:
-        InvalidJob: A job is not valid. It has left the session, and no SQL was sent.
-    """
-    jobs = list(dict.fromkeys(jobs))
-    if not jobs:
-        return
-    drafts = _drafts(session, jobs)
-    book, tally = book_of(session), PendingChanges()
-    connection, shown = get_connection(session), not _expires_soon(session, book)
-    whole = shown and (connection.dialect.is_async or not session.expire_on_commit)
-    answers = insert.write(connection, drafts, moments=shown, whole=whole, copying=False)
-    existing: list[tuple[Job, Answer]] = []
-    for job, draft in zip(jobs, drafts, strict=True):
-        answer = answers[draft.id]
-        answers[draft.id] = answer._replace(created=False)  # for another object with the same id
-        book.save(session, job)
-        tally.counts[draft.topic, answer.created] += 1
-        if answer.created:
-            instances.become(session, job, answer)
-        else:
-            existing.append((job, answer))
-    book.note(session, tally)
-    if existing:
-        _settle_existing(session, existing)
-
-
-def _expires_soon(session: Session, book: SessionState) -> bool:
-    """Return whether the session is committing, and will expire its objects afterwards.
-
-    Then the times of new rows are not fetched with them. Whoever reads one before it expires loads it.
-    """
-    return book.committing and session.expire_on_commit and not session.twophase
-
-
-def _settle_existing(session: Session, jobs: Iterable[tuple[Job, Answer]]) -> None:
-    """Make objects represent rows that existed already. Called last, since the session may just have got objects for
-    them.
-
-    Raises:
-        InvalidJob: The session is about to delete one of these rows.
-    """
-    refusal: InvalidJob | None = None
-    deleted, holders = session.deleted, dict[Job, Job]()
-    for job, answer in jobs:
-        holder = instances.held(session, job, answer.id)
-        if holder is None:
-            instances.stand_for(session, job, answer)
-        elif holder in deleted:
-            _dismiss(session, job)
-            refusal = refusal or InvalidJob(
-                f"a job of topic {job.topic} has the key of job {answer.id}, which this session is about to delete:"
-                " flush the deletion first"
-            )
-        else:
-            holders[job] = holder
-    instances.give_way(session, holders)
-    if is_flushing(session):
-        book_of(session).gave_way.update(holders)
-    if refusal is not None:
-        raise refusal
-
-
-def _drafts(session: Session, jobs: Iterable[Job]) -> list[Draft]:
-    """Validate *jobs*, and return what to write. Jobs that are not valid leave the session, so that its next flush
-    works.
-
-    Raises:
-        InvalidJob: The first job that is not valid.
-    """
-    serializer = serializer_of(session)
-    drafts: list[Draft] = []
-    refusal: InvalidJob | None = None
-    for job in jobs:
-        try:
-            drafts.append(insert.draft(job, serializer))
-        except InvalidJob as error:
-            refusal = refusal or error
-            _dismiss(session, job)
-    if refusal is not None:
-        raise refusal
-    return drafts
-
-
-def _dismiss(session: Session, job: Job) -> None:
-    if job in session:
-        session.expunge(job)
-
-
-def _can_be_left(job: Job) -> bool:
-    """Return whether a flush can insert *job*: it has no key, no row yet, and no delay that the database has to add."""
-    values = job.__dict__
-    return (
-        not values.get("idempotency_key")
-        and job.created is None
-        and ("available_at" not in values or isinstance(values["available_at"], datetime))
-    )
-
-
 @event.listens_for(Session, "transient_to_pending")
-def _on_added(session: Session, instance: object) -> None:
-    """Remember a new job for the next flush; write it now if a flush is running that has already called our
-    listener.
-    """
+def _on_add(session: Session, instance: object) -> None:
     if not isinstance(instance, Job):
         return
-    if (tracer := tracing.active) is not None:
-        tracer.stamp(instance)
-    book = book_of(session)
-    if not book.watching and not is_flushing(session):
-        # On the session, since its listeners are called after those of the class: so the consumer's own listeners still
-        # find new jobs in `session.new`, and may change them or add some.
-        event.listen(session, "before_flush", _write_waiting)
-        book.watching = True
-    if not is_flushing(session) or book.stage is not Stage.WRITTEN:
-        book.added.append(instance)
-    elif _can_be_left(instance):
-        _drafts(session, [instance])
-        book.save(session, instance)
-        book.left.append(instance)
+    insert.attach_span(instance)
+    state = get_state(session)
+    if not state.has_flush_listener and not is_flushing(session):
+        # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
+        # `session.new`, and can change them or add more.
+        event.listen(session, "before_flush", _insert_added)
+        state.has_flush_listener = True
+    if not (is_flushing(session) and state.past_insert):
+        state.added.append(instance)
+    elif _flush_can_insert(instance):
+        _prepare(session, [instance])
+        state.save(session, instance)
+        state.left_to_flush.append(instance)
     else:
-        _write(session, [instance])
+        _insert(session, [instance])
 
 
 @event.listens_for(Session, "before_flush")
-def _on_flush(session: Session, *_: object) -> None:
-    book = existing_book(session)
-    if book is None:
-        _check_changed(session)
-        return
-    book.stage = Stage.BEGUN
-    book.gave_way.clear()
-    if not book.watching:
-        _write_waiting(session)
+def _before_flush(session: Session, *_: object) -> None:
+    if state := _find_state(session):
+        state.past_insert = False
+        state.replacements.clear()
+        if not state.has_flush_listener:
+            _insert_added(session)
+    else:
+        _validate_dirty(session)
 
 
-def _check_changed(session: Session) -> None:
-    """Validate the changed payload and meta of persistent jobs before the flush updates their rows.
-
-    Assignment can't validate all of it: the engine's serializer may refuse a value, and a payload may have been changed
-    in place and marked with ``flag_modified()``.
-
-    Raises:
-        PayloadError: A value can't be stored. The change is undone, so that the next flush works.
-    """
-    refusal: InvalidJob | None = None
-    for job in session.dirty:
-        for name in instances.changed_documents(job) if isinstance(job, Job) else ():
-            try:
-                payload.encode_payload(job.__dict__[name], serializer_of(session), f"the {name}")
-            except PayloadError as error:
-                refusal = refusal or error
-                session.expire(job, [name])
-    if refusal is not None:
-        raise refusal
-
-
-def _write_waiting(session: Session, *_: object) -> None:
-    """Insert the jobs that were added since the last flush, including those that the consumer's listeners have
-    added.
-    """
-    _check_changed(session)
-    book = book_of(session)
-    waiting = book.waiting(session)
-    book.stage = Stage.WRITTEN
-    if waiting:
-        _write(session, waiting)
-        if _tells(session) and (job := instances.held(session, waiting[-1], waiting[-1].id)) is not None:
-            flag_dirty(job)  # otherwise the flush has nothing to do, and doesn't call the consumer's listeners
-    book.added.clear()
-
-
-def _tells(session: Session) -> bool:
-    """Return whether *session* has listeners besides ours that are called after a flush."""
-    return len(session.dispatch.after_flush) > 1 or bool(session.dispatch.after_flush_postexec)
+def _insert_added(session: Session, *_: object) -> None:
+    """Insert the jobs that were added since the last flush."""
+    _validate_dirty(session)
+    state = get_state(session)
+    state.past_insert = True
+    if jobs := state.pending_jobs(session):
+        _insert(session, jobs)
+        # A flush with nothing left to do would skip the application's listeners.
+        has_listeners = len(session.dispatch.after_flush) > 1 or session.dispatch.after_flush_postexec
+        if has_listeners and (job := instances.find_loaded(session, object_mapper(jobs[-1]), jobs[-1].id)):
+            flag_dirty(job)
+    state.added.clear()
 
 
 @event.listens_for(Session, "after_transaction_create")
 def _after_transaction_create(session: Session, _transaction: SessionTransaction) -> None:
-    # Called when a flush begins to execute. If a listener of the consumer's runs `order.job = Job(...)`, the job is
-    # added before the attribute of the order is set. So only now the order can be pointed at the job's replacement.
-    book = existing_book(session)
-    if book is not None and is_flushing(session):
-        instances.redirect(session, book.gave_way)
-        book.gave_way.clear()
+    # Fires when a flush starts to execute. If a listener runs `order.job = Job(...)`, the job is added before the
+    # attribute is set, so a duplicate can only be replaced now.
+    if (state := _find_state(session)) and is_flushing(session):
+        instances.replace_references(session, state.replacements)
+        state.replacements.clear()
 
 
 @event.listens_for(Session, "after_flush")
 def _after_flush(session: Session, _context: object) -> None:
-    """Count the jobs that were left to the flush."""
-    if (book := existing_book(session)) is None:
-        return
-    book.stage = Stage.FLUSHED
-    tally = PendingChanges()
-    for job in book.left:
-        if job.created is None:
-            job.created = True
-            tally.counts[job.topic, True] += 1
-    book.left.clear()
-    if tally:
-        book.note(session, tally)
+    if state := _find_state(session):
+        state.past_insert = False  # jobs added from now on wait for the next flush
+        for job in state.left_to_flush:
+            if job.created is None:
+                job.created = True
+                state.changes[_current_transaction(session)].counts[job.topic, True] += 1
+        if state.left_to_flush:
+            state.left_to_flush.clear()
+            state.notify(session)
 
 
 @event.listens_for(Session, "before_commit")
 def _before_commit(session: Session) -> None:
-    book = existing_book(session)
-    if book is not None and not session.in_nested_transaction():
-        # The flush of the commit follows: from now on workers are notified of jobs as they are written.
-        book.announcing = book.committing = True
-        book.announce(session)
+    if (state := _find_state(session)) and not session.in_nested_transaction():
+        state.committing = True
+        start_notifying(session)  # the final flush follows, and there is no event between it and the COMMIT
 
 
 @event.listens_for(Session, "after_commit")
 def _after_commit(session: Session) -> None:
-    book = existing_book(session)
-    if book is None or session.in_nested_transaction():
-        return
-    done = book.close()
-    bind = session.get_bind(**BIND_ARGUMENTS) if done else None
-    if isinstance(bind, Connection) and bind.in_transaction():
-        notify.keep(bind, done)  # the session joined a transaction that is still open
-    else:
-        notify.publish(done)
+    if (state := _find_state(session)) and not session.in_nested_transaction():
+        changes = PendingChanges().merge(*state.changes.values())
+        state.reset()
+        bind = session.get_bind(**BIND_ARGUMENTS) if changes else None
+        if isinstance(bind, Connection) and bind.in_transaction():
+            notify.publish_on_commit(bind, changes)  # the session joined a transaction that is still open
+        else:
+            notify.publish(changes)
 
 
 @event.listens_for(Session, "persistent_to_transient")
-def _on_returned(session: Session, instance: object) -> None:
-    if (book := existing_book(session)) is not None:
-        book.returned.append(instance)
+def _on_transient(session: Session, instance: object) -> None:
+    if state := _find_state(session):
+        state.rolled_back.append(instance)
 
 
 @event.listens_for(Session, "after_soft_rollback")
 def _after_soft_rollback(session: Session, ended: SessionTransaction) -> None:
-    if (book := existing_book(session)) is not None:
-        book.take_back(ended)
+    if state := _find_state(session):
+        state.rollback(session, ended)
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
-    book = existing_book(session)
-    if book is None or not book.is_open():
+    state = _find_state(session)
+    if state is None or not (state.notify_immediately or state.added or state.changes):
         return
     if ended.parent is None:
-        # `session.close()` rolls back without calling the listeners for a rollback. After a commit nothing is open.
-        book.take_back(ended)
-        book.added = book.waiting(session)
-        book.close()
+        # session.close() rolls back without the rollback events. After a commit, the state has been reset already.
+        state.rollback(session, ended)
+        state.added = state.pending_jobs(session)
+        state.reset()
     elif ended.nested:
-        book.announce(session)  # during a commit, a listener of the consumer's may have enqueued jobs in a savepoint
-
-
-def start_notifying(session: Session) -> None:
-    """Send the pending notifications of *session* now, and later ones as soon as their jobs are inserted."""
-    if (book := existing_book(session)) is not None:
-        book.announcing = True
-        book.announce(session)
+        state.notify(session)  # a listener may have enqueued jobs in a savepoint during the commit

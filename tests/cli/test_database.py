@@ -39,10 +39,10 @@ def test_each_way_to_write_the_address_leads_to_psycopg(scheme: str) -> None:
         (f"mysql+pymysql://shop:{SECRET}@db/shop", "'mysql+pymysql'"),
         (f"sqlite:///{SECRET}", "'sqlite'"),
         (f"postgresql+asyncpg://shop:{SECRET}@db/shop", "'asyncpg'"),
-        (f"postgresql//shop:{SECRET}@db/shop", "can't be read"),
-        (f"postgresql://shop:{SECRET}@db:port/shop", "can't be read"),
+        (f"postgresql//shop:{SECRET}@db/shop", "invalid database URL"),
+        (f"postgresql://shop:{SECRET}@db:port/shop", "invalid database URL"),
         (f"postgresql://shop:S3@{SECRET}@db/shop", "%40"),
-        (f"host=db password={SECRET}", "can't be read"),
+        (f"host=db password={SECRET}", "invalid database URL"),
         (f"postgresql://shop:{SECRET}@db/shop?row_factory=dict_row", "'row_factory'"),
     ],
 )

@@ -96,7 +96,7 @@ def test_stamp_makes_a_table_of_another_chains_its_own_and_gives_it_away_again(d
     assert [answer.code for answer in (taken, current, given)] == [0, 0, 0]
     assert taken.out.startswith(f"recorded {REVISION} in brooq_alembic_version: ")
     assert current.out.startswith("nothing to do: ")
-    assert given.out.startswith("brooq_alembic_version is gone ")
+    assert given.out.startswith("dropped brooq_alembic_version: ")
     assert tables(database_url) == {"job"}
 
 
@@ -174,7 +174,7 @@ def test_an_unknown_revision_is_wrong_usage(server_url: URL, arguments: tuple[st
     answer = migrate(*arguments, url=server_url)
 
     assert answer.code == 2
-    assert answer.error == f"'brooq9999' is no revision of this version: head, {REVISION} or base"
+    assert answer.error == f"unknown revision 'brooq9999': expected head, {REVISION} or base"
 
 
 @pytest.mark.parametrize("unwanted", [("--database-url", "postgresql://db/shop"), ("--stamp",), ("--schema", "queue")])
@@ -283,7 +283,7 @@ def test_another_migration_under_way_is_waited_for_and_then_reported(empty_datab
         answer = migrate("--lock-timeout", "200ms", url=empty_database_url)
 
     assert answer.code == 1
-    assert answer.error.startswith("another migration of this database is under way")
+    assert answer.error.startswith("another migration is running")
 
 
 def test_a_role_that_may_not_make_tables_is_told_so(empty_database_url: URL) -> None:

@@ -18,7 +18,7 @@ from sqlalchemy import Column, Engine, ForeignKey, Integer, MetaData, NullPool, 
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.migrations import migrate, plugin
+from sqlalchemy_brooq.migrations import migrate
 from tests.support.alembic_chains import CONVENTION, CUSTOMER, Chain, adopted, customers
 from tests.support.alembic_projects import HAS_PLUGINS, HIDDEN, PLUGIN, THEIRS, MakeProject
 from tests.support.catalogs import run_sql
@@ -207,7 +207,7 @@ def test_the_table_is_kept_also_where_a_later_alembic_has_no_such_filters(
     tmp_path: Path, empty_engine: Engine, registered: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     migrate(empty_engine)
-    monkeypatch.setattr(plugin, "_filters", lambda _context: None)
+    monkeypatch.setattr("sqlalchemy_brooq.migrations.autogenerate.OBJECT_FILTERS", "_missing")
     run_sql(empty_engine, "CREATE TABLE stray (id int)")
 
     with empty_engine.connect() as connection:

@@ -125,8 +125,8 @@ def test_as_sql_a_later_revision_has_to_say_where_it_starts(monkeypatch: pytest.
     with pytest.raises(CommandError) as raised:
         migrations.upgrade(op, to=NEXT)
 
-    assert f"say upgrade(op, to='{NEXT}', since='base') if this creates the table job, " in str(raised.value)
-    assert f"or since='{NEWEST}' if the table exists and is of that revision" in str(raised.value)
+    assert f"call upgrade(op, to='{NEXT}', since='base') to create the table, " in str(raised.value)
+    assert f"or pass since='{NEWEST}' to upgrade it from that revision" in str(raised.value)
 
 
 # What is refused.
@@ -136,9 +136,9 @@ def test_as_sql_a_later_revision_has_to_say_where_it_starts(monkeypatch: pytest.
 def test_a_revision_that_is_not_one_of_ours_is_refused_by_name(empty_engine: Engine, to: str) -> None:
     with empty_engine.connect() as connection:
         op = Operations(MigrationContext.configure(connection))
-        with pytest.raises(CommandError, match=f"to='{to.replace('+', '.')}' is no revision of .* it knows brooq0001"):
+        with pytest.raises(CommandError, match=f"unknown revision to='{to.replace('+', '.')}': .* has brooq0001"):
             migrations.upgrade(op, to=to)
-        with pytest.raises(CommandError, match="since='head' is no revision"):
+        with pytest.raises(CommandError, match="unknown revision since='head'"):
             migrations.downgrade(op, since="head")
 
 
@@ -166,8 +166,8 @@ def test_a_table_that_is_there_already_is_as_good_as_made(empty_engine: Engine) 
 @pytest.mark.parametrize(
     ("arrange", "since", "reason"),
     [
-        (False, NEWEST, f"there is no table job in the schema 'public', but since='{NEWEST}' says otherwise"),
-        (True, "base", f"is at revision {NEWEST}, but since='base' says otherwise"),
+        (False, NEWEST, f"there is no table job in the schema 'public', which does not match since='{NEWEST}'"),
+        (True, "base", f"is at revision {NEWEST}, which does not match since='base'"),
     ],
 )
 def test_a_start_that_is_not_what_is_there_is_refused(
@@ -188,7 +188,7 @@ def test_a_downgrade_of_nothing_is_refused(empty_engine: Engine) -> None:
 def test_a_downgrade_leads_down(empty_engine: Engine) -> None:
     migrate(empty_engine)
 
-    with empty_engine.begin() as connection, pytest.raises(CommandError, match="leads nowhere"):
+    with empty_engine.begin() as connection, pytest.raises(CommandError, match="must be older than"):
         migrations.downgrade(Operations(MigrationContext.configure(connection)), to=NEWEST, since=NEWEST)
 
 

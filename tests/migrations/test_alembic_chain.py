@@ -98,9 +98,7 @@ def test_a_job_of_the_consumers_is_refused_by_name_and_kept(
     options = {"transaction_per_migration": transaction_per_migration}
     chain = Chain(tmp_path / "chain", empty_engine, *REVISIONS, options=options)
 
-    with pytest.raises(
-        CommandError, match=r"the table job in the schema 'public' .*by the option brooq_schema"
-    ) as raised:
+    with pytest.raises(CommandError, match=r"the table job in the schema 'public' .*set brooq_schema") as raised:
         chain.upgrade()
 
     assert "\n" not in str(raised.value)
@@ -147,7 +145,7 @@ def test_a_missing_table_is_refused_by_a_downgrade(tmp_path: Path, empty_engine:
 def test_another_database_than_postgresql_is_refused(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
 
-    with pytest.raises(CommandError, match="works on postgresql alone, and this database is sqlite"):
+    with pytest.raises(CommandError, match="requires postgresql, but this database is sqlite"):
         Chain(tmp_path / "chain", engine, *REVISIONS).upgrade()
 
 
@@ -184,7 +182,7 @@ def in_public(value: Any) -> Any:
 def test_the_options_schema_has_to_exist(tmp_path: Path, empty_engine: Engine) -> None:
     chain = Chain(tmp_path / "chain", empty_engine, *REVISIONS, config={"brooq_schema": "queue"})
 
-    with pytest.raises(CommandError, match="the schema 'queue', which the option brooq_schema names, doesn't exist"):
+    with pytest.raises(CommandError, match="the schema 'queue' named by brooq_schema does not exist"):
         chain.upgrade()
 
     assert tables(empty_engine) == set()

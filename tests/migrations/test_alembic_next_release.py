@@ -92,10 +92,10 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     own = folder_in(directory)
     own.mkdir()
     (own / f"{NEXT}_note.py").write_text(REVISION)
-    edit(package / "model.py", f'REVISION: Final = "{NEWEST}"', f'REVISION: Final = "{NEXT}"')
+    edit(package / "models.py", f'REVISION: Final = "{NEWEST}"', f'REVISION: Final = "{NEXT}"')
     meta = "    meta: Mapped[Any | None] = "
-    edit(package / "model.py", meta, f"    note: Mapped[str | None]\n{meta}")
-    edit(package / "schema.py", f'"{NEWEST}"', f'"{NEWEST}", "{NEXT}"')
+    edit(package / "models.py", meta, f"    note: Mapped[str | None]\n{meta}")
+    edit(package / "db/schema.py", f'"{NEWEST}"', f'"{NEWEST}", "{NEXT}"')
     compileall.compile_dir(directory, quiet=1)
     return directory
 
@@ -278,7 +278,7 @@ def test_a_linear_history_calls_the_next_revision_when_it_likes(make_project: Ma
 
     install(project, ROOT)
     refused = project.refused("downgrade", "a1")
-    assert f"'{NEXT}' is no revision of this version of sqlalchemy-brooq: it knows {', '.join(REVISIONS)}" in refused
+    assert f"unknown revision since='{NEXT}': sqlalchemy-brooq has {', '.join(REVISIONS)}" in refused
 
 
 @pytest.mark.slow

@@ -80,7 +80,7 @@ def test_ours_is_not_rewritten_as_theirs(tmp_path: Path, empty_engine: Engine, p
 
     chain = adopted(tmp_path / "chain", empty_engine, theirs, protection)
 
-    assert_refused(chain, "the table job in the database is sqlalchemy-brooq's", "a model of yours has the same name")
+    assert_refused(chain, "table job belongs to sqlalchemy-brooq", "give your model another table name")
 
 
 def test_an_older_table_is_not_brought_up_to_date(
@@ -114,7 +114,7 @@ def test_two_tables_of_the_name_among_the_targets_are_refused(
 
     chain = adopted(tmp_path / "chain", empty_engine, [brooq.metadata, theirs], {})
 
-    assert_refused(chain, "two of the target_metadata have a table job", "leave out brooq.metadata", "brooq_schema")
+    assert_refused(chain, "target_metadata has two tables named job", "remove brooq.metadata", "brooq_schema")
 
 
 def test_our_metadata_on_another_database_than_postgresql_is_refused(
@@ -125,4 +125,4 @@ def test_our_metadata_on_another_database_than_postgresql_is_refused(
     chain = Chain(tmp_path / "chain", engine, CUSTOMER, locations=(), options=options)
     chain.upgrade()
 
-    assert_refused(chain, "this database is sqlite", "leave it out")
+    assert_refused(chain, "requires postgresql, not sqlite", "remove it")

@@ -99,13 +99,13 @@ def test_a_url_that_names_no_driver_means_psycopg(scheme: str) -> None:
 @pytest.mark.parametrize(
     ("database", "reason"),
     [
-        ("mysql://u:geheim@h/d", "mysql"),
+        ("mysql://u:s3cret@h/d", "mysql"),
         ("sqlite://", "sqlite"),
-        ("geheim", "can't be read"),
-        ("postgresql://u:geheim@h:port/d", "can't be read"),
-        ("postgresql+asyncpg://u:geheim@h/d", "asynchronous"),
+        ("s3cret", "invalid database URL"),
+        ("postgresql://u:s3cret@h:port/d", "invalid database URL"),
+        ("postgresql+asyncpg://u:s3cret@h/d", "asynchronous"),
         (create_engine("sqlite://"), "sqlite"),
-        (create_async_engine("postgresql+psycopg://u:geheim@h/d"), "AsyncEngine"),
+        (create_async_engine("postgresql+psycopg://u:s3cret@h/d"), "AsyncEngine"),
         (None, "NoneType"),
     ],
 )
@@ -113,4 +113,4 @@ def test_what_is_no_postgresql_is_refused_without_showing_the_password(database:
     with pytest.raises(ConfigError, match=reason) as raised:
         migrate(database)
 
-    assert "geheim" not in str(raised.value)
+    assert "s3cret" not in str(raised.value)

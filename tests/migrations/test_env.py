@@ -69,11 +69,11 @@ def test_alembic_says_in_one_line_that_it_needs_a_url(url: str | None) -> None:
 
 @pytest.mark.slow
 def test_alembic_refuses_another_dialect_in_one_line() -> None:
-    answer = alembic("upgrade", "head", url="mysql://u:geheim@h/d")
+    answer = alembic("upgrade", "head", url="mysql://u:s3cret@h/d")
 
     assert answer.returncode != 0
-    assert "DATABASE_URL is refused" in answer.stdout + answer.stderr
-    assert "geheim" not in answer.stdout + answer.stderr
+    assert "DATABASE_URL is invalid" in answer.stdout + answer.stderr
+    assert "s3cret" not in answer.stdout + answer.stderr
     assert len((answer.stdout + answer.stderr).strip().splitlines()) == 1
 
 

@@ -66,7 +66,7 @@ def test_who_waits_too_long_is_told_who_holds_the_lock(empty_engine: Engine) -> 
         pid = holder.scalar(text("SELECT pg_backend_pid()"))
         holder.commit()
 
-        with pytest.raises(MigrationBlocked, match=rf"server process {pid}\b.* within 200ms") as raised:
+        with pytest.raises(MigrationBlocked, match=rf"backend pid {pid}\b.* after 200ms") as raised:
             migrate(empty_engine, lock_timeout=timedelta(milliseconds=200))
 
     assert "\n" not in str(raised.value)
@@ -92,7 +92,7 @@ def test_a_table_in_use_is_given_up_after_a_while_and_its_users_are_named(empty_
 
     with jobs_in_use(empty_engine) as user:
         pid = user.scalar(text("SELECT pg_backend_pid()"))
-        with pytest.raises(MigrationBlocked, match=rf"in use \(server processes: {pid}\).* within 200ms") as raised:
+        with pytest.raises(MigrationBlocked, match=rf"in use \(backend pid {pid}\).* after 200ms") as raised:
             migrate(empty_engine, to="base", lock_timeout=timedelta(milliseconds=200))
 
     assert "\n" not in str(raised.value)

@@ -159,14 +159,14 @@ def test_a_table_that_is_not_what_was_recorded_is_refused(empty_engine: Engine, 
     migrate(empty_engine)
     run_sql(empty_engine, meddling)
 
-    with pytest.raises(SchemaMismatch, match=rf"{VERSION_TABLE} says {REVISION}, but .*{found}"):
+    with pytest.raises(SchemaMismatch, match=rf"{VERSION_TABLE} records {REVISION}, but .*{found}"):
         migrate(empty_engine)
 
 
 @pytest.mark.parametrize("to", ["heads", "+1", "-1", "brooq", "brooq0000", "", "BASE"])
 def test_an_unknown_revision_is_refused_before_any_connection(to: str) -> None:
     for run in (lambda: migrate("postgresql://nobody@nowhere.invalid/x", to=to), lambda: migration_sql(to)):
-        with pytest.raises(ConfigError, match=f"is no revision of this version: head, {', '.join(REVISIONS)} or base"):
+        with pytest.raises(ConfigError, match=f"unknown revision .*: expected head, {', '.join(REVISIONS)} or base"):
             run()
 
 

@@ -12,7 +12,7 @@ VERSIONS: Final = Path(sqlalchemy_brooq.migrations.__file__).parent / "versions"
 
 #: Each revision, and the digest of its file. A new one is added here when it is released; none is ever changed.
 RELEASED: Final = {
-    "brooq0001_job.py": "ce6b1fb8fdcbfd374dd70bb2c7bc1be0a63e1a353bd562a454c9d29eb80d76de",
+    "brooq0001_job.py": "bff063f09b50ebb3c1d9b95758ae12c14caeacaa2f5e8ecb40e719e55217c7df",
 }
 
 

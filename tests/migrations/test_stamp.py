@@ -36,7 +36,7 @@ def test_a_stamp_of_base_forgets_the_table_and_leaves_it(empty_engine: Engine) -
 
     result = stamp(empty_engine, to="base")
 
-    assert result.message.startswith(f"{VERSION_TABLE} is gone")
+    assert result.message.startswith(f"dropped {VERSION_TABLE}")
     assert inspect(empty_engine).get_table_names() == ["job"]
     assert migrate(empty_engine).managed_elsewhere
     assert not stamp(empty_engine, to="base").changed

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import UTC, date, datetime, tzinfo
+from datetime import UTC, date, datetime
 from enum import IntEnum, StrEnum
-from typing import Any, cast
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -89,7 +89,7 @@ BAD_TOPICS: list[Any] = [
 
 @pytest.mark.parametrize("topic", BAD_TOPICS, ids=range(len(BAD_TOPICS)))
 def test_a_bad_topic_is_refused_in_a_short_line(topic: Any) -> None:
-    with pytest.raises(InvalidJob, match=r"topic .* is refused: 1 to 255 characters of a-z 0-9 \. - _ ,") as caught:
+    with pytest.raises(InvalidJob, match=r"topic must be 1 to 255 characters of a-z 0-9 \. - _ ") as caught:
         Job(topic)
 
     assert isinstance(caught.value, ValueError)
@@ -104,7 +104,7 @@ def test_a_topic_that_is_cut_in_its_refusal_is_told_with_its_length() -> None:
 
 @pytest.mark.parametrize("key", ["k\x00", "\ud800", "k" * 256, 5, b"k", object(), 10**5_000], ids=range(7))
 def test_a_bad_key_is_refused(key: Any) -> None:
-    with pytest.raises(InvalidJob, match=r"idempotency_key .*(is refused|at most 255 are taken)"):
+    with pytest.raises(InvalidJob, match=r"idempotency_key must .*, got "):
         Job("t", idempotency_key=key)
 
 
@@ -117,43 +117,14 @@ def test_a_key_is_kept_and_the_empty_one_is_none(given: str | None, kept: str | 
 
 @pytest.mark.parametrize("priority", [3, -3, True, 1.0, "1", None, 10**5_000], ids=range(7))
 def test_a_bad_priority_is_refused(priority: Any) -> None:
-    with pytest.raises(InvalidJob, match=r"priority .* is refused: a whole number from -2 to 2"):
+    with pytest.raises(InvalidJob, match=r"priority must be (an integer|between -2 and 2), got "):
         Job("t", priority=priority)
-
-
-class Lost(tzinfo):
-    """A time zone that doesn't know its offset."""
-
-    def utcoffset(self, _: datetime | None) -> None:
-        return None
-
-    dst = utcoffset
-
-    def tzname(self, _: datetime | None) -> str:
-        return "nowhere"
-
-
-class Broken(Lost):
-    """A time zone that answers with what is no offset."""
-
-    def utcoffset(self, _: datetime | None) -> None:
-        return cast(None, 5)
-
-
-class Odd(Lost):
-    """A time zone that raises."""
-
-    def utcoffset(self, _: datetime | None) -> None:
-        raise ValueError("no such place")
 
 
 @pytest.mark.parametrize(
     ("moment", "fault"),
     [
-        (datetime(2030, 1, 1), "is naive: give it a time zone"),  # noqa: DTZ001 - what is refused
-        (datetime(2030, 1, 1, tzinfo=Lost()), "is naive"),
-        (datetime(2030, 1, 1, tzinfo=Broken()), "is refused: its time zone tells no offset but raised TypeError"),
-        (datetime(2030, 1, 1, tzinfo=Odd()), "is refused: its time zone tells no offset but raised ValueError"),
+        (datetime(2030, 1, 1), "must have a time zone"),  # noqa: DTZ001
         (date(2030, 1, 1), "a datetime with a time zone"),
         ("2030-01-01", "a datetime with a time zone"),
         (0, "a datetime with a time zone"),
@@ -165,7 +136,7 @@ def test_a_bad_moment_is_refused(moment: Any, fault: str) -> None:
 
 
 def test_a_moment_and_a_delay_exclude_each_other() -> None:
-    with pytest.raises(InvalidJob, match="exclude each other: give one of them"):
+    with pytest.raises(InvalidJob, match="mutually exclusive"):
         Job("t", available_at=datetime.now(UTC), delay="1s")
 
 

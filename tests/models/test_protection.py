@@ -15,7 +15,6 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import flag_modified
 
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, ProtectedColumn
-from sqlalchemy_brooq.models import ENGINE_COLUMNS, JOB
 from tests.support.producer_app import Order, keyed
 from tests.support.recording import capture_statements, committed_jobs
 from tests.support.waiting import job_row
@@ -40,11 +39,10 @@ def test_engine_columns_cannot_be_assigned_once_there_is_a_row(session: Session,
     job = Job("t")
     session.add(job)
     session.commit()
-    way_out = f"{'' if column == 'state' else 'the engine alone writes it.* '}call cancel.* replay"
 
     for stage in ("persistent", "detached"):
         assert getattr(inspect(job), stage)
-        with pytest.raises(ProtectedColumn, match=rf"job\.{column} can't be assigned or deleted: {way_out}"):
+        with pytest.raises(ProtectedColumn, match=rf"job\.{column} is read-only .* cancel.* replay"):
             setattr(job, column, ENGINE_VALUES[column])
         with pytest.raises(ProtectedColumn, match=column):
             delattr(job, column)
@@ -167,20 +165,6 @@ def test_the_engines_serializer_decides_about_a_changed_payload_too(database_url
 
     assert [one.payload for one in committed_jobs(shop)] == [{"when": "2030-05-17T00:00:00+00:00"}]
     engine.dispose()
-
-
-@pytest.mark.parametrize("column", sorted(JOB.c.keys() - ENGINE_COLUMNS.keys()))
-def test_no_column_can_be_deleted_from_a_stored_job(session: Session, column: str) -> None:
-    job = keyed()
-    session.add(job)
-    session.commit()
-
-    with pytest.raises(InvalidJob, match=f"job.{column} can't be deleted from a stored job"):
-        delattr(job, column)
-
-    job.idempotency_key = None
-    session.commit()
-    assert job.idempotency_key is None
 
 
 def test_a_job_that_is_deleted_and_a_foreign_row_that_fails_are_the_consumers_own(

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError
-from sqlalchemy_brooq.producer import bulk
+from sqlalchemy_brooq.producer import api
 from tests.support.entry_points import (
     commit,
     committed_probes,
@@ -28,11 +28,11 @@ from tests.support.recording import capture_commits, committed_jobs
 # -- memory
 
 
-@pytest.mark.parametrize("limit", [("SLICE", 10), ("SLICE_SIZE", 10_000)])
+@pytest.mark.parametrize("limit", [("MAX_BATCH_JOBS", 10), ("MAX_BATCH_CHARS", 10_000)])
 def test_jobs_are_released_slice_by_slice(
     session: Session, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]
 ) -> None:
-    monkeypatch.setattr(bulk, *limit)  # ten of these jobs, either way
+    monkeypatch.setattr(api, *limit)  # ten of these jobs, either way
     alive: WeakSet[Job] = WeakSet()
 
     def many() -> Iterator[Job]:

@@ -187,7 +187,7 @@ def test_a_row_that_a_trigger_keeps_out_is_an_error_by_every_door(session: Sessi
     session.commit()
 
     for given in ([Job("t", n) for n in range(200)], [Job("t", 7)]):
-        with pytest.raises(BrooqError, match="neither inserted nor found"):
+        with pytest.raises(BrooqError, match="could not insert or find"):
             brooq.enqueue_many(session, given)
         session.execute(text("SELECT 1"))
 

@@ -47,9 +47,9 @@ def test_cancel_and_replay_say_that_there_is_no_such_job(session: Session) -> No
         with pytest.raises(JobNotFound, match=str(nowhere)) as caught:
             entry_point(session, nowhere)
         assert caught.value.job_id == nowhere
-        with pytest.raises(InvalidJob, match="job id 'order-42' is refused: a UUID, or its text"):
+        with pytest.raises(InvalidJob, match="job id must be a UUID, got 'order-42'"):
             entry_point(session, "order-42")
-        with pytest.raises(InvalidJob, match="is refused"):
+        with pytest.raises(InvalidJob, match="must be a UUID"):
             entry_point(session, 5)  # type: ignore[arg-type]
     session.execute(text("SELECT 1"))
 
@@ -67,7 +67,7 @@ def test_a_cancel_that_a_trigger_keeps_out_is_not_taken_for_a_job_that_is_over(
     job_id = create_job_in_state(engine, "pending")
     keep_out(engine, "UPDATE")
 
-    with pytest.raises(BrooqError, match=f"job {job_id} is pending, and was not canceled 50 times over: a trigger"):
+    with pytest.raises(BrooqError, match=f"could not cancel job {job_id} after 50 tries; check triggers"):
         brooq.cancel(session, job_id)
     assert session.scalar(text("SELECT state FROM job")) == "pending"
 
@@ -76,7 +76,7 @@ def test_a_replay_that_a_trigger_keeps_out_is_an_error_that_names_the_job(engine
     job_id = create_job_in_state(engine, "dead")
     keep_out(engine, "INSERT")
 
-    with pytest.raises(BrooqError, match=f"a replay of job {job_id} can be neither inserted nor found, 50 times over"):
+    with pytest.raises(BrooqError, match=f"could not insert or find the replay of job {job_id} after 50 tries"):
         brooq.replay(session, job_id)
     assert session.scalar(text("SELECT count(*) FROM job")) == 1
 

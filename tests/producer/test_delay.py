@@ -23,7 +23,7 @@ MICROSECOND = timedelta(microseconds=1)
 WEST, EAST = timezone(-timedelta(hours=23, minutes=59)), timezone(timedelta(hours=23, minutes=59))
 FIRST = datetime(2, 1, 1, tzinfo=EAST)  # the year 1 in UTC
 LAST = datetime(9998, 12, 31, 23, 59, 59, 999_999, tzinfo=WEST)  # the year 9999 in UTC
-BEYOND = r"^available_at .* is refused: the years 2 to 9998 are taken$"
+BEYOND = r"^available_at must be in the years 2 to 9998, got "
 
 # -- delays
 
@@ -44,7 +44,7 @@ def test_a_delay_of_a_century_is_stored(
 
 @pytest.mark.parametrize("delay", ["36501d", "999999999d", "876000h1ms", CENTURY + MICROSECOND, timedelta.max])
 def test_a_longer_delay_is_refused_before_it_reaches_the_server(delay: str | timedelta) -> None:
-    with pytest.raises(InvalidJob, match=r"^delay .* is refused: at most 36500 days are taken$") as refusal:
+    with pytest.raises(InvalidJob, match=r"^delay must be at most 36500 days, got ") as refusal:
         Job("t", delay=delay)
 
     assert repr(delay) in str(refusal.value)
@@ -66,7 +66,7 @@ def test_what_is_no_delay_is_refused_in_the_words_of_durations(delay: Any, fault
     with pytest.raises(InvalidJob) as refusal:
         Job("t", delay=delay)
 
-    assert str(refusal.value).startswith(f"delay is refused: {fault}")
+    assert str(refusal.value).startswith(f"invalid delay: {fault}")
 
 
 def test_a_refused_delay_leaves_the_transaction_as_it_was(engine: Engine, session: Session) -> None:

@@ -153,7 +153,7 @@ def test_an_id_that_is_none_is_refused_before_any_sql(
 ) -> None:
     def work(session: Session) -> None:
         for value in [*TEXTS.values(), *BROKEN.values(), LONG, "", None, 5, b"x" * 16]:
-            with pytest.raises(InvalidJob, match=r"job id .* is refused: a UUID, or its text") as caught:
+            with pytest.raises(InvalidJob, match=r"job id must be a UUID, got ") as caught:
                 entry_point(session, value)
             assert len(str(caught.value)) < 300
 
@@ -165,9 +165,9 @@ def test_an_id_that_is_none_is_refused_before_any_sql(
 def test_a_topic_is_refused_alike_by_a_queue(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     for value in [*TEXTS.values(), *BROKEN.values(), LONG, ""]:
-        with pytest.raises((InvalidJob, RegistrationError), match=r"topic .* is refused"):
+        with pytest.raises((InvalidJob, RegistrationError), match=r"topic must be"):
             queue.register(value, lambda claim: None)
-        with pytest.raises(InvalidJob, match=r"topic .* is refused"):
+        with pytest.raises(InvalidJob, match=r"topic must be"):
             queue.enqueue(Job(value))
 
     with engine.connect() as connection:

@@ -280,7 +280,7 @@ def test_a_row_that_the_session_is_about_to_delete_is_no_answer(shop: Engine, se
     new = keyed()
     session.add(new)
 
-    with pytest.raises(InvalidJob, match="about to delete: flush the deletion first"):
+    with pytest.raises(InvalidJob, match="marked for deletion; flush the deletion first"):
         session.flush()
 
     session.flush()
@@ -366,5 +366,5 @@ def test_a_refused_job_leaves_the_session_and_the_rest_goes_on(shop: Engine, ses
 def test_a_job_without_a_topic_is_refused(session: Session) -> None:
     session.add(inspect(Job).class_manager.new_instance())
 
-    with pytest.raises(InvalidJob, match="topic '' is refused"):
+    with pytest.raises(InvalidJob, match=r"topic must be .* got ''"):
         session.flush()

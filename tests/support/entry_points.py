@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Enqueued, Job
-from sqlalchemy_brooq.producer import bulk
+from sqlalchemy_brooq.producer import api
 from tests.support.rows import insert_jobs
 
 EntryPoint = Callable[[Any, Job], Enqueued]
@@ -99,7 +99,7 @@ def place(request: pytest.FixtureRequest, engine: Engine) -> Iterator[Any]:
 @pytest.fixture
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Slices of 200 jobs, so that a few hundred are several, and still go by COPY."""
-    monkeypatch.setattr(bulk, "SLICE", 200)
+    monkeypatch.setattr(api, "MAX_BATCH_JOBS", 200)
 
 
 def invalid_job() -> Job:

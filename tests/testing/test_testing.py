@@ -279,7 +279,7 @@ def test_run_job_says_why_it_can_not(engine: Engine, make_queue: MakeQueue) -> N
             run_job(session, queue, Job("unknown"))
         with pytest.raises(brooq.JobNotFound, match=str(nobody)):
             run_job(session, queue, nobody)
-        with pytest.raises(brooq.InvalidJob, match="job id 'x' is refused"):
+        with pytest.raises(brooq.InvalidJob, match="job id must be a UUID, got 'x'"):
             run_job(session, queue, "x")
         holder.execute(select(Job).where(Job.id == locked.id).with_for_update())
         with pytest.raises(brooq.LifecycleError, match="another transaction holds its row"):

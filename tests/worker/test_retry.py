@@ -263,8 +263,8 @@ def test_a_delay_may_be_text_with_a_unit() -> None:
 @pytest.mark.parametrize(
     ("delay", "error"),
     [
-        (5, "RetryLater takes a timedelta, or text such as '30s', not int 5"),
-        (None, "RetryLater takes a timedelta, or text such as '30s', not NoneType None"),
+        (5, "delay must be a timedelta or a string such as '30s', got 5"),
+        (None, "delay must be a timedelta or a string such as '30s', got None"),
     ],
 )
 def test_a_delay_that_is_neither_text_nor_timedelta_is_refused(delay: Any, error: str) -> None:

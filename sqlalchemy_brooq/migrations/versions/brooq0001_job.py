@@ -1,7 +1,6 @@
-"""The table ``job``.
+"""Create the ``job`` table.
 
-A released revision never changes, so everything is written out here: nothing of
-the model is imported, which may have moved on since.
+A released revision never changes, so it spells everything out instead of importing the model.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ down_revision = None
 branch_labels = ("brooq",)
 depends_on = None
 
-# A UUID of version 7: the milliseconds of the clock put in front of a random one of version 4.
+# A UUIDv7: a random UUIDv4 whose first 48 bits are replaced by the time in milliseconds.
 ID_DEFAULT = (
     "(encode(set_bit(set_bit(OVERLAY(uuid_send(gen_random_uuid()) PLACING"
     ' "substring"(int8send((floor((EXTRACT(epoch FROM clock_timestamp()) * (1000)::numeric)))::bigint), 3)'
@@ -26,9 +25,9 @@ ID_DEFAULT = (
 
 
 def upgrade() -> None:
-    """Create the table, its indexes and its storage settings."""
+    """Create the table, its indexes and its storage parameters."""
     schema = begin(op, since=down_revision)
-    # Names in op.f() are final: a naming convention of the consumer's doesn't touch them.
+    # op.f() exempts a name from the application's naming convention.
     job = op.create_table(
         "job",
         *_columns(),
@@ -45,9 +44,9 @@ def upgrade() -> None:
         schema=schema,
     )
     _create_indexes(schema)
-    # Bound to the table, so that it follows the table into another schema; raw text wouldn't.
+    # Bound to the table so that, unlike raw SQL, it uses the table's schema.
     op.execute(
-        sa.DDL(  # type: ignore[no-untyped-call] # SQLAlchemy's, not annotated
+        sa.DDL(  # type: ignore[no-untyped-call] # not annotated in SQLAlchemy
             "ALTER TABLE %(fullname)s SET"
             " (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 100, fillfactor = 70)"
         ).against(job)
@@ -55,12 +54,12 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the table with everything that was in it."""
+    """Drop the table and all jobs."""
     op.drop_table("job", schema=begin(op, since=revision))
 
 
 def _columns() -> list[sa.Column[object]]:
-    moment = sa.DateTime(timezone=True)
+    timestamp = sa.DateTime(timezone=True)
     return [
         sa.Column("id", sa.Uuid(), server_default=sa.text(ID_DEFAULT), nullable=False),
         sa.Column("topic", sa.Text(), nullable=False),
@@ -69,25 +68,25 @@ def _columns() -> list[sa.Column[object]]:
         sa.Column("state", sa.Text(), server_default=sa.text("'pending'::text"), nullable=False),
         sa.Column("attempts", sa.Integer(), server_default=sa.text("0"), nullable=False),
         sa.Column("requeues", sa.Integer(), server_default=sa.text("0"), nullable=False),
-        sa.Column("available_at", moment, server_default=sa.text("now()"), nullable=False),
-        sa.Column("claimed_at", moment),
+        sa.Column("available_at", timestamp, server_default=sa.text("now()"), nullable=False),
+        sa.Column("claimed_at", timestamp),
         sa.Column("locked_by", sa.Text()),
-        sa.Column("locked_until", moment),
+        sa.Column("locked_until", timestamp),
         sa.Column("last_error", sa.Text()),
         sa.Column("result", JSONB()),
         sa.Column("idempotency_key", sa.Text()),
         sa.Column("meta", JSONB()),
-        sa.Column("created_at", moment, server_default=sa.text("now()"), nullable=False),
-        sa.Column("updated_at", moment, server_default=sa.text("now()"), nullable=False),
+        sa.Column("created_at", timestamp, server_default=sa.text("now()"), nullable=False),
+        sa.Column("updated_at", timestamp, server_default=sa.text("now()"), nullable=False),
     ]
 
 
 def _create_indexes(schema: str | None) -> None:
-    """Create the partial indexes; no statement on the hot path reads what they leave out."""
-    first = sa.text("priority DESC")
+    """Create the partial indexes; they cover all rows that the hot path reads."""
+    priority = sa.text("priority DESC")
     ready = "state IN ('pending', 'failed')"
-    _create_index(schema, "job_ready", [first, "available_at", "id"], f"{ready} AND priority >= -2")
-    _create_index(schema, "job_ready_topic", ["topic", first, "available_at", "id"], ready)
+    _create_index(schema, "job_ready", [priority, "available_at", "id"], f"{ready} AND priority >= -2")
+    _create_index(schema, "job_ready_topic", ["topic", priority, "available_at", "id"], ready)
     _create_index(schema, "job_idempotency", ["topic", "idempotency_key"], "idempotency_key IS NOT NULL", unique=True)
     _create_index(schema, "job_leased", ["locked_until"], "state = 'processing' AND locked_until IS NOT NULL")
     _create_index(schema, "job_terminal", ["updated_at"], "state IN ('done', 'dead', 'canceled')")
