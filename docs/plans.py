@@ -1,7 +1,7 @@
-"""Prints the plan behind each index of ``job``, on a table with a history: what ``architecture.md`` shows.
+"""Prints the plans shown in ``query-plans.md``, one for each index of ``job``.
 
-Run it from a checkout, ``python docs/plans.py``, with the extra ``demo`` installed. The plans are generic ones, the
-worst that the plan cache can choose; each statement is executed, and rolled back.
+Run ``python docs/plans.py`` in a checkout with the ``demo`` extra. The plans are generic ones, the worst that the plan
+cache can choose. Each statement is executed and rolled back.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ WORKER: Final = "host:1:00000000"
 LEASE: Final = timedelta(minutes=2)
 TOPICS: Final = ("email.send", "invoice.write", "report.day")
 
-#: What is put into the table: nine of ten rows are history, and one in ten has a key.
-HISTORY: Final = """
+# Nine in ten jobs are finished, and one in ten has an idempotency key.
+INSERT_JOBS: Final = """
     INSERT INTO job (topic, priority, payload, state, attempts, available_at, claimed_at, locked_by, locked_until,
                      idempotency_key, created_at, updated_at)
     SELECT (ARRAY['email.send', 'invoice.write', 'report.day'])[1 + n % 3], n % 5 - 2, jsonb_build_object('n', n),
@@ -41,10 +41,10 @@ HISTORY: Final = """
     FROM (SELECT n, CASE WHEN n % 100 < 88 THEN 'done' WHEN n % 100 < 89 THEN 'dead' WHEN n % 100 < 90 THEN 'canceled'
                          WHEN n % 100 < 98 THEN 'pending' WHEN n % 1000 < 999 THEN 'failed' ELSE 'processing' END state,
                  now() + (n - :rows * 0.95) * interval '1 s' AS at
-          FROM generate_series(1, :rows) n) AS made
+          FROM generate_series(1, :rows) n) AS generated_jobs
 """
 
-#: Lines that tell of memory and of how often an index was entered: not how the plan works.
+# EXPLAIN lines that say nothing about the shape of the plan.
 NOISE: Final = (
     "Storage:",
     "Sort Method:",
@@ -57,7 +57,7 @@ NOISE: Final = (
 
 
 class Plan(NamedTuple):
-    """An index, what needs it, and how PostgreSQL goes about that."""
+    """An index, its purpose and the plan that uses it."""
 
     index: str
     purpose: str
@@ -65,23 +65,23 @@ class Plan(NamedTuple):
 
 
 def fill(connection: Connection, rows: int) -> None:
-    """Give the table a history, and the planner its statistics."""
-    connection.execute(text(HISTORY), {"rows": rows})
+    """Insert *rows* jobs and analyze the table."""
+    connection.execute(text(INSERT_JOBS), {"rows": rows})
     connection.execute(text("ANALYZE job"))
 
 
 def plans(connection: Connection) -> Iterator[Plan]:
     """Yield one plan for each index."""
     held = connection.execute(text("SELECT id, claimed_at FROM job WHERE state = 'processing' ORDER BY id LIMIT 20"))
-    ids, moments = zip(*held, strict=True)
+    ids, timestamps = zip(*held, strict=True)
     keys = connection.execute(
         text("SELECT topic, idempotency_key FROM job WHERE idempotency_key IS NOT NULL ORDER BY id LIMIT 2")
     ).all()
     for index, purpose, statement, parameters in (
-        ("job_pkey", "settle a batch of outcomes", claim_sql.settle(), outcomes(ids, moments)),
-        ("job_ready_topic", "claim", claim_sql.claim(), claiming(8)),
-        ("job_ready", "find priorities with ready jobs", claim_sql.ready_priorities(), levels()),
-        ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), taken(keys)),
+        ("job_pkey", "settle a batch of outcomes", claim_sql.settle(), settle_parameters(ids, timestamps)),
+        ("job_ready_topic", "claim", claim_sql.claim(), claim_parameters(8)),
+        ("job_ready", "find priorities with ready jobs", claim_sql.ready_priorities(), level_parameters()),
+        ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), key_parameters(keys)),
         (
             "job_leased",
             "requeue jobs with an expired lease",
@@ -95,42 +95,42 @@ def plans(connection: Connection) -> Iterator[Plan]:
             {"ttl": timedelta(days=1), "batch": 1000, **retention.START_CURSOR},
         ),
     ):
-        yield Plan(index, purpose, explained(connection, statement, parameters))
+        yield Plan(index, purpose, generic_plan(connection, statement, parameters))
 
 
-def outcomes(ids: tuple[Any, ...], moments: tuple[datetime, ...]) -> dict[str, Any]:
+def settle_parameters(ids: tuple[Any, ...], timestamps: tuple[datetime, ...]) -> dict[str, Any]:
     return {
         "worker": WORKER,
         "outcome_id": list(ids),
-        "outcome_claimed_at": list(moments),
-        # Nothing more is said of a job that is done.
+        "outcome_claimed_at": list(timestamps),
+        # A plain success needs no other columns.
         **{f"outcome_{name}": () for name in ("state", "delay", "refund", "error", "result")},
     }
 
 
-def claiming(want: int) -> dict[str, Any]:
+def claim_parameters(want: int) -> dict[str, Any]:
     return {"worker": WORKER, "lease": LEASE, "want": want, **request_parameters(RoundRobin(TOPICS).request(want))}
 
 
-def levels() -> dict[str, Any]:
-    return {name: value for name, value in claiming(1).items() if name.startswith("level_")} | {
+def level_parameters() -> dict[str, Any]:
+    return {name: value for name, value in claim_parameters(1).items() if name.startswith("level_")} | {
         "level_sure": [False] * 5
     }
 
 
-def taken(keys: list[Any]) -> dict[str, Any]:
+def key_parameters(keys: list[Any]) -> dict[str, Any]:
     topics, names = zip(*keys, strict=True)
     return {"id": [uuid4() for _ in keys], "topic": list(topics), "idempotency_key": list(names)}
 
 
-def explained(connection: Connection, statement: Executable, parameters: dict[str, Any]) -> str:
+def generic_plan(connection: Connection, statement: Executable, parameters: dict[str, Any]) -> str:
     """Return the generic plan of *statement*, executed and rolled back."""
     options = "ANALYZE, COSTS OFF, TIMING OFF, SUMMARY OFF, BUFFERS OFF"
-    lines = executed(connection, statement, parameters, options, mode="force_generic_plan")
+    lines = run_explain(connection, statement, parameters, options, mode="force_generic_plan")
     return "\n".join(line for line in lines if not line.lstrip().startswith(NOISE))
 
 
-def executed(
+def run_explain(
     connection: Connection, statement: Executable, parameters: dict[str, Any], options: str, mode: str
 ) -> list[Any]:
     """Return the lines of ``EXPLAIN`` with *options*, or its document, for *statement* by plan cache *mode*.
@@ -141,27 +141,26 @@ def executed(
     compiled = statement.compile(dialect=dialect)
     names, bound = compiled.positiontup, compiled.construct_params(parameters)
     types = [compiled.binds[name].type.compile(dialect) for name in names]
-    values = [sent(compiled.binds[name].type, bound[name], dialect) for name in names]
+    values = [_bind_value(compiled.binds[name].type, bound[name], dialect) for name in names]
     with connection.begin_nested() as savepoint:
         cursor = psycopg.ClientCursor(connection.connection.driver_connection)
         cursor.execute(f"SET LOCAL plan_cache_mode = {mode}")
-        cursor.execute(f"PREPARE explained {_listed(types)} AS {compiled}")
-        cursor.execute(f"EXPLAIN ({options}) EXECUTE explained {_listed(['%s' for _ in names])}", values)
-        printed = [line for (line,) in cursor.fetchall()]
+        cursor.execute(f"PREPARE explained {_parenthesize(types)} AS {compiled}")
+        cursor.execute(f"EXPLAIN ({options}) EXECUTE explained {_parenthesize(['%s' for _ in names])}", values)
+        output = [line for (line,) in cursor.fetchall()]
         savepoint.rollback()
     # Not by name: once psycopg has prepared statements of its own, it deallocates all of them after a rollback.
     connection.exec_driver_sql("DEALLOCATE ALL")
-    return printed
+    return output
 
 
-def sent(kind: Any, value: Any, dialect: Any) -> Any:
-    """Return *value* as the type hands it to the driver."""
-    process = kind.dialect_impl(dialect).bind_processor(dialect)
+def _bind_value(type_: Any, value: Any, dialect: Any) -> Any:
+    process = type_.dialect_impl(dialect).bind_processor(dialect)
     return process(value) if process is not None else value
 
 
-def _listed(words: list[str]) -> str:
-    return f"({', '.join(words)})" if words else ""
+def _parenthesize(items: list[str]) -> str:
+    return f"({', '.join(items)})" if items else ""
 
 
 def main() -> None:
@@ -171,7 +170,7 @@ def main() -> None:
         with engine.begin() as connection:
             version = connection.scalar(text("SHOW server_version"))
             fill(connection, 300_000)
-            print(f"PostgreSQL {version}; 300,000 jobs, of which 270,000 are over")
+            print(f"PostgreSQL {version}; 300,000 jobs, of which 270,000 are finished")
             for plan in plans(connection):
                 print(f"\n{plan.index}: {plan.purpose}\n\n{plan.text}")
         engine.dispose()

@@ -1,148 +1,152 @@
-"""The doctor: each fault is brought about on a server, found, and gone once the advice was followed."""
+"""``brooq-worker check``: each fault is detected, and following the advice fixes it."""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
 import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq.admin import checks as doctor
-from sqlalchemy_brooq.admin import checks as server
+from sqlalchemy_brooq.admin import checks
 from sqlalchemy_brooq.admin.checks import Level, run_checks
+from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import REVISION
 from tests.support.catalogs import run_sql
-from tests.support.checks import found, the_problem
-from tests.support.clocks import WRONG_CLOCK
-from tests.support.commands import brooq_worker, command_after, invoke, render_url
+from tests.support.checks import ANY_AGE, findings_for, single_problem, wait_for_finding
+from tests.support.commands import brooq_worker, invoke, render_url
 from tests.support.doc_pages import read_table
+from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 from tests.support.proxies import deaf
 from tests.support.rows import insert_jobs
+from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("quick_echo")
-
-
-# -- nothing is wrong
+pytestmark = pytest.mark.usefixtures("short_notify_timeout")
 
 
-def test_a_database_with_nothing_wrong_needs_nobody(engine: Engine) -> None:
+# -- a healthy database
+
+
+def test_healthy_database_passes(engine: Engine) -> None:
     findings = list(run_checks(engine, topics=frozenset({"t"})))
 
-    assert {one.level for one in findings} == {Level.OK}
-    assert [one.check for one in findings] == [
+    assert {finding.level for finding in findings} == {Level.OK}
+    assert [finding.check for finding in findings] == [
         *("database", "version", "clock", "schema", "indexes", "rights", "topics"),
         *("ready jobs", "leases"),
         *("autovacuum", "dead rows", "old transactions", "wake-up"),
     ]
 
 
-def test_the_command_says_what_is_fine_and_what_it_did_not_look_at(database_url: URL) -> None:
-    answer = invoke("check", url=database_url)
+def test_command_reports_passed_and_skipped_checks(database_url: URL) -> None:
+    result = invoke("check", url=database_url)
     rows = json.loads(invoke("check", "--json", url=database_url).out)
 
-    assert (answer.code, answer.err) == (0, "")
-    assert re.search(rf"^ok       schema: the table job is at revision {REVISION}$", answer.out, re.MULTILINE)
-    assert re.search(r"^note     topics: not looked at: give MODULE:QUEUE", answer.out, re.MULTILINE)
+    assert (result.code, result.err) == (0, "")
+    assert re.search(rf"^ok       schema: the table job is at revision {REVISION}$", result.out, re.MULTILINE)
+    assert re.search(r"^note     topics: skipped \(pass MODULE:QUEUE", result.out, re.MULTILINE)
     assert [row["check"] for row in rows][:3] == ["database", "version", "clock"]
     assert {frozenset(row) for row in rows} == {frozenset({"check", "level", "text", "advice"})}
 
 
-def test_the_reference_has_every_check(engine: Engine) -> None:
-    checks = [f"`{one.check}`" for one in run_checks(engine)]
+def test_reference_lists_every_check(engine: Engine) -> None:
+    names = [f"`{finding.check}`" for finding in run_checks(engine)]
 
-    assert [row[0] for row in read_table(ROOT / "docs/reference/command-line.md", "check")] == checks
+    assert [row[0] for row in read_table(ROOT / "docs/reference/command-line.md", "check")] == names
 
 
-def test_nothing_is_written(engine: Engine, database_url: URL) -> None:
+def test_checks_do_not_write(engine: Engine, database_url: URL) -> None:
     run_sql(engine, f'ALTER DATABASE "{database_url.database}" SET default_transaction_read_only = on')
     read_only = create_engine(database_url, poolclass=NullPool)
 
-    assert [one.check for one in found(read_only, topics=frozenset())] == ["database"]
+    assert [finding.check for finding in findings_for(read_only, topics=frozenset())] == ["database"]
 
 
 # -- the server
 
 
-def test_a_server_that_can_not_be_reached_is_all_that_is_said() -> None:
-    answer = invoke("check", DATABASE_URL="postgresql://shop:S3cret-word@127.0.0.1:1/shop")
+def test_unreachable_server() -> None:
+    result = invoke("check", DATABASE_URL="postgresql://shop:S3cret-word@127.0.0.1:1/shop")
 
-    assert answer.code == 1
-    assert answer.out.startswith("problem  database: can't be reached: ")
-    assert "-> check that the server runs" in answer.out
-    assert "S3cret" not in answer.out + answer.err
+    assert result.code == 1
+    assert result.out.startswith("problem  database: cannot connect: ")
+    assert "-> check that the server is running" in result.out
+    assert "S3cret" not in result.out + result.err
 
 
-def test_a_database_that_is_read_only(engine: Engine, database_url: URL) -> None:
+def test_read_only_database(engine: Engine, database_url: URL) -> None:
     run_sql(engine, f'ALTER DATABASE "{database_url.database}" SET default_transaction_read_only = on')
     read_only = create_engine(database_url, poolclass=NullPool)
 
-    assert "default_transaction_read_only is on" in the_problem(read_only, "database").text
+    assert "default_transaction_read_only is on" in single_problem(read_only, "database").text
 
 
-def test_a_server_of_another_version(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_and_untested_versions(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as old:
-        old.setattr(server, "OLDEST", 99)
-        assert "is too old: sqlalchemy-brooq needs 99 or newer" in the_problem(engine, "version").text
-    monkeypatch.setattr(server, "NEWEST", 13)
-    (finding,) = found(engine, "version")
+        old.setattr(checks, "MIN_VERSION", 99)
+        assert "is not supported" in single_problem(engine, "version").text
+    monkeypatch.setattr(checks, "MAX_TESTED_VERSION", 13)
+    (finding,) = findings_for(engine, "version")
     assert (finding.level, finding.advice) == (Level.NOTE, ())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("shift", "said"), [(600, "ahead of"), (-600, "behind")])
-def test_a_host_with_a_wrong_clock(database_url: URL, tmp_path: Path, shift: int, said: str) -> None:
-    wrong = command_after(WRONG_CLOCK.format(shift=shift))
+@pytest.mark.parametrize(("shift", "message"), [(600, "ahead of"), (-600, "behind")])
+def test_clock_skew(engine: Engine, monkeypatch: pytest.MonkeyPatch, shift: int, message: str) -> None:
+    monkeypatch.setattr(checks, "time", SimpleNamespace(time=lambda: time.time() + shift, monotonic=time.monotonic))
 
-    answer = brooq_worker("check", cwd=tmp_path, command=wrong, DATABASE_URL=render_url(database_url))
+    problem = single_problem(engine, "clock")
 
-    assert answer.code == 1
-    pattern = rf"^problem  clock: this host's clock is (599|600)\.\d s {said} the server's"
-    assert re.search(pattern, answer.out, re.MULTILINE)
-    assert "NTP" in answer.out
+    assert re.match(rf"this host's clock is (599|600)\.\d s {message} the server's", problem.text)
+    assert "NTP" in problem.advice[0]
 
 
-def test_a_pooler_that_lets_no_notification_through(database_url: URL) -> None:
+def test_undelivered_notifications(database_url: URL) -> None:
     with deaf(database_url) as url:
         engine = create_engine(url, poolclass=NullPool)
 
-        assert "set QUEUE_WAKEUP=poll" in the_problem(engine, "wake-up").advice[0]
-        assert found(engine, "wake-up", wakeup="poll") == []
+        assert "set QUEUE_WAKEUP=poll" in single_problem(engine, "wake-up").advice[0]
+        assert findings_for(engine, "wake-up", wakeup="poll") == []
 
 
-def test_the_settings_of_the_environment_count(database_url: URL) -> None:
+def test_command_reads_settings_from_environment(database_url: URL) -> None:
     with deaf(database_url) as url:
         assert invoke("check", url=url).code == 1
         assert invoke("check", url=url, QUEUE_WAKEUP="poll").code == 0
     assert invoke("check", url=database_url, QUEUE_WAKEUP="perhaps").code == 2
 
 
-# -- the work
+# -- jobs
 
 
-def test_jobs_that_nobody_serves(engine: Engine) -> None:
+def test_topic_without_handler(engine: Engine) -> None:
     insert_jobs(engine, "pending", topic="served")
     insert_jobs(engine, "pending", topic="lonely; rm -rf ~", count=3)
     insert_jobs(engine, "done", topic="history")
 
-    problem = the_problem(engine, "topics", topics=frozenset({"served"}))
+    problem = single_problem(engine, "topics", topics=frozenset({"served"}))
 
-    assert "3 jobs of it ready, 0 scheduled" in problem.text
-    assert problem.advice[-1] == "if nobody wants them: brooq-worker cancel --topic 'lonely; rm -rf ~'"
-    assert len(found(engine, "topics", topics=frozenset())) == 2
+    assert "3 ready, 0 scheduled" in problem.text
+    assert problem.advice[-1] == "to discard the jobs: brooq-worker cancel --topic 'lonely; rm -rf ~'"
+    assert len(findings_for(engine, "topics", topics=frozenset())) == 2
 
 
 @pytest.mark.parametrize("topic", ["mail.sned", "Mail Send", "mail.send\n", "o'mail\\.send\x1b", "éßmail.send\t😀"])
-def test_a_misspelled_topic_is_corrected_by_the_advice(engine: Engine, topic: str) -> None:
+def test_advice_fixes_misspelled_topic(engine: Engine, topic: str) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic) VALUES (:topic)"), {"topic": topic})
-    served = frozenset({"bank", "mail.send"})
+    handled = frozenset({"bank", "mail.send"})
 
-    problem = the_problem(engine, "topics", topics=served)
+    problem = single_problem(engine, "topics", topics=handled)
 
     assert problem.text.endswith("; did you mean mail.send?")
     assert all(line.isprintable() for line in (problem.text, *problem.advice))
@@ -151,28 +155,28 @@ def test_a_misspelled_topic_is_corrected_by_the_advice(engine: Engine, topic: st
     assert subprocess.check_output(["bash", "-c", f"printf %s {command}"], env={"LC_ALL": "C.UTF-8"}).decode() == topic
     with engine.begin() as connection:
         connection.exec_driver_sql(problem.advice[-2].partition(": ")[2])
-    assert found(engine, "topics", topics=served) == []
+    assert findings_for(engine, "topics", topics=handled) == []
 
 
-def test_a_topic_like_no_other_is_not_guessed(engine: Engine) -> None:
+def test_dissimilar_topic_gets_no_suggestion(engine: Engine) -> None:
     insert_jobs(engine, "pending", topic="card.charge")
 
-    problem = the_problem(engine, "topics", topics=frozenset({"mail.send"}))
+    problem = single_problem(engine, "topics", topics=frozenset({"mail.send"}))
 
     assert "did you mean" not in problem.text
     assert "SQL reference" in problem.advice[1]
 
 
-def test_thousands_of_topics_that_nobody_serves_are_a_few_lines(engine: Engine) -> None:
+def test_unhandled_topics_are_truncated(engine: Engine) -> None:
     run_sql(engine, "INSERT INTO job (topic) SELECT 'topic-' || n FROM generate_series(1, 3000) n")
 
-    findings = found(engine, "topics", topics=frozenset())
+    findings = findings_for(engine, "topics", topics=frozenset())
 
     assert len(findings) == 11
-    assert "2990 more topics" in findings[-1].text
+    assert "2,990 more topics" in findings[-1].text
 
 
-PROGRAM = """
+APPLICATION = """
 import sqlalchemy_brooq as brooq
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -185,37 +189,35 @@ bank.register("bank", lambda claim: None)
 
 
 @pytest.mark.slow
-def test_the_queues_of_a_program_are_checked_on_their_own_database(
-    engine: Engine, database_url: URL, tmp_path: Path
-) -> None:
-    (tmp_path / "shop.py").write_text(PROGRAM.format(url=render_url(database_url)))
+def test_command_uses_database_of_queue(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(APPLICATION.format(url=render_url(database_url)))
     insert_jobs(engine, "pending", topic="mail", available_at="now()")
     insert_jobs(engine, "pending", topic="bank", available_at="now()")
 
-    one = brooq_worker("check", "shop:bank", cwd=tmp_path, DATABASE_URL="postgresql://127.0.0.1:1/none")
+    single = brooq_worker("check", "shop:bank", cwd=tmp_path, DATABASE_URL="postgresql://127.0.0.1:1/none")
     both = brooq_worker("check", "shop:mail", "shop:bank", cwd=tmp_path)
 
-    assert one.code == 1
-    assert "problem  topics: the topic mail has no handler" in one.out
+    assert single.code == 1
+    assert "problem  topics: the topic mail has no handler" in single.out
     assert (both.code, both.err) == (0, "")
     assert "ok       topics: all waiting jobs have a handler (2 topics registered)" in both.out
 
 
-def test_jobs_that_have_been_ready_for_long(engine: Engine, database_url: URL) -> None:
+def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     insert_jobs(engine, "pending", topic="fresh", available_at="now() - interval '9 min'")
     insert_jobs(engine, "pending", topic="later", available_at="now() + interval '1 h'")
     insert_jobs(engine, "done", topic="history")
-    assert found(engine, "ready jobs") == []
+    assert findings_for(engine, "ready jobs") == []
     insert_jobs(engine, "failed", topic="busy", available_at="now() - interval '11 min'")
     insert_jobs(engine, "processing", topic="busy", count=2)
     insert_jobs(engine, "pending", topic="mail", count=2, available_at="now() - interval '3 h'")
     insert_jobs(engine, "pending", topic="odd\n one", available_at="'-infinity'")
 
-    problem = the_problem(engine, "ready jobs")
+    problem = single_problem(engine, "ready jobs")
 
     assert re.fullmatch(
-        r"jobs have been ready for 10m or longer: 'odd\\n one' \(the oldest for \d+d, 0 in flight\),"
-        r" mail \(the oldest for 3h(\d+s)?, 0 in flight\), busy \(the oldest for 11m(\d+s)?, 2 in flight\)",
+        r"jobs have been ready for 10m or longer: 'odd\\n one' \(oldest \d+d, 0 running\),"
+        r" mail \(oldest 3h(\d+s)?, 0 running\), busy \(oldest 11m(\d+s)?, 2 running\)",
         problem.text,
     )
     assert "start a worker" in problem.advice[0]
@@ -224,66 +226,328 @@ def test_jobs_that_have_been_ready_for_long(engine: Engine, database_url: URL) -
     assert "busy (" not in invoke("check", "--long-wait", "20m", url=database_url).out
 
 
-def test_ready_jobs_without_a_handler_are_reported_once(engine: Engine) -> None:
+def test_unhandled_ready_jobs_are_reported_once(engine: Engine) -> None:
     insert_jobs(engine, "pending", topic="mail", available_at="now() - interval '3 h'")
 
-    assert [one.check for one in found(engine, topics=frozenset({"bank"}))] == ["topics"]
-    assert [one.check for one in found(engine, topics=frozenset({"mail"}))] == ["ready jobs"]
+    assert [finding.check for finding in findings_for(engine, topics=frozenset({"bank"}))] == ["topics"]
+    assert [finding.check for finding in findings_for(engine, topics=frozenset({"mail"}))] == ["ready jobs"]
 
 
-def test_thousands_of_topics_that_wait_are_one_problem(engine: Engine) -> None:
+def test_long_waiting_topics_are_truncated(engine: Engine) -> None:
     run_sql(
         engine,
         "INSERT INTO job (topic, available_at) SELECT 't-' || n, now() - interval '1 h'"
         " FROM generate_series(1, 3000) n",
     )
 
-    assert the_problem(engine, "ready jobs").text.endswith(" 0 in flight), 2,990 more topics")
+    assert single_problem(engine, "ready jobs").text.endswith(" 0 running), 2,990 more topics")
 
 
-def test_leases_that_ran_out_and_were_not_taken_back(engine: Engine) -> None:
+def test_unreaped_leases(engine: Engine) -> None:
     for topic in ("w", "u", "v"):
         insert_jobs(engine, "processing", topic=topic)
     (oldest, _) = insert_jobs(engine, "processing", count=2)
-    insert_jobs(engine, "done")  # which keeps the end of its lease as a trace
-    assert found(engine, "leases") == []
+    insert_jobs(engine, "done")  # a finished job keeps its last lease
+    assert findings_for(engine, "leases") == []
     run_sql(engine, "UPDATE job SET locked_until = now() - interval '3 min'")
     run_sql(engine, f"UPDATE job SET locked_until = now() - interval '4 min' WHERE id = '{oldest}'")
 
-    problem = the_problem(engine, "leases")
+    problem = single_problem(engine, "leases")
 
-    assert problem.text.startswith("5 jobs have a lease that ran out, the oldest 4m")
+    assert problem.text.startswith("5 leases expired up to 4m")
     assert problem.text.endswith(": t, u, v, w")
     assert "start a worker" in problem.advice[0]
-    assert found(engine, "leases", reaper_period=timedelta(minutes=5)) == []
+    assert findings_for(engine, "leases", reaper_period=timedelta(minutes=5)) == []
 
 
 # -- checks that fail
 
 
-def test_a_check_that_takes_too_long_is_unknown_and_the_others_go_on(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(doctor, "BUDGET", timedelta(milliseconds=200))
-    with engine.begin() as consumer:
-        consumer.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
+def test_timed_out_check_does_not_stop_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "QUERY_TIMEOUT", timedelta(milliseconds=200))
+    with engine.begin() as other:
+        other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
         findings = list(run_checks(engine))
 
-    assert "leases" in {one.check for one in findings if one.level is Level.UNKNOWN}
-    assert all(one.text == "it took longer than 200ms to look" for one in findings if one.level is Level.UNKNOWN)
+    assert "leases" in {finding.check for finding in findings if finding.level is Level.UNKNOWN}
+    assert all(finding.text == "timed out after 200ms" for finding in findings if finding.level is Level.UNKNOWN)
     assert (findings[-1].check, findings[-1].level) == ("wake-up", Level.OK)
 
 
-def test_a_check_that_fails_needs_a_person_and_the_others_go_on(engine: Engine, other_role: Engine) -> None:
+def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -> None:
     run_sql(engine, f"REVOKE ALL ON job FROM {other_role.url.username}")
 
-    findings = [one for one in found(other_role, topics=frozenset()) if one.level.needs_attention]
+    findings = [finding for finding in findings_for(other_role, topics=frozenset()) if finding.level.needs_attention]
 
-    assert [(one.check, one.level) for one in findings] == [
+    assert [(finding.check, finding.level) for finding in findings] == [
         ("rights", Level.PROBLEM),
         ("topics", Level.UNKNOWN),
         ("ready jobs", Level.UNKNOWN),
         ("leases", Level.UNKNOWN),
     ]
-    assert "it couldn't be looked at: " in findings[1].text
+    assert "failed: " in findings[1].text
     assert "permission denied for table job" in findings[1].text
+
+
+# -- the table
+
+
+def test_missing_or_foreign_table_skips_table_checks(
+    empty_database_url: URL,
+) -> None:
+    engine = create_engine(empty_database_url, poolclass=NullPool)
+
+    assert single_problem(engine, "schema").advice == ("run `alembic upgrade head`, or `brooq-worker migrate`",)
+    run_sql(engine, "CREATE TABLE job (id int)")
+    assert "does not belong to sqlalchemy-brooq" in single_problem(engine, "schema").text
+    assert {finding.check for finding in run_checks(engine)} == {"database", "version", "clock", "schema", "wake-up"}
+
+
+def test_newer_revision(engine: Engine) -> None:
+    run_sql(engine, "COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'")
+
+    assert "revision brooq9999" in single_problem(engine, "schema").text
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ("ALTER TABLE job RESET (fillfactor)", "the setting fillfactor is missing"),
+        (
+            "ALTER TABLE job SET (autovacuum_vacuum_threshold = 9)",
+            "autovacuum_vacuum_threshold is 9, expected 100",
+        ),
+        ("ALTER TABLE job ADD COLUMN tenant int NOT NULL", "no job can be enqueued"),
+        ("DROP INDEX job_ready_topic", "the index job_ready_topic is missing"),
+        ("DROP INDEX job_idempotency", "the index job_idempotency is missing"),
+        (
+            "DROP INDEX job_leased; CREATE INDEX job_leased ON job (locked_by)",
+            "expected USING btree (locked_until)",
+        ),
+    ],
+)
+def test_advice_repairs_altered_table(engine: Engine, change: str, message: str) -> None:
+    for statement in change.split("; "):
+        run_sql(engine, statement)
+
+    (problem,) = findings_for(engine, topics=frozenset())
+    assert message in problem.text
+    for step in problem.advice:
+        run_sql(engine, step.partition(", or ")[0])
+
+    assert not any(finding.level.needs_attention for finding in findings_for(engine, topics=frozenset()))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE job DROP CONSTRAINT job_state",
+        "ALTER TABLE job ALTER COLUMN topic DROP NOT NULL",
+        "ALTER TABLE job ALTER COLUMN priority TYPE int",
+        "ALTER TABLE job ENABLE ROW LEVEL SECURITY",
+        "ALTER TABLE job SET UNLOGGED",
+    ],
+)
+def test_change_without_known_fix_is_a_problem(engine: Engine, change: str) -> None:
+    run_sql(engine, change)
+
+    assert "revert the change" in single_problem(engine, "schema").advice[0]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "CREATE INDEX mine ON job (created_at)",
+        "ALTER TABLE job ADD COLUMN tenant int",
+        "ALTER TABLE job ADD CONSTRAINT mine CHECK (attempts < 100)",
+    ],
+)
+def test_application_additions_are_notes(engine: Engine, statement: str) -> None:
+    run_sql(engine, statement)
+
+    (finding,) = findings_for(engine, topics=frozenset())
+    assert finding.level is Level.NOTE
+
+
+def test_advice_repairs_invalid_index(engine: Engine) -> None:
+    run_sql(engine, "DROP INDEX job_leased")
+    (create,) = single_problem(engine, "indexes").advice
+    with engine.begin() as other:
+        other.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+        for statement in (create, create.replace(" job_leased ", " mine ")):
+            run_until_lock_timeout(engine, statement)
+
+    builtin, custom = findings_for(engine, "indexes")
+    for problem in (builtin, custom):
+        assert "is invalid" in problem.text
+        run_sql(engine, *problem.advice)
+
+    assert findings_for(engine, topics=frozenset({"t"})) == []
+
+
+def run_until_lock_timeout(engine: Engine, statement: str) -> None:
+    """Run a statement that is aborted by a lock timeout."""
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.exec_driver_sql("SET lock_timeout = '100ms'")
+        with suppress(DBAPIError):
+            connection.exec_driver_sql(statement)
+        connection.invalidate()
+
+
+def test_table_in_other_schema(empty_database_url: URL) -> None:
+    engine = create_engine(empty_database_url, poolclass=NullPool)
+    run_sql(engine, 'CREATE SCHEMA "my Queue"')
+    other_engine = engine.execution_options(schema_translate_map={None: "my Queue"})
+    migrate(other_engine)
+    run_sql(engine, 'DROP INDEX "my Queue".job_ready; ALTER TABLE "my Queue".job RESET (fillfactor)')
+    run_sql(engine, 'ALTER TABLE "my Queue".job SET (autovacuum_enabled = off)')
+    run_sql(engine, """INSERT INTO "my Queue".job (topic) VALUES ('t')""")
+
+    *others, topic = sorted(
+        findings_for(other_engine, topics=frozenset()), key=lambda finding: finding.check == "topics"
+    )
+    for advice in (finding.advice for finding in others if finding.level is Level.PROBLEM):
+        run_sql(engine, *advice)
+    cancel = shlex.split(topic.advice[-1].partition(": brooq-worker ")[2])
+    assert invoke(*cancel, "--yes", url=empty_database_url).out == "canceled 1 job\n"
+
+    assert findings_for(other_engine, topics=frozenset()) == []
+
+
+def test_missing_privileges(other_role: Engine) -> None:
+    problem = single_problem(other_role, "rights")
+
+    assert "lacks UPDATE, DELETE on the table" in problem.text
+    assert "GRANT UPDATE, DELETE ON job" in problem.advice[0]
+
+
+# -- vacuum
+
+
+def test_old_transaction(engine: Engine, database_url: URL) -> None:
+    named = create_engine(database_url.update_query_dict({"application_name": "report"}), poolclass=NullPool)
+    with named.execution_options(isolation_level="REPEATABLE READ").connect() as reader, engine.connect() as idle:
+        idle.execute(text("SELECT 1"))  # holds neither a snapshot nor a transaction ID
+        pid = reader.scalar(text("SELECT pg_backend_pid()"))
+        problem = single_problem(engine, "old transactions", old_transaction=ANY_AGE)
+        message = rf"backend {pid} \(postgres, report, idle in transaction\) has had a transaction open for (0|\d+s)\b"
+        assert re.match(message, problem.text)
+        assert findings_for(engine, "old transactions", old_transaction=timedelta(minutes=1)) == []
+        with suppress(DBAPIError):
+            run_sql(engine, problem.advice[1].partition(": ")[2])
+        reader.invalidate()
+
+    eventually(lambda: findings_for(engine, "old transactions", old_transaction=ANY_AGE) == [])
+
+
+def test_old_transaction_option(engine: Engine, database_url: URL) -> None:
+    with engine.begin() as writer:
+        writer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+
+        assert invoke("check", url=database_url).code == 0
+        result = invoke("check", "--old-transaction", "0", url=database_url)
+
+    assert result.code == 1
+    assert "idle in transaction) has had a transaction open" in result.out
+    assert invoke("check", "--old-transaction", "5", url=database_url).code == 2
+
+
+def test_hidden_sessions_are_noted(engine: Engine, other_role: Engine) -> None:
+    with engine.begin() as writer:
+        writer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+        (finding,) = findings_for(other_role, "old transactions", old_transaction=ANY_AGE)
+
+    assert finding.level is Level.NOTE
+    assert finding.advice == ("GRANT pg_read_all_stats TO <role>",)
+
+
+def test_too_many_dead_rows(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "DEAD_ROW_THRESHOLD", 2_000)
+    run_sql(engine, "ALTER TABLE job SET (autovacuum_enabled = off)")
+    insert_jobs(engine, "done", count=1_500)
+    for _ in range(2):
+        run_sql(engine, "UPDATE job SET updated_at = now()")
+
+    engine.dispose()  # backends flush their statistics on exit
+    problem = wait_for_finding(engine, "dead rows")
+    assert re.match(r"[23],\d{3} dead, 1,500 live \(6\d% dead\); never vacuumed", problem.text)
+    disabled = single_problem(engine, "autovacuum")
+    for step in (*disabled.advice, problem.advice[1]):
+        run_sql(engine, step)
+
+    eventually(lambda: findings_for(engine, topics=frozenset()) == [])
+
+
+def test_track_counts_disabled(engine: Engine, database_url: URL) -> None:
+    run_sql(engine, f'ALTER DATABASE "{database_url.database}" SET track_counts = off')
+
+    assert "track_counts is off" in single_problem(create_engine(database_url, poolclass=NullPool), "autovacuum").text
+
+
+# -- checks that need a dedicated server
+
+
+@pytest.fixture(scope="module")
+def primary() -> Iterator[LocalPostgres]:
+    settings = {"max_prepared_transactions": "2", "autovacuum_naptime": "1h"}
+    with LocalPostgres(durable=False, settings=settings) as primary:
+        migrate(primary.url())
+        yield primary
+
+
+@pytest.fixture
+def primary_engine(primary: LocalPostgres) -> Engine:
+    return create_engine(primary.url(), poolclass=NullPool)
+
+
+@pytest.mark.slow
+def test_old_prepared_transaction(primary_engine: Engine) -> None:
+    run_sql(primary_engine, "BEGIN; INSERT INTO job (topic) VALUES ('t'); PREPARE TRANSACTION 'it''s mine'")
+
+    problem = single_problem(primary_engine, "old transactions", old_transaction=ANY_AGE)
+    assert re.search(r"prepared by postgres (0|\d+s)\b", problem.text)
+    run_sql(primary_engine, problem.advice[0].partition(" or ")[2])
+
+    assert findings_for(primary_engine, "old transactions", old_transaction=ANY_AGE) == []
+
+
+@pytest.mark.slow
+def test_autovacuum_disabled(primary_engine: Engine) -> None:
+    run_sql(primary_engine, "ALTER SYSTEM SET autovacuum = off")
+    run_sql(primary_engine, "SELECT pg_reload_conf()")
+
+    problem = wait_for_finding(primary_engine, "autovacuum")
+    assert problem.text == "disabled on the server (autovacuum is off)"
+    for step in problem.advice[0].split(", then "):
+        run_sql(primary_engine, step)
+
+    eventually(lambda: findings_for(primary_engine, "autovacuum") == [])
+
+
+@pytest.mark.slow
+def test_standby_and_inactive_slot(
+    primary: LocalPostgres, primary_engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = {"max_prepared_transactions": "2", "hot_standby_feedback": "on", "wal_receiver_status_interval": "1s"}
+    with LocalPostgres(durable=False, settings=settings, standby_of=primary) as standby:
+        other_engine = create_engine(standby.url(), poolclass=NullPool)
+        assert "is a read-only standby" in single_problem(other_engine, "database").text
+        assert [finding.level for finding in findings_for(other_engine, topics=frozenset())] == [Level.PROBLEM]
+        eventually(lambda: slot_has_xmin(primary_engine))
+        assert findings_for(primary_engine, "old transactions", old_transaction=ANY_AGE) == []
+        with monkeypatch.context() as strict:
+            strict.setattr(checks, "MAX_STANDBY_LAG", 0)
+            assert (
+                "a query on the standby"
+                in findings_for(primary_engine, "old transactions", old_transaction=ANY_AGE)[0].text
+            )
+
+    problem = wait_for_finding(primary_engine, "old transactions", old_transaction=ANY_AGE)
+    assert "the inactive replication slot" in problem.text
+    run_sql(primary_engine, problem.advice[1].partition(": ")[2])
+    assert findings_for(primary_engine, "old transactions", old_transaction=ANY_AGE) == []
+
+
+def slot_has_xmin(engine: Engine) -> bool:
+    with engine.connect() as connection:
+        return bool(connection.scalar(text("SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL")))

@@ -1,4 +1,4 @@
-"""A connection of the engine's own, by itself: its errors, its transactions, and which failures of a server pass."""
+"""Private connections: transactions, error handling and waiting for the server."""
 
 from __future__ import annotations
 
@@ -18,103 +18,101 @@ from sqlalchemy_brooq.db.engines import create_psycopg_engine
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually, job_row
 
-LIMIT = 10.0
+TIMEOUT = 10.0
 
 
 @pytest.fixture
 def connection(engine: Engine) -> Iterator[PrivateConnection]:
-    made = PrivateConnection(engine)
-    yield made
-    made.close()
+    connection = PrivateConnection(engine)
+    yield connection
+    connection.close()
 
 
-def test_rows_and_transactions_may_follow_each_other(connection: PrivateConnection) -> None:
+def test_statements_and_transactions_can_alternate(connection: PrivateConnection) -> None:
     in_transaction = select(func.pg_current_xact_id_if_assigned().is_not(None), func.pg_backend_pid())
-    begun = text("SELECT pg_current_xact_id()")
+    assign_xid = text("SELECT pg_current_xact_id()")
     found = []
 
     for _ in range(2):
-        connection.rows(begun, {}, limit=LIMIT)
-        found.append(connection.rows(in_transaction, {}, limit=LIMIT)[0])
-        with connection.transaction(limit=LIMIT) as lent:
-            lent.execute(begun)
-            found.append(lent.execute(in_transaction).one())
+        connection.rows(assign_xid, {}, limit=TIMEOUT)
+        found.append(connection.rows(in_transaction, {}, limit=TIMEOUT)[0])
+        with connection.transaction(limit=TIMEOUT) as transaction:
+            transaction.execute(assign_xid)
+            found.append(transaction.execute(in_transaction).one())
 
-    # One statement is a transaction, as long as nobody lends the connection for a longer one.
+    # Outside transaction(), each statement commits by itself.
     assert [row[0] for row in found] == [False, True, False, True]
-    assert len({row[1] for row in found}) == 1  # none of it cost the connection
+    assert len({row[1] for row in found}) == 1  # always the same backend
 
 
-def test_what_follows_a_transaction_that_broke_a_constraint_is_committed(
-    connection: PrivateConnection, engine: Engine
-) -> None:
+def test_autocommit_is_restored_after_constraint_violation(connection: PrivateConnection, engine: Engine) -> None:
     with engine.begin() as other:
         other.execute(text("CREATE TABLE probe (n int PRIMARY KEY)"))
-    put = text("INSERT INTO probe VALUES (1) RETURNING n")
-    with pytest.raises(IntegrityError), connection.transaction(limit=LIMIT) as lent:
+    insert = text("INSERT INTO probe VALUES (1) RETURNING n")
+    with pytest.raises(IntegrityError), connection.transaction(limit=TIMEOUT) as transaction:
         for _ in range(2):
-            lent.execute(put)
+            transaction.execute(insert)
 
-    connection.rows(put, {}, limit=LIMIT)
+    connection.rows(insert, {}, limit=TIMEOUT)
 
     with engine.connect() as other:
         assert other.scalar(text("SELECT count(*) FROM probe")) == 1
 
 
-def test_what_a_function_in_the_database_refuses_costs_no_connection(connection: PrivateConnection) -> None:
-    who, refusal = select(func.pg_backend_pid()), text("DO $$ BEGIN RAISE EXCEPTION 'no'; END $$")
-    before = connection.rows(who, {}, limit=LIMIT)
+def test_connection_survives_error_in_database_function(connection: PrivateConnection) -> None:
+    backend_pid, failing = select(func.pg_backend_pid()), text("DO $$ BEGIN RAISE EXCEPTION 'no'; END $$")
+    before = connection.rows(backend_pid, {}, limit=TIMEOUT)
 
     with pytest.raises(DBAPIError):
-        connection.rows(refusal, {}, limit=LIMIT)
-    with pytest.raises(DBAPIError), connection.transaction(limit=LIMIT) as lent:
-        lent.execute(refusal)
+        connection.rows(failing, {}, limit=TIMEOUT)
+    with pytest.raises(DBAPIError), connection.transaction(limit=TIMEOUT) as transaction:
+        transaction.execute(failing)
 
-    assert connection.rows(who, {}, limit=LIMIT) == before
+    assert connection.rows(backend_pid, {}, limit=TIMEOUT) == before
 
 
-def test_a_connection_that_can_not_be_made_is_an_error_of_sqlalchemys() -> None:
+def test_connect_error_is_wrapped() -> None:
     engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
     connection = PrivateConnection(engine)
 
     with pytest.raises(OperationalError) as caught:
-        connection.rows(select(1), {}, limit=LIMIT)
+        connection.rows(select(1), {}, limit=TIMEOUT)
 
     assert isinstance(caught.value.orig, psycopg.OperationalError)
     connection.close()
 
 
 @pytest.mark.parametrize(
-    ("kind", "text"),
+    ("error_class", "text"),
     [
         (psycopg.errors.AdminShutdown, "FATAL:  die Verbindung wird auf Anweisung des Administrators abgebrochen"),
         (psycopg.errors.CannotConnectNow, "FATAL:  das Datenbanksystem startet"),
         (psycopg.errors.TooManyConnections, "FATAL:  tut mir leid, schon zu viele Verbindungen"),
     ],
 )
-def test_a_server_of_any_language_is_waited_for_by_its_code(
-    database_url: URL, monkeypatch: pytest.MonkeyPatch, kind: type[psycopg.OperationalError], text: str
+def test_wait_retries_by_sqlstate_in_any_language(
+    database_url: URL, monkeypatch: pytest.MonkeyPatch, error_class: type[psycopg.OperationalError], text: str
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.db.connection.FIRST_PAUSE", 0.01)
     engine = create_engine(database_url)
-    asked = []
+    calls = []
 
     def check(_: object) -> None:
-        asked.append(1)
-        if len(asked) == 1:
-            raise OperationalError("SELECT", None, kind(text))
+        calls.append(1)
+        if len(calls) == 1:
+            raise OperationalError("SELECT", None, error_class(text))
 
     wait_for_database(engine, check)
 
-    assert len(asked) == 2
+    assert len(calls) == 2
     engine.dispose()
 
 
-def test_a_server_that_refuses_for_good_is_not_waited_for(database_url: URL) -> None:
+def test_wait_raises_permanent_error(database_url: URL) -> None:
     engine = create_engine(database_url)
 
     def check(_: object) -> None:
-        raise OperationalError("SELECT", None, psycopg.errors.InvalidPassword("no words that are known"))
+        raise OperationalError("SELECT", None, psycopg.errors.InvalidPassword("unrecognized message"))
 
     with pytest.raises(OperationalError):
         wait_for_database(engine, check)
@@ -122,9 +120,9 @@ def test_a_server_that_refuses_for_good_is_not_waited_for(database_url: URL) -> 
 
 
 @pytest.mark.slow
-def test_a_lease_is_not_lost_to_the_time_that_connecting_took(engine: Engine, make_queue: MakeQueue) -> None:
+def test_slow_connect_does_not_lose_lease(engine: Engine, make_queue: MakeQueue) -> None:
     @event.listens_for(engine, "do_connect")
-    def dawdle(*_: object) -> None:
+    def delay_connect(*_: object) -> None:
         if threading.current_thread().name in {"brooq-dispatcher", "brooq-heartbeat"}:
             time.sleep(2.2)
 
@@ -138,11 +136,11 @@ def test_a_lease_is_not_lost_to_the_time_that_connecting_took(engine: Engine, ma
     assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
 
 
-def test_what_only_another_driver_knows_is_left_out_of_the_workers_url() -> None:
+def test_psycopg_engine_drops_options_of_other_drivers() -> None:
     options = {"ssl": "disable", "prepared_statement_cache_size": "0", "host": "db1:5433", "application_name": "shop"}
-    theirs = create_async_engine(URL.create("postgresql+asyncpg", "ada", database="shop", query=options))
+    async_engine = create_async_engine(URL.create("postgresql+asyncpg", "ada", database="shop", query=options))
 
-    ours = create_psycopg_engine(theirs)
+    derived = create_psycopg_engine(async_engine)
 
-    assert ours.driver == "psycopg"
-    assert ours.url.query == {"sslmode": "disable", "host": "db1:5433", "application_name": "shop"}
+    assert derived.driver == "psycopg"
+    assert derived.url.query == {"sslmode": "disable", "host": "db1:5433", "application_name": "shop"}

@@ -1,4 +1,4 @@
-"""What the database's catalog says: the model and the revisions build the same table, and it keeps its own rules."""
+"""The table's definition and the schema check."""
 
 from __future__ import annotations
 
@@ -29,18 +29,12 @@ from tests.support.processes import ROOT
 
 
 @pytest.fixture
-def migrated_engine(empty_engine: Engine) -> Engine:
-    migrate(empty_engine)
-    return empty_engine
-
-
-@pytest.fixture
-def connection(migrated_engine: Engine) -> Iterator[Connection]:
-    with migrated_engine.connect() as connection:
+def connection(engine: Engine) -> Iterator[Connection]:
+    with engine.connect() as connection:
         yield connection
 
 
-def test_a_migrated_database_has_the_models_catalog(empty_engine: Engine) -> None:
+def test_migrated_table_matches_model(empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
 
     migrate(empty_engine)
@@ -51,7 +45,7 @@ def test_a_migrated_database_has_the_models_catalog(empty_engine: Engine) -> Non
     assert len(expected["indexes"]) == len(metadata.tables["job"].indexes) + 1
 
 
-def test_the_offline_sql_builds_the_models_catalog(empty_engine: Engine) -> None:
+def test_offline_sql_matches_model(empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
 
     with empty_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
@@ -61,7 +55,7 @@ def test_the_offline_sql_builds_the_models_catalog(empty_engine: Engine) -> None
         assert catalog(connection) == expected
 
 
-def test_a_consumers_naming_convention_renames_nothing(empty_engine: Engine) -> None:
+def test_naming_convention_is_ignored(empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
     options = {"target_metadata": MetaData(naming_convention=CONVENTION)}
     newest_first = list(ScriptDirectory.from_config(alembic_config()).walk_revisions())
@@ -75,7 +69,7 @@ def test_a_consumers_naming_convention_renames_nothing(empty_engine: Engine) -> 
 
 
 @pytest.mark.parametrize("compare_server_default", [False, True])
-def test_alembic_finds_nothing_to_change(connection: Connection, compare_server_default: bool) -> None:
+def test_autogenerate_finds_no_changes(connection: Connection, compare_server_default: bool) -> None:
     options = {
         "compare_server_default": compare_server_default,
         "include_name": lambda name, kind, _parents: kind != "table" or name == "job",
@@ -84,7 +78,7 @@ def test_alembic_finds_nothing_to_change(connection: Connection, compare_server_
     assert compare_metadata(MigrationContext.configure(connection, opts=options), metadata) == []
 
 
-def test_the_server_prints_every_default_as_the_model_writes_it(connection: Connection) -> None:
+def test_server_defaults_match_model(connection: Connection) -> None:
     printed = {row[1]: row[7] for row in catalog(connection)["columns"] if row[7] is not None}
     written = {
         column.name: str(column.server_default.arg)  # type: ignore[attr-defined] # every one is a DefaultClause
@@ -95,7 +89,7 @@ def test_the_server_prints_every_default_as_the_model_writes_it(connection: Conn
     assert printed == written
 
 
-def test_the_shipped_revisions_are_those_that_the_version_check_knows() -> None:
+def test_schema_check_knows_all_revisions() -> None:
     shipped = [script.revision for script in ScriptDirectory.from_config(alembic_config()).walk_revisions()]
 
     assert tuple(reversed(shipped)) == REVISIONS
@@ -103,7 +97,7 @@ def test_the_shipped_revisions_are_those_that_the_version_check_knows() -> None:
     assert metadata.tables["job"].comment == VERSION_MARK + REVISION
 
 
-def test_each_revision_lies_where_consumers_are_told_to_look_for_it() -> None:
+def test_revisions_are_in_their_version_locations() -> None:
     package = Path(sqlalchemy_brooq.__file__).parent
     checkout = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["alembic"]["version_locations"]
 
@@ -113,7 +107,7 @@ def test_each_revision_lies_where_consumers_are_told_to_look_for_it() -> None:
         assert Path(script.path).parent == package / directory
 
 
-def test_plain_sql_needs_only_a_topic_and_a_payload(connection: Connection) -> None:
+def test_column_defaults(connection: Connection) -> None:
     statement = text("""INSERT INTO job (topic, payload) VALUES ('a.b', '{"n": 1}') RETURNING *""")
 
     row = connection.execute(statement).mappings().one()
@@ -132,7 +126,7 @@ def test_plain_sql_needs_only_a_topic_and_a_payload(connection: Connection) -> N
     }
 
 
-def test_plain_sql_gets_ids_of_version_7_that_rise_with_the_clock(connection: Connection) -> None:
+def test_default_ids_are_ordered_uuid7(connection: Connection) -> None:
     insert = text("INSERT INTO job (topic, payload) VALUES ('a', '{}') RETURNING id")
     next_millisecond = text("SELECT pg_sleep(0.001), clock_timestamp()")
 
@@ -142,17 +136,17 @@ def test_plain_sql_gets_ids_of_version_7_that_rise_with_the_clock(connection: Co
         ids.append(connection.scalars(insert).one())
         after = connection.execute(next_millisecond).one()[1]
 
-    assert {(made.version, made.variant) for made in ids} == {(7, RFC_4122)}
+    assert {(job_id.version, job_id.variant) for job_id in ids} == {(7, RFC_4122)}
     assert ids == sorted(set(ids))
-    assert before - timedelta(milliseconds=1) <= moment(ids[0]) <= moment(ids[-1]) <= after
+    assert before - timedelta(milliseconds=1) <= uuid_timestamp(ids[0]) <= uuid_timestamp(ids[-1]) <= after
 
 
-def moment(made: UUID) -> datetime:
-    return datetime.fromtimestamp((made.int >> 80) / 1000, UTC)
+def uuid_timestamp(job_id: UUID) -> datetime:
+    return datetime.fromtimestamp((job_id.int >> 80) / 1000, UTC)
 
 
 @pytest.mark.parametrize(
-    ("column", "value", "rule"),
+    ("column", "value", "constraint"),
     [
         ("state", "'cancelled'", "job_state"),
         ("state", "'processing'", "job_lease"),
@@ -160,12 +154,12 @@ def moment(made: UUID) -> datetime:
         ("priority", "-3", "job_priority"),
     ],
 )
-def test_the_table_refuses(connection: Connection, column: str, value: str, rule: str) -> None:
-    with pytest.raises(IntegrityError, match=rule):
+def test_check_constraints(connection: Connection, column: str, value: str, constraint: str) -> None:
+    with pytest.raises(IntegrityError, match=constraint):
         connection.execute(text(f"INSERT INTO job (topic, {column}) VALUES ('a', {value})"))
 
 
-def test_a_key_is_taken_once_a_topic_and_no_key_never_is(connection: Connection) -> None:
+def test_idempotency_key_is_unique_per_topic(connection: Connection) -> None:
     insert = text("INSERT INTO job (topic, idempotency_key) VALUES (:topic, :key)")
     for topic, key in [("a", "k"), ("b", "k"), ("a", None), ("a", None), ("a", " ")]:
         connection.execute(insert, {"topic": topic, "key": key})
@@ -174,14 +168,14 @@ def test_a_key_is_taken_once_a_topic_and_no_key_never_is(connection: Connection)
         connection.execute(insert, {"topic": "a", "key": "k"})
 
 
-def test_a_migrated_schema_is_current(connection: Connection) -> None:
+def test_migrated_schema_is_current(connection: Connection) -> None:
     check_schema(connection)
 
     assert schema_state(connection).verdict is SchemaStatus.CURRENT
     assert schema_state(connection).revision == REVISION
 
 
-def test_a_missing_table_is_one_line_with_the_commands(empty_engine: Engine) -> None:
+def test_missing_table_error_names_commands(empty_engine: Engine) -> None:
     with empty_engine.connect() as connection, pytest.raises(SchemaMismatch) as raised:
         check_schema(connection)
 
@@ -196,7 +190,7 @@ def test_a_missing_table_is_one_line_with_the_commands(empty_engine: Engine) -> 
         "CREATE TABLE elsewhere (id int); CREATE SEQUENCE job",
     ],
 )
-def test_somebody_elses_job_is_called_foreign(empty_engine: Engine, statement: str) -> None:
+def test_unrelated_relation_is_foreign(empty_engine: Engine, statement: str) -> None:
     with empty_engine.connect() as connection:
         connection.exec_driver_sql(statement)
         assert schema_state(connection).verdict is SchemaStatus.FOREIGN
@@ -206,28 +200,26 @@ def test_somebody_elses_job_is_called_foreign(empty_engine: Engine, statement: s
     assert_one_line(raised.value, "does not belong to sqlalchemy-brooq", REVISION)
 
 
-@pytest.mark.parametrize("named", [None, "public"])
-def test_a_table_that_was_restored_without_its_comment_is_told_how_to_get_it_back(
-    migrated_engine: Engine, named: str | None
-) -> None:
-    with migrated_engine.begin() as connection:
+@pytest.mark.parametrize("schema_name", [None, "public"])
+def test_error_explains_how_to_restore_comment(engine: Engine, schema_name: str | None) -> None:
+    with engine.begin() as connection:
         connection.exec_driver_sql("COMMENT ON TABLE job IS NULL")
         with pytest.raises(SchemaMismatch, match="if a restore dropped the comment") as raised:
-            check_schema(connection, named)
+            check_schema(connection, schema_name)
 
         connection.exec_driver_sql(str(raised.value).split("`")[1])
 
-        check_schema(connection, named)
+        check_schema(connection, schema_name)
 
 
-def test_a_commented_job_of_somebody_else_is_foreign(empty_engine: Engine) -> None:
+def test_table_with_other_comment_is_foreign(empty_engine: Engine) -> None:
     with empty_engine.connect() as connection:
         connection.exec_driver_sql("CREATE TABLE job (id int); COMMENT ON TABLE job IS 'the jobs of our staff'")
 
         assert schema_state(connection).verdict is SchemaStatus.FOREIGN
 
 
-def test_an_older_revision_is_told_apart(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_revision(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schema, "REVISION", "brooq9998")
     monkeypatch.setattr(schema, "REVISIONS", (*REVISIONS, "brooq9998"))
 
@@ -238,7 +230,7 @@ def test_an_older_revision_is_told_apart(connection: Connection, monkeypatch: py
     assert_one_line(raised.value, REVISION, "brooq9998")
 
 
-def test_a_revision_that_this_version_does_not_know_is_newer(connection: Connection) -> None:
+def test_unknown_revision_is_newer(connection: Connection) -> None:
     connection.exec_driver_sql("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'")
 
     with pytest.raises(SchemaMismatch) as raised:
@@ -251,7 +243,7 @@ def test_a_revision_that_this_version_does_not_know_is_newer(connection: Connect
     assert "\n" not in str(raised.value)
 
 
-def test_the_schema_that_is_asked_for_is_the_one_that_is_judged(connection: Connection) -> None:
+def test_explicit_schema_is_checked(connection: Connection) -> None:
     connection.exec_driver_sql("""CREATE SCHEMA "o'brien" CREATE TABLE job (id int)""")
 
     assert schema_state(connection, "o'brien").verdict is SchemaStatus.FOREIGN
@@ -261,14 +253,14 @@ def test_the_schema_that_is_asked_for_is_the_one_that_is_judged(connection: Conn
         check_schema(connection, "nowhere")
 
 
-def test_without_a_schema_the_translated_one_is_judged(migrated_engine: Engine) -> None:
-    elsewhere = migrated_engine.execution_options(schema_translate_map={None: "tenant"})
+def test_schema_translate_map_is_used(engine: Engine) -> None:
+    tenant_engine = engine.execution_options(schema_translate_map={None: "tenant"})
 
-    with elsewhere.connect() as connection:
+    with tenant_engine.connect() as connection:
         assert schema_state(connection).verdict is SchemaStatus.MISSING
 
 
-def test_without_a_schema_the_one_that_the_search_path_finds_is_judged(connection: Connection) -> None:
+def test_search_path_is_used(connection: Connection) -> None:
     connection.exec_driver_sql("CREATE SCHEMA tenant CREATE TABLE job (id int)")
 
     connection.exec_driver_sql("SET search_path = tenant, public")

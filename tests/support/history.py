@@ -1,8 +1,4 @@
-"""A table with a long history: what plans and figures are looked at on.
-
-The history is made at most once in a run, when the first test wants it (about 4 s), and each test has a clone of it to
-do with as it likes (0.2 s): add ready or future jobs to it, claim, settle, delete.
-"""
+"""A database with a million finished jobs, for query plan tests. It is built once per run and cloned for each test."""
 
 from __future__ import annotations
 
@@ -19,19 +15,17 @@ from sqlalchemy import URL, Engine, create_engine
 from tests.support.databases import Admin, clone, fresh_database
 from tests.support.postgres import conninfo, shared_database_name
 
-HISTORY: Final = 1_000_000
-"""How many jobs there are, all of them terminal: 97 of 100 ``done``, 2 ``dead`` and 1 ``canceled``."""
+HISTORY_SIZE: Final = 1_000_000
+"""97% ``done``, 2% ``dead`` and 1% ``canceled``, spread evenly over the topics and days, oldest first."""
 HISTORY_TOPICS: Final = tuple(f"history-{n}" for n in range(20))
-"""Their topics, with as many jobs each."""
 HISTORY_DAYS: Final = 20
-"""How far back they go, evenly: 50,000 jobs a day up to now, oldest first in the table."""
 
-#: Ids as `new_id` makes them, by the time of their job; the column's default would take as long as all the rest.
+# A UUIDv7 for the job's timestamp. The column default would double the build time.
 _ID: Final = (
     "(lpad(to_hex((EXTRACT(epoch FROM at) * 1000)::bigint), 12, '0')"
     " || '7' || substr(digits, 1, 3) || '8' || substr(digits, 4, 15))::uuid"
 )
-_JOBS: Final = f"""
+_INSERT_JOBS: Final = f"""
 INSERT INTO job (
     id, topic, priority, payload, state, attempts, available_at, claimed_at, locked_by, locked_until,
     last_error, idempotency_key, created_at, updated_at
@@ -44,10 +38,10 @@ SELECT
     CASE WHEN n % 10 = 3 THEN 'key-' || n END,
     at, at + interval '2 s'
 FROM
-    generate_series(1, {HISTORY}) AS n,
+    generate_series(1, {HISTORY_SIZE}) AS n,
     LATERAL (SELECT md5(n::text) AS digits) AS random,
-    LATERAL (SELECT now() - interval '2 s' - interval '{HISTORY_DAYS} days' * ({HISTORY} - n) / {HISTORY} AS at)
-        AS moment
+    LATERAL (SELECT now() - interval '2 s' - interval '{HISTORY_DAYS} days'
+        * ({HISTORY_SIZE} - n) / {HISTORY_SIZE} AS at) AS timestamps
 """
 
 
@@ -55,7 +49,7 @@ FROM
 def history_template(request: pytest.FixtureRequest, admin: Admin, server_url: URL, migrated: NoopExecutor) -> str:
     """The name of the database to clone."""
     name = shared_database_name(request.config, "history")
-    with _one_at_a_time(admin, name):
+    with _advisory_lock(admin, name):
         if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [name]).fetchall():
             unfinished = f"{name}_unfinished"
             clone(admin, migrated.template_dbname, unfinished)
@@ -66,8 +60,7 @@ def history_template(request: pytest.FixtureRequest, admin: Admin, server_url: U
 
 
 @contextmanager
-def _one_at_a_time(admin: Admin, name: str) -> Iterator[None]:
-    """Let one process of the run work at a time."""
+def _advisory_lock(admin: Admin, name: str) -> Iterator[None]:
     admin.execute("SELECT pg_advisory_lock(hashtext(%s))", [name])
     try:
         yield
@@ -77,13 +70,13 @@ def _one_at_a_time(admin: Admin, name: str) -> Iterator[None]:
 
 def _fill(url: URL) -> None:
     with psycopg.connect(conninfo(url), autocommit=True) as connection:
-        connection.execute(_JOBS)
+        connection.execute(_INSERT_JOBS)
         connection.execute("VACUUM (FREEZE, ANALYZE) job")
 
 
 @pytest.fixture(scope="module")
 def history_of_module(admin: Admin, server_url: URL, history_template: str) -> Iterator[Engine]:
-    """An engine on a database with a million terminal jobs, for tests of one module that only read it."""
+    """A clone shared by the read-only tests of a module."""
     with fresh_database(admin, server_url, template=history_template) as url:
         engine = create_engine(url)
         yield engine
@@ -92,14 +85,14 @@ def history_of_module(admin: Admin, server_url: URL, history_template: str) -> I
 
 @pytest.fixture
 def history_url(admin: Admin, server_url: URL, history_template: str) -> Iterator[URL]:
-    """A database of the test's own with a million terminal jobs in it, analyzed."""
+    """The URL of a clone for one test."""
     with fresh_database(admin, server_url, template=history_template) as url:
         yield url
 
 
 @pytest.fixture
 def history_engine(history_url: URL) -> Iterator[Engine]:
-    """An engine on a database of the test's own with a million terminal jobs in it."""
+    """An engine on a clone for one test."""
     engine = create_engine(history_url)
     yield engine
     engine.dispose()

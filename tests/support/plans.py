@@ -1,4 +1,4 @@
-"""How PostgreSQL goes about a statement of ours: its plan, and how many pages it reads."""
+"""Helpers for inspecting query plans."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from sqlalchemy import Connection, Executable
 
 from tests.support.scripts import import_script
 
-#: Ways in which the plan cache may plan: for these values, or for any.
-PLANS: Final = ("force_custom_plan", "force_generic_plan")
+PLAN_CACHE_MODES: Final = ("force_custom_plan", "force_generic_plan")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,24 +29,22 @@ class Plan:
 
 
 def job_scans(plan: dict[str, Any]) -> set[str]:
-    """Return the scans of the job table in a plan as PostgreSQL tells it: the index's name, or ``Seq Scan``."""
+    """Return the scans of the job table in a JSON plan: index names, or ``Seq Scan``."""
     return _scans(_nodes(plan))
 
 
 def pages(plan: dict[str, Any], alias: str | None = None) -> int:
-    """Return how many shared pages a plan as PostgreSQL tells it has read; only for the table called *alias*, if
-    given.
-    """
-    found = [plan] if alias is None else [node for node in _nodes(plan) if node.get("Alias") == alias]
-    return sum(node["Shared Hit Blocks"] + node["Shared Read Blocks"] for node in found)
+    """Return the shared pages read by a JSON plan, or only by its scans of *alias*."""
+    nodes = [plan] if alias is None else [node for node in _nodes(plan) if node.get("Alias") == alias]
+    return sum(node["Shared Hit Blocks"] + node["Shared Read Blocks"] for node in nodes)
 
 
-def explained(connection: Connection, statement: Executable, parameters: dict[str, Any], mode: str) -> Plan:
-    """Return the plan of *statement* by plan cache *mode*, executed once and rolled back."""
-    [[printed]] = import_script("plans.py").executed(
+def explain(connection: Connection, statement: Executable, parameters: dict[str, Any], mode: str) -> Plan:
+    """Execute *statement* under the plan cache *mode*, roll it back and return its plan."""
+    [[output]] = import_script("plans.py").run_explain(
         connection, statement, parameters, "ANALYZE, BUFFERS, FORMAT JSON", mode
     )
-    root = printed["Plan"]
+    root = output["Plan"]
     return Plan(tuple(_nodes(root)), pages(root), int(root["Actual Rows"]))
 
 

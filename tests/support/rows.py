@@ -1,4 +1,4 @@
-"""Jobs in any state, as workers leave them, written by plain SQL."""
+"""Inserts jobs in any state with plain SQL."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from uuid import UUID
 
 from sqlalchemy import Engine, text
 
-#: Columns of a job as workers leave it, by its state; each state was entered ten minutes ago.
-LEFT: Final = {
+# attempts, claimed_at, locked_by and locked_until, as a worker leaves them in each state.
+STATE_COLUMNS: Final = {
     "pending": "0, NULL, NULL, NULL",
     "processing": "1, now() - interval '10 min', 'w1', now() + interval '1 min'",
     "failed": "1, now() - interval '11 min', NULL, NULL",
@@ -19,13 +19,13 @@ LEFT: Final = {
 
 
 def insert_jobs(engine: Engine, state: str, *, count: int = 1, topic: str = "t", **columns: str) -> list[UUID]:
-    """Store jobs as workers leave them; *columns* are SQL."""
-    given = {"updated_at": "now() - interval '10 min'", "created_at": "now() - interval '1 h'", **columns}
-    given.setdefault("available_at", "now() - interval '15 min'")
+    """Insert jobs that entered *state* ten minutes ago. The values of *columns* are SQL expressions."""
+    values = {"updated_at": "now() - interval '10 min'", "created_at": "now() - interval '1 h'", **columns}
+    values.setdefault("available_at", "now() - interval '15 min'")
     insert = (
-        f"INSERT INTO job (topic, state, attempts, claimed_at, locked_by, locked_until, {', '.join(given)})"
-        f" SELECT '{topic}', '{state}', {LEFT[state]}, {', '.join(given.values())} FROM generate_series(1, {count})"
-        " RETURNING id"
+        f"INSERT INTO job (topic, state, attempts, claimed_at, locked_by, locked_until, {', '.join(values)})"
+        f" SELECT '{topic}', '{state}', {STATE_COLUMNS[state]}, {', '.join(values.values())}"
+        f" FROM generate_series(1, {count}) RETURNING id"
     )
     with engine.begin() as connection:
         return list(connection.scalars(text(insert)))

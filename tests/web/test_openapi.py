@@ -15,7 +15,7 @@ from sqlalchemy_brooq.web import create_app
 from sqlalchemy_brooq.web.api import api
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
-from tests.support.rows import LEFT, insert_jobs
+from tests.support.rows import STATE_COLUMNS, insert_jobs
 from tests.support.web import (
     OFFLINE_ENGINE,
     bearer,
@@ -85,7 +85,7 @@ def test_api_conforms_to_schema(engine: Engine, mode: str) -> None:
     from schemathesis.specs.openapi.checks import negative_data_rejection, positive_data_acceptance
 
     load_all_checks()
-    for state in LEFT:
+    for state in STATE_COLUMNS:
         insert_jobs(engine, state, count=3, topic=f"topic-{state}")
     insert_jobs(engine, "done", payload='\'{"customer": {"id": 42}}\'', result="'[1e400]'", updated_at="'infinity'")
     app = create_app(engine, token=ASCII_TOKEN)
