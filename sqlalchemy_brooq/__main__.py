@@ -1,56 +1,48 @@
-"""The program ``brooq-worker``, which is also ``python -m sqlalchemy_brooq``.
-
-At its end, Python waits for threads, such as those of ``asyncio.to_thread``. Handlers may have started some that run
-for long, but a worker has to end in time.
-"""
+"""Entry point of ``brooq-worker`` and ``python -m sqlalchemy_brooq``."""
 
 from __future__ import annotations
 
 import atexit
 import threading
-from collections.abc import Callable
 from typing import Final
 
-from sqlalchemy_brooq.cli import main
+from sqlalchemy_brooq import cli
 from sqlalchemy_brooq.util.compat import run_exit_functions
 from sqlalchemy_brooq.util.forks import exit_process
 from sqlalchemy_brooq.util.log import log
 
-PATIENCE: Final = 3.0
-"""Seconds that the threads have to end after the command."""
+_THREAD_EXIT_TIMEOUT: Final = 3.0
 
 
 def program() -> None:
-    """Run the command, and end the process a few seconds later at most if threads still run."""
+    """Run the command, and exit within a few seconds even if threads are still running.
+
+    At exit, Python waits for the threads that handlers have started, for example with ``asyncio.to_thread``.
+    """
     try:
-        main(prog_name="brooq-worker")
+        cli.main(prog_name="brooq-worker")
     finally:
-        if threading.active_count() > 1:  # Python may wait for any of them: also for daemons, if they are a pool's
-            _limit_the_end()
+        if threading.active_count() > 1:
+            _schedule_forced_exit()
 
 
-def _limit_the_end() -> None:
-    waited = threading.Event()
-    atexit.register(waited.set)  # registered last, it is called first, as soon as all threads have ended
-
-    def leave_threads() -> None:
+def _schedule_forced_exit() -> None:
+    def abandon_threads() -> None:
         names = {thread.name for thread in threading.enumerate() if thread is not threading.main_thread()}
-        theirs = ", ".join(sorted(name for name in names if not name.startswith("brooq-")))
-        log.error("the process ends, although these threads still run: %s", theirs)
-        atexit.unregister(waited.set)
-        run_exit_functions()
-
-    # One of the program's functions for the exit may wait for the same threads.
-    for patience, last in ((PATIENCE, leave_threads), (2 * PATIENCE, lambda: None)):
-        threading.Thread(target=_end_after, args=[waited, patience, last], name="brooq-end", daemon=True).start()
-
-
-def _end_after(waited: threading.Event, patience: float, last: Callable[[], None]) -> None:
-    if not waited.wait(patience):
+        running = sorted(name for name in names if not name.startswith("brooq-"))
+        log.error("exiting with threads still running: %s", ", ".join(running))
+        atexit.unregister(fallback.cancel)
         try:
-            last()
+            run_exit_functions()
         finally:
             exit_process(SystemExit(1))
+
+    # The application's atexit functions may wait for the same threads.
+    fallback = threading.Timer(2 * _THREAD_EXIT_TIMEOUT, exit_process, [SystemExit(1)])
+    for timer in (threading.Timer(_THREAD_EXIT_TIMEOUT, abandon_threads), fallback):
+        timer.name, timer.daemon = "brooq-exit", True
+        timer.start()
+        atexit.register(timer.cancel)  # registered last, so called as soon as all threads have finished
 
 
 if __name__ == "__main__":

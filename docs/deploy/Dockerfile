@@ -17,7 +17,7 @@ USER 10001:10001
 ENV QUEUE_SHUTDOWN_GRACE=30s
 STOPSIGNAL SIGTERM
 
-# This runs inside the container, where it can reach /healthz. If the answer is 503, Python exits with code 1.
+# This runs inside the container, where it can reach /healthz. On a 503 response, Python exits with code 1.
 HEALTHCHECK --interval=15s --timeout=5s --start-period=30s \
     CMD ["python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:8090/healthz', timeout=4)"]
 

@@ -69,7 +69,7 @@ spec:
       labels:
         app.kubernetes.io/name: shop-worker
     spec:
-      # QUEUE_SHUTDOWN_GRACE plus ten seconds, and a little more. The default of 30 is too short.
+      # QUEUE_SHUTDOWN_GRACE plus ten seconds and a margin. The default of 30 is too short.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       securityContext:
@@ -100,14 +100,14 @@ spec:
           ports:
             - name: service
               containerPort: 8090
-          # This answers 503 while the database is down. A rollout then waits, but no worker is restarted.
+          # This returns 503 while the database is down. A rollout then waits, but no worker is restarted.
           readinessProbe:
             httpGet:
               path: /healthz
               port: service
             periodSeconds: 5
             timeoutSeconds: 4
-          # This answers as long as the process works, also while the database is down.
+          # This responds as long as the process runs, also while the database is down.
           livenessProbe:
             httpGet:
               path: /metrics

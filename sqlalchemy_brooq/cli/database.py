@@ -1,222 +1,190 @@
-"""``brooq-worker check``: prints what the examination of `doctor` finds, and what to do about it."""
+"""The ``migrate`` and ``check`` commands."""
 
 from __future__ import annotations
 
-import contextlib
+import sys
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Final
 
 import click
 from sqlalchemy import Engine
+from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
-from sqlalchemy_brooq.cli.errors import (
-    EXIT_FAILURE,
-    CommandError,
-    UsageError,
-    first_line,
-    mask_secrets,
-    translate_errors,
+from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line, mask_secrets
+from sqlalchemy_brooq.cli.loader import load_queue
+from sqlalchemy_brooq.cli.options import (
+    app_dir_option,
+    database_engine,
+    database_options,
+    duration_option,
+    json_option,
+    load_dotenv,
+    read_overrides,
+    with_schema,
 )
-from sqlalchemy_brooq.cli.options import database_engine, database_options, duration, load_dotenv, settings_over
-from sqlalchemy_brooq.cli.output import GAP, index_progress, print_json_array, room_on_stdout, safe
-from sqlalchemy_brooq.cli.target import app_dir_option, load_queue
+from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.util.durations import parse_duration
 
-# ``brooq-worker migrate``: creates and changes the table ``job`` for applications that don't use alembic
-# themselves.
+_PROGRESS_INTERVAL: Final = 0.3
+_LEVEL_WIDTH: Final = max(map(len, Level)) + len(COLUMN_GAP)
+_MIN_WRAP_WIDTH: Final = 40
 
 
-@click.command("migrate", short_help="Create or upgrade the table job.")
+@click.command("migrate", short_help="Create or upgrade the job table.")
 @click.option(
     "--to",
-    "revision",
     metavar="REV",
     default="head",
     show_default=True,
-    help="The target revision: head, a name such as brooq0001, or base, which drops the table with all its jobs.",
+    help="Target revision: head, a name such as brooq0001, or base, which drops the table and all its jobs.",
 )
-@click.option("--sql", is_flag=True, help="Print the SQL for an empty database, and change nothing.")
+@click.option("--sql", is_flag=True, help="Print the SQL for an empty database instead of running it.")
 @click.option(
     "--stamp",
     is_flag=True,
-    help="Only record the revision of the table. From then on, this command manages a table that your own alembic"
-    " revisions created. With --to base, your own revisions manage it again.",
+    help="Only record the revision, to take over a table that your own alembic revisions created. With --to base,"
+    " hand it back to them.",
 )
-@click.option(
-    "--lock-timeout",
-    metavar="DURATION",
-    default="1m",
-    show_default=True,
-    help="How long to wait for other migrations, and for transactions that use the table.",
-)
+@duration_option("--lock-timeout", default="1m", help="How long to wait for other migrations and for the table lock.")
 @database_options
 def migrate_command(
-    revision: str, sql: bool, stamp: bool, lock_timeout: str, database_url: str | None, schema: str | None
+    to: str, sql: bool, stamp: bool, lock_timeout: timedelta, url: str | None, schema: str | None
 ) -> None:
-    """Create the table "job", or upgrade it to the revision that this version needs.
+    """Create the job table, or upgrade it to the revision that this version needs.
 
-    Use this command if your project does not use alembic. It records the revision in a table of its own,
-    brooq_alembic_version. You can run it at any time, also several times at once: one run works, and the others wait.
-    It does not change a table that your own alembic revisions manage.
+    Use this command if your project does not use alembic. It records the revision in the brooq_alembic_version table,
+    and is safe to run repeatedly or concurrently. It does not change a table that your own alembic revisions manage.
     """
-    options = {"--stamp": stamp, "--database-url": database_url is not None, "--schema": schema is not None}
-    for unwanted in (option for option, given in options.items() if sql and given):
-        raise click.UsageError(f"--sql prints what an empty database needs and reaches none: leave out {unwanted}")
-    with translate_errors():
-        click.echo(_sql(revision) if sql else _migrated(revision, stamp, _duration(lock_timeout), database_url, schema))
-
-
-def _duration(text: str) -> timedelta:
-    try:
-        return parse_duration(text)
-    except ValueError as error:
-        raise UsageError(f"--lock-timeout: {error}") from None
-
-
-# Alembic is imported only inside of the functions, because a worker imports this module too, and doesn't need it.
-
-
-def _sql(revision: str) -> str:
-    from sqlalchemy_brooq.migrations import migration_sql
-
-    return migration_sql(revision).rstrip()
-
-
-def _migrated(revision: str, stamp: bool, lock_timeout: timedelta, url: str | None, schema: str | None) -> str:
-    from alembic.util import CommandError as AlembicError
+    # Workers import this module too, and do not need alembic.
+    import alembic.util
 
     from sqlalchemy_brooq import migrations
 
-    work = migrations.stamp if stamp else migrations.migrate
+    if sql:
+        if stamp or url is not None or schema is not None:
+            raise UsageError("--sql cannot be combined with --stamp, --database-url or --schema")
+        click.echo(migrations.migration_sql(to).rstrip())
+        return
+    operation = migrations.stamp if stamp else migrations.migrate
     try:
-        with database_engine(url, schema) as engine, index_progress(engine):
-            return work(engine, to=revision, lock_timeout=lock_timeout).message
-    except AlembicError as error:
-        raise CommandError(f"the migration failed: {first_line(error)}") from None
+        with database_engine(url, schema) as engine, _index_progress(engine):
+            result = operation(engine, to=to, lock_timeout=lock_timeout)
+    except alembic.util.CommandError as error:
+        raise CommandError(f"migration failed: {first_line(error)}") from None
+    click.echo(result.message)
 
 
-LEVEL_WIDTH: Final = max(map(len, Level))
-NARROWEST: Final = 40
-"""Lines are not made shorter than this number of columns, however narrow the terminal is."""
+@contextmanager
+def _index_progress(engine: Engine) -> Iterator[None]:
+    """Show a progress bar for each index built on the job table within the block, if stderr is a terminal."""
+    if not sys.stderr.isatty():
+        yield
+        return
+    done = threading.Event()
+    watcher = threading.Thread(target=_watch_index_builds, args=(engine, done), daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        done.set()
+        watcher.join()
 
 
-@click.command("check", short_help="Look for problems.")
+def _watch_index_builds(engine: Engine, done: threading.Event) -> None:
+    with suppress(SQLAlchemyError), engine.connect() as connection:  # the progress bar is optional
+        connection.execution_options(isolation_level="AUTOCOMMIT")
+        statement = index_build_progress(translated_schema(connection))
+        while not done.wait(_PROGRESS_INTERVAL):
+            if (build := connection.execute(statement).first()) is None:
+                continue
+            with click.progressbar(length=100, file=sys.stderr) as bar:
+                while build is not None:
+                    bar.label = f"building an index ({build.phase})"
+                    bar.update(100 * build.done // max(build.total, 1) - bar.pos)
+                    bar.render_progress()
+                    build = None if done.wait(_PROGRESS_INTERVAL) else connection.execute(statement).first()
+
+
+@click.command("check", short_help="Check the database for problems.")
 @click.argument("targets", metavar="[MODULE:QUEUE]...", nargs=-1)
 @app_dir_option
-@click.option(
-    "--old-transaction",
-    metavar="DURATION",
-    type=duration,
-    default="10m",
-    show_default=True,
-    help="The age at which a transaction that holds vacuum back is a problem.",
-)
-@click.option(
-    "--long-wait",
-    metavar="DURATION",
-    type=duration,
-    default="10m",
-    show_default=True,
-    help="How long a ready job may wait before it is a problem.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON array with an object for each finding.")
+@duration_option("--old-transaction", default="10m", help="Report transactions that have blocked vacuum for this long.")
+@duration_option("--long-wait", default="10m", help="Report ready jobs that have waited for this long.")
+@json_option
 @database_options
-@click.pass_context
 def check_command(
-    context: click.Context,
     targets: tuple[str, ...],
     app_dir: Path,
     old_transaction: timedelta,
     long_wait: timedelta,
     as_json: bool,
-    database_url: str | None,
+    url: str | None,
     schema: str | None,
 ) -> None:
-    """Look for problems in the database and the table, and suggest solutions. The command changes nothing.
+    """Check the database and the job table for problems, and suggest fixes. Makes no changes.
 
-    Name every MODULE:QUEUE that your workers run, to find topics without a handler. The command then uses the database
-    of the first queue, unless you name another one with --database-url.
+    To find topics without a handler, pass every MODULE:QUEUE that your workers run. The first queue's database is then
+    checked, unless --database-url is given.
 
-    The exit code is 1 if something needs your attention.
+    Exits with code 1 if anything needs attention.
     """
-    levels: set[Level] = set()
     load_dotenv(app_dir)
     queues = [load_queue(target, app_dir) for target in targets]
-    with translate_errors(), _engine(queues, database_url, schema) as engine:
-        findings = _watched(_examined(queues, engine, old_transaction, long_wait), levels)
-        if as_json:
-            print_json_array(map(_facts, findings))
-        else:
-            _print(findings)
-    if any(level.needs_attention for level in levels):
-        context.exit(EXIT_FAILURE)
+    configs = [queue.config for queue in queues] or [Config()]
+    configs = [replace(config, **read_overrides(config, {})) for config in configs]
+    findings = []
+    with _engine_to_check(queues, url, schema) as engine:
+        checks = run_checks(
+            engine,
+            topics=frozenset(topic for queue in queues for topic in queue.topics) if queues else None,
+            # The fastest reaper serves all queues, and a single listener is enough to need notifications.
+            reaper_period=min(config.reaper_period for config in configs),
+            wakeup="poll" if all(config.wakeup == "poll" for config in configs) else "listen",
+            old_transaction=old_transaction,
+            long_wait=long_wait,
+        )
+        for finding in map(_mask_finding, checks):
+            findings.append(finding)
+            if not as_json:
+                _print_finding(finding)
+    if as_json:
+        print_json_array(map(asdict, findings))
+    if any(finding.level.needs_attention for finding in findings):
+        sys.exit(EXIT_FAILURE)
 
 
-@contextlib.contextmanager
-def _engine(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
-    """Yield an engine for the database of the options, or else for that of the first queue."""
-    if url is not None or not queues:
+@contextmanager
+def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
+    if queues and url is None:
+        with closing(queues[0]) as queue:
+            yield with_schema(queue.worker_engine(), schema)
+    else:
         with database_engine(url, schema) as engine:
             yield engine
-        return
-    with contextlib.closing(queues[0]) as queue:
-        engine = queue.worker_engine()
-        yield engine.execution_options(schema_translate_map={None: schema}) if schema else engine
 
 
-def _examined(queues: Sequence[Queue], engine: Engine, old: timedelta, long: timedelta) -> Iterator[Finding]:
-    """Examine the database with the settings that workers started here would use."""
-    given = [queue.config for queue in queues] or [Config()]
-    configs = [replace(config, **cast(dict[str, Any], settings_over(config, {}, {}))) for config in given]
-    return run_checks(
-        engine,
-        topics=frozenset().union(*(queue.topics for queue in queues)) if queues else None,
-        # One worker that looks for expired leases often is enough; one that listens needs notifications.
-        reaper_period=min(config.reaper_period for config in configs),
-        wakeup="poll" if all(config.wakeup == "poll" for config in configs) else "listen",
-        old_transaction=old,
-        long_wait=long,
-    )
+def _mask_finding(finding: Finding) -> Finding:
+    return replace(finding, text=mask_secrets(finding.text), advice=tuple(map(mask_secrets, finding.advice)))
 
 
-def _print(findings: Iterable[Finding]) -> None:
-    """Print each finding as soon as it is known: its level, check and text, then a line for each step of the advice."""
-    terminal = room_on_stdout()
-    room = None if terminal is None else max(terminal, NARROWEST)
-    margin = " " * (LEVEL_WIDTH + len(GAP))
-    for finding in findings:
-        click.echo(_wrapped(f"{finding.level:{LEVEL_WIDTH}}{GAP}", f"{finding.check}: {finding.text}", room))
-        for step in finding.advice:
-            click.echo(_wrapped(f"{margin}-> ", step, room))
+def _print_finding(finding: Finding) -> None:
+    _print_wrapped(finding.level.ljust(_LEVEL_WIDTH), f"{finding.check}: {finding.text}")
+    for step in finding.advice:
+        _print_wrapped(" " * _LEVEL_WIDTH + "-> ", step)
 
 
-def _wrapped(margin: str, text: str, room: int | None) -> str:
-    """Return *text* after *margin*, wrapped to lines of *room* columns."""
-    clean = safe(mask_secrets(text))
-    if room is None:
-        return margin + clean
-    indent = " " * len(margin)
-    return textwrap.fill(clean, room, initial_indent=margin, subsequent_indent=indent, break_on_hyphens=False)
-
-
-def _facts(finding: Finding) -> dict[str, object]:
-    return {
-        "check": finding.check,
-        "level": finding.level.value,
-        "text": mask_secrets(finding.text),
-        "advice": list(map(mask_secrets, finding.advice)),
-    }
-
-
-def _watched(findings: Iterable[Finding], levels: set[Level]) -> Iterator[Finding]:
-    """Yield *findings*, and add their levels to *levels*."""
-    for finding in findings:
-        levels.add(finding.level)
-        yield finding
+def _print_wrapped(prefix: str, text: str) -> None:
+    line, indent = prefix + escape(text), " " * len(prefix)
+    if (width := terminal_width()) is not None:
+        line = textwrap.fill(line, max(width, _MIN_WRAP_WIDTH), subsequent_indent=indent, break_on_hyphens=False)
+    click.echo(line)

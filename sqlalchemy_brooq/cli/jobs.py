@@ -1,540 +1,414 @@
-"""``brooq-worker cancel`` and ``brooq-worker replay``: for jobs given by their IDs, or for all that match a filter."""
+"""The commands that inspect and change jobs: ``jobs``, ``show``, ``stats``, ``cancel`` and ``replay``."""
 
 from __future__ import annotations
 
-import contextlib
 import io
 import select
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
 from datetime import timedelta
+from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal
 from uuid import UUID
 
 import click
 
-from sqlalchemy_brooq.admin import jobs as browse
 from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection, cancel_jobs, replay_jobs, select_jobs
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
-from sqlalchemy_brooq.admin.redact import RawJson, to_json
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, get_job, iter_jobs
+from sqlalchemy_brooq.admin.redact import to_json
 from sqlalchemy_brooq.admin.stats import TopicStats, topic_stats
+from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
-from sqlalchemy_brooq.cli.options import database_options, duration, jobs_database, parsed_id, plain_text
-from sqlalchemy_brooq.cli.output import (
-    DASH,
-    Table,
-    brief,
-    cut,
-    exact,
-    is_terminal,
-    moment,
-    print_facts,
-    print_json_array,
-    progress,
-    room_on_stdout,
-    safe,
+from sqlalchemy_brooq.cli.options import (
+    Parsed,
+    database_engine,
+    database_options,
+    duration_option,
+    json_option,
+    option_group,
 )
-from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.connection import Transactions, short_transaction
+from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
 
-# The options that select jobs, which the commands to list, cancel and replay jobs share.
+_JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")
+_STATS_COLUMNS: Final = ("TOPIC", "READY>", "SCHEDULED>", "IN FLIGHT>", "FAILED>", "DEAD>", "OLDEST>", "DONE/H>")
+_WIDTH_SAMPLE_SIZE: Final = 200
+"""Number of jobs that determine the column widths. The rest are streamed."""
+_STDIN_TIMEOUT: Final = 1.0
+"""Seconds to wait for a confirmation from a pipe."""
+
+_Action = Literal["cancel", "replay"]
 
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-
-TOPIC: Final = click.option(
-    "--topic",
-    "topics",
-    metavar="TOPIC",
-    multiple=True,
-    type=plain_text,
-    help="Only jobs of this topic. Can be repeated.",
-)
+# Selecting jobs
 
 
-def _condition(text: str) -> tuple[str, str]:
-    """Convert the value of ``--payload`` to a path and the value that must be there."""
-    path, equals, value = plain_text(text).partition("=")
+def _parse_id(text: str) -> UUID:
+    try:
+        return UUID(text.strip())  # psql pads its output
+    except ValueError:
+        raise ValueError(f"a job ID must be a UUID, got {short_repr(text)}") from None
+
+
+def _parse_condition(text: str) -> tuple[str, str]:
+    path, equals, value = text.partition("=")
     if not equals:
-        raise click.BadParameter(f"{short_repr(text)} has no =: write it like customer.id=42")
+        raise ValueError(f"expected PATH=VALUE, such as customer.id=42, got {short_repr(text)}")
     return path, value
 
 
-_OPTIONS: Final = (
-    TOPIC,
+_job_id: Final = Parsed("id", _parse_id)
+_topic_option: Final = click.option("--topic", "topics", multiple=True, help="Only jobs of this topic. Repeatable.")
+_filter_options: Final = option_group(
+    _topic_option,
     click.option(
         "--state",
         "states",
         multiple=True,
         type=click.Choice([state.value for state in JobState]),
-        help="Only jobs in this state. Can be repeated.",
+        help="Only jobs in this state. Repeatable.",
     ),
-    click.option("--key", metavar="KEY", type=plain_text, help="Only jobs with this idempotency key."),
-    click.option(
-        "--older-than", metavar="DURATION", type=duration, help="Only jobs that were enqueued longer ago, such as 2h."
-    ),
-    click.option(
-        "--newer-than", metavar="DURATION", type=duration, help="Only jobs that were enqueued within this time."
-    ),
-    click.option("--ended-within", metavar="DURATION", type=duration, help="Only jobs that ended within this time."),
+    click.option("--key", help="Only jobs with this idempotency key."),
+    duration_option("--older-than", "created_until", help="Only jobs enqueued more than this long ago, such as 2h."),
+    duration_option("--newer-than", "created_since", help="Only jobs enqueued less than this long ago."),
+    duration_option("--ended-within", "ended_since", help="Only jobs that finished less than this long ago."),
     click.option(
         "--payload",
-        metavar="PATH=VALUE",
         multiple=True,
-        type=_condition,
-        help="Only jobs with this value in the payload, such as customer.id=42. Can be repeated.",
+        type=Parsed("path=value", _parse_condition),
+        help="Only jobs with this value in the payload, such as customer.id=42. Repeatable.",
     ),
+)
+_bulk_options: Final = option_group(
+    click.argument("ids", metavar="[ID]...", nargs=-1, type=_job_id),
+    _filter_options,
+    click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
+    database_options,
 )
 
 
-def filter_options(function: Function) -> Function:
-    """Decorate a command with the options that are the arguments of `made_filter`."""
-    for option in reversed(_OPTIONS):
-        function = option(function)
-    return function
-
-
-def made_filter(
-    topics: tuple[str, ...],
-    states: tuple[str, ...],
-    key: str | None,
-    older_than: timedelta | None,
-    newer_than: timedelta | None,
-    ended_within: timedelta | None,
-    payload: tuple[tuple[str, str], ...],
-) -> JobQuery:
-    """Return the filter for the values of the options.
-
-    Raises:
-        Refused: The options contradict each other, so that no job could match, or a path is not valid.
-    """
-    wanted = frozenset(map(JobState, states))
-    if ended_within is not None and wanted and not wanted & TERMINAL:
-        raise UsageError(
-            f"--ended-within is about jobs that are over, and none is that is {' or '.join(sorted(wanted))}"
-        )
+def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
+    """Convert the values of `_filter_options` to a query, rejecting combinations that no job can match."""
+    selected = frozenset(map(JobState, states))
+    if filters["ended_since"] is not None:
+        selected = (selected or TERMINAL) & TERMINAL
+        if not selected:
+            raise UsageError(f"--ended-within applies only to finished jobs, got --state {states[0]}")
+    older_than, newer_than = filters["created_until"], filters["created_since"]
     if older_than is not None and newer_than is not None and older_than >= newer_than:
-        raise UsageError("--older-than is not shorter than --newer-than: no job is both")
-    if ended_within is not None:
-        wanted = (wanted or TERMINAL) & TERMINAL
+        raise UsageError("--older-than must be less than --newer-than")
     try:
-        return JobQuery(
-            topics,
-            wanted,
-            key,
-            created_since=newer_than,
-            created_until=older_than,
-            ended_since=ended_within,
-            payload=payload,
-        )
+        return JobQuery(states=selected, **filters)
     except InvalidQuery as error:
-        raise UsageError(f"--payload: {error}") from None
+        raise UsageError(str(error)) from None
 
 
-# ``brooq-worker jobs`` and ``brooq-worker show``: list jobs, and show everything about one.
+@contextmanager
+def _connect(url: str | None, schema: str | None) -> Iterator[Transactions]:
+    """Check the job table, and yield a function that begins short transactions."""
+    with database_engine(url, schema) as engine:
+        with short_transaction(engine) as connection:
+            check_schema(connection)
+        yield partial(short_transaction, engine)
 
 
-HEADER: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")
-_TOPIC: Final = HEADER.index("TOPIC")
-MOST: Final = 1_000_000
-UNLIMITED: Final = timedelta(0)
-_FIRST: Final = 200
-"""The number of jobs that determine the widths of the columns. Later ones are printed as they arrive."""
+# Inspecting jobs
 
 
 @click.command("jobs", short_help="List jobs.")
-@filter_options
+@_filter_options
 @click.option(
-    "--limit",
-    metavar="N",
-    type=click.IntRange(1, MOST),
-    default=20,
-    show_default=True,
-    help="How many jobs to show at most.",
+    "--limit", metavar="N", type=click.IntRange(1, 1_000_000), default=20, show_default=True, help="Jobs per page."
 )
+@click.option("--after", type=_job_id, help="Continue after this job, the last one of the previous page.")
 @click.option(
-    "--after", metavar="ID", type=parsed_id, help="Continue after this job, the last one of the previous list."
+    "--with", "fields", type=click.Choice(list(PRIVATE_FIELDS)), multiple=True, help="Also show this field. Repeatable."
 )
-@click.option(
-    "--with",
-    "private",
-    type=click.Choice(tuple(PRIVATE_FIELDS)),
-    multiple=True,
-    help="Also show this field of each job. Can be repeated.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON array with an object for each job.")
-@click.option(
-    "--timeout",
-    metavar="DURATION",
-    type=duration,
-    default="10s",
-    show_default=True,
-    help="How long the search may take; 0 means no limit.",
-)
+@json_option
+@duration_option("--timeout", default="10s", help="Time limit for the search; 0 disables it.")
 @database_options
 def jobs_command(
     limit: int,
     after: UUID | None,
-    private: tuple[str, ...],
+    fields: tuple[str, ...],
     as_json: bool,
     timeout: timedelta,
-    database_url: str | None,
+    url: str | None,
     schema: str | None,
-    **options: Any,
+    **filters: Any,
 ) -> None:
-    """List jobs, the newest first.
+    """List jobs, newest first.
 
     ATT is the number of attempts. WHEN is how long the job has been ready, running or finished; with a +, it is the
     time until the job is ready.
 
-    Payloads, results, keys and errors can contain private data. Use --with, or the command show, to see them. A
-    terminal shows long topics and errors shortened; a pipe or a file receives the whole text.
+    Payloads, results, keys and errors may contain private data, and are hidden unless selected with --with. Long values
+    are truncated in a terminal, but not in a pipe or a file.
     """
-    wanted = made_filter(**options)
-    with jobs_database(database_url, schema) as transactions:
-        # One job more than is printed, to find out whether there are more.
-        found = browse.iter_jobs(transactions, wanted, limit=limit + 1, after=after, private=private, timeout=timeout)
+    query = _build_query(**filters)
+    with _connect(url, schema) as transactions:
+        # Fetch one extra job to find out whether there is another page.
+        jobs = iter_jobs(transactions, query, limit=limit + 1, after=after, private=fields, timeout=timeout)
         if as_json:
-            print_json_array(job.to_dict() for job in islice(found, limit))
+            output.print_json_array(job.to_dict() for job in islice(jobs, limit))
         else:
-            _print_table(found, limit)
+            _print_jobs(jobs, limit)
 
 
-def _print_table(jobs: Iterator[JobView], limit: int) -> None:
-    """Print the first *limit* jobs as they arrive. If there are more, print how to continue."""
-    first = list(islice(jobs, _FIRST))
-    if not first:
-        click.echo("no job matches", err=True)
+def _print_jobs(jobs: Iterator[JobView], limit: int) -> None:
+    sample = list(islice(jobs, _WIDTH_SAMPLE_SIZE))
+    if not sample:
+        click.echo("no matching jobs", err=True)
         return
-    room = room_on_stdout()
-    table = Table(HEADER, map(_cells, first), flexible=_TOPIC, room=room)
-    click.echo(table.header)
-    rest = chain(first, jobs)
-    for job in islice(rest, limit):
-        click.echo(table.line(_cells(job)))
+    table = output.Table(_JOB_COLUMNS, map(_job_row, sample), shrink="TOPIC")
+    table.print_row(table.header)
+    width = output.terminal_width()
+    jobs = chain(sample, jobs)
+    for job in islice(jobs, limit):
+        table.print_row(_job_row(job))
         for name, value in job.private.items():
             if value is not None:
-                line = f"    {name}: {safe(value.text if isinstance(value, RawJson) else value)}"
-                click.echo(line if room is None else cut(line, room))
-    if next(rest, None) is not None:
-        click.echo(f"there are more: --after {job.id}", err=True)
+                click.echo(output.truncate(f"    {name}: {output.escape(output.format_value(value))}", width))
+    if next(jobs, None) is not None:
+        click.echo(f"next page: --after {job.id}", err=True)
 
 
-def _cells(job: JobView) -> tuple[str, ...]:
-    return str(job.id), job.topic, job.state.value, str(job.attempts), _when(job)
+def _job_row(job: JobView) -> list[str]:
+    age = _time_in_state(job)
+    sign = "+" if age < timedelta(0) else ""
+    return [str(job.id), job.topic, job.state.value, str(job.attempts), sign + output.format_age(abs(age))]
 
 
-def _when(job: JobView) -> str:
-    passed = _passed(job)
-    return brief(passed) if passed >= timedelta(0) else f"+{brief(-passed)}"
-
-
-def _passed(job: JobView) -> timedelta:
-    """Return how long the job has been in its present situation. It is negative if the job is scheduled for later."""
-    passed = job.asked_at - job.since
-    # A job that was claimed or ended while the database was asked has a later time.
-    return passed if job.state in CLAIMABLE else max(passed, timedelta(0))
+def _time_in_state(job: JobView) -> timedelta:
+    """Return how long the job has been ready, running or finished; negative if it is scheduled for later."""
+    age = job.asked_at - job.since
+    # A job that was claimed or finished during the query has a later timestamp than the query.
+    return age if job.state in CLAIMABLE else max(age, timedelta(0))
 
 
 @click.command("show", short_help="Show one job.")
-@click.argument("job_id", metavar="ID", type=parsed_id)
+@click.argument("job_id", metavar="ID", type=_job_id)
 @click.option("--no-payload", is_flag=True, help="Hide the payload and the result.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
+@json_option
 @database_options
-def show_command(job_id: UUID, no_payload: bool, as_json: bool, database_url: str | None, schema: str | None) -> None:
-    """Show everything about one job: its state, attempts and times, its worker, its error, payload and result, and
-    its relation to other jobs.
+def show_command(job_id: UUID, no_payload: bool, as_json: bool, url: str | None, schema: str | None) -> None:
+    """Show a job's state, attempts, timestamps, worker, error, payload, result and related jobs.
 
-    The exit code is 1 if there is no job with this ID.
+    Exits with code 1 if the job does not exist.
     """
-    with jobs_database(database_url, schema) as transactions:
-        job = browse.get_job(transactions, job_id, payload=not no_payload, pretty=not as_json, timeout=UNLIMITED)
+    with _connect(url, schema) as transactions:
+        job = get_job(transactions, job_id, payload=not no_payload, pretty=not as_json, timeout=timedelta(0))
     if as_json:
         click.echo(to_json(job.to_detailed_dict(), indent=2))
     else:
-        print_facts(_facts(job))
+        output.print_fields(_job_fields(job))
 
 
-def _facts(job: JobView) -> Iterator[tuple[str, str | None]]:
-    yield "id", str(job.id)
-    yield "topic", job.topic
-    yield "state", _state(job)
-    yield "attempts", str(job.attempts)
-    yield "requeues", str(job.requeues)
-    yield "priority", str(job.priority)
-    yield "created", moment(job.created_at)
-    yield "available", moment(job.available_at)
-    yield "claimed", None if job.claimed_at is None else moment(job.claimed_at)
-    yield "updated", moment(job.updated_at)
-    yield "waited", None if job.waited is None else exact(job.waited)
-    yield "ran", None if job.ran is None else exact(job.ran)
-    yield from _lease(job)
-    yield "chained by", job.chained_by
-    yield "replays", job.replays
-    yield "replayed by", job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})"
-    for name, value in job.private.items():
-        yield name, value.text if isinstance(value, RawJson) else value
+def _job_fields(job: JobView) -> dict[str, object]:
+    return {
+        "id": job.id,
+        "topic": job.topic,
+        "state": f"{job.state} ({_describe_age(job)})",
+        "attempts": job.attempts,
+        "requeues": job.requeues,
+        "priority": job.priority,
+        "created": job.created_at,
+        "available": job.available_at,
+        "claimed": job.claimed_at,
+        "updated": job.updated_at,
+        "waited": job.waited,
+        "ran": job.ran,
+        "worker": job.lease and job.lease.worker,
+        "lease until": _describe_lease(job),
+        "chained by": job.chained_by,
+        "replays": job.replays,
+        "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
+        **job.private,
+    }
 
 
-def _state(job: JobView) -> str:
-    passed = _passed(job)
-    if passed < timedelta(0):
-        return f"{job.state} (ready in {exact(-passed)})"
+def _describe_age(job: JobView) -> str:
+    age = _time_in_state(job)
+    duration = output.format_value(abs(age))
     if job.state in CLAIMABLE:
-        return f"{job.state} (ready for {exact(passed)})"
-    return f"{job.state} (for {exact(passed)})" if job.state in HELD else f"{job.state} ({exact(passed)} ago)"
+        return f"ready in {duration}" if age < timedelta(0) else f"ready for {duration}"
+    return f"for {duration}" if job.state in HELD else f"{duration} ago"
 
 
-def _lease(job: JobView) -> Iterator[tuple[str, str | None]]:
-    if job.lease is None:
-        return
-    if job.state not in HELD:
-        yield "held last by", job.lease.worker
-        return
-    left = job.lease.until - job.asked_at
-    end = f"in {exact(left)}" if left >= timedelta(0) else f"it ran out {exact(-left)} ago"
-    yield "held by", job.lease.worker
-    yield "lease until", f"{moment(job.lease.until)} ({end})"
-
-
-# ``brooq-worker stats``: prints the number of jobs in each state, by topic.
-
-
-_STATS_HEADER: Final = ("TOPIC", "READY>", "SCHEDULED>", "IN FLIGHT>", "FAILED>", "DEAD>", "OLDEST>", "DONE/H>")
-UNKNOWN: Final = "?"
+def _describe_lease(job: JobView) -> str | None:
+    if job.lease is None or job.state not in HELD:
+        return None
+    remaining = job.lease.until - job.asked_at
+    until, duration = output.format_value(job.lease.until), output.format_value(abs(remaining))
+    return f"{until} (expired {duration} ago)" if remaining < timedelta(0) else f"{until} (in {duration})"
 
 
 @click.command("stats", short_help="Count jobs by topic.")
-@TOPIC
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON array with an object for each topic.")
-@click.option(
-    "--timeout",
-    metavar="DURATION",
-    type=duration,
-    default="2s",
-    show_default=True,
-    help="How long each count may take; a longer one is shown as unknown. 0 means no limit.",
-)
+@_topic_option
+@json_option
+@duration_option("--timeout", default="2s", help="Time limit for each count; 0 disables it.")
 @database_options
 def stats_command(
-    topics: tuple[str, ...], as_json: bool, timeout: timedelta, database_url: str | None, schema: str | None
+    topics: tuple[str, ...], as_json: bool, timeout: timedelta, url: str | None, schema: str | None
 ) -> None:
-    """Count the jobs of each topic.
+    """Count jobs by topic.
 
-    READY jobs wait for a free slot of a worker; OLDEST is the longest such wait. SCHEDULED jobs wait for their time.
-    FAILED is how many of both wait for another attempt. DONE/H is how many jobs were done within the last hour. A "?"
-    means that counting took too long, and "7+" that at least 7 were found; use a longer --timeout.
+    READY jobs are waiting for a free slot, and OLDEST is the longest such wait. SCHEDULED jobs are not due yet. FAILED
+    is how many of those two are retries. DONE/H is the number of jobs done in the last hour.
+
+    A count that exceeds --timeout is shown as "?", or as a lower bound such as "7+".
     """
-    with jobs_database(database_url, schema) as transactions:
-        found = topic_stats(transactions, topics, timeout=timeout)
+    with _connect(url, schema) as transactions:
+        stats = topic_stats(transactions, topics, timeout=timeout)
     if as_json:
-        print_json_array(map(asdict, found))
-    elif found:
-        rows = list(map(_stats_row, found))
-        table = Table(_STATS_HEADER, rows, flexible=0, room=room_on_stdout())
-        click.echo("\n".join([table.header, *map(table.line, rows)]))
+        output.print_json_array(map(asdict, stats))
+    elif rows := list(map(_stats_row, stats)):
+        table = output.Table(_STATS_COLUMNS, rows, shrink="TOPIC")
+        for row in (table.header, *rows):
+            table.print_row(row)
     else:
-        click.echo("nothing to count: no job waits, runs, is dead, or ended within the last hour", err=True)
+        click.echo("no jobs are waiting, running or dead, and none finished in the last hour", err=True)
 
 
-def _stats_row(stats: TopicStats) -> tuple[str, ...]:
-    counts = (stats.ready, stats.scheduled, stats.in_flight, stats.failed)
-    dead = f"{stats.dead_at_least}+" if stats.dead_at_least else _number(stats.dead)
-    done: Any = stats.last_hour and stats.last_hour["done"]
-    return stats.topic, *map(_number, counts), dead, _age(stats), _number(done)
+def _stats_row(stats: TopicStats) -> list[str]:
+    dead = f"{stats.dead_at_least}+" if stats.dead_at_least else stats.dead
+    done = stats.last_hour and stats.last_hour["done"]
+    oldest = None if stats.ready is None else "-"
+    if stats.oldest_ready_seconds is not None:
+        oldest = output.format_age(timedelta(seconds=stats.oldest_ready_seconds))
+    cells = (stats.topic, stats.ready, stats.scheduled, stats.in_flight, stats.failed, dead, oldest, done)
+    return ["?" if cell is None else str(cell) for cell in cells]
 
 
-def _number(count: int | None) -> str:
-    return UNKNOWN if count is None else str(count)
-
-
-def _age(stats: TopicStats) -> str:
-    seconds = stats.oldest_ready_seconds
-    if seconds is not None:
-        return brief(timedelta(seconds=seconds))
-    return UNKNOWN if stats.ready is None else DASH
-
-
-ANY: Final = JobQuery()
-PIPED: Final = 1.0
-"""How long to wait for an answer that is piped in, in seconds."""
-
-
-@dataclass(frozen=True, slots=True)
-class Wording:
-    """The words with which a command describes its work."""
-
-    verb: str
-    doing: str
-    done: str
-    already: str
-    unfit: str
-
-
-CANCEL: Final = Wording("cancel", "canceling", "canceled", "over already", "left alone, in another state by then")
-REPLAY: Final = Wording("replay", "replaying", "replayed", "replayed before", "left alone, not over")
-
-
-def _bulk_options(function: Function) -> Function:
-    decorators = (
-        click.argument("ids", metavar="[ID]...", nargs=-1, type=parsed_id),
-        filter_options,
-        click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
-        database_options,
-    )
-    for decorator in reversed(decorators):
-        function = decorator(function)
-    return function
+# Changing jobs
 
 
 @click.command("cancel", short_help="Cancel jobs.")
 @_bulk_options
-def cancel_command(
-    ids: tuple[UUID, ...], yes: bool, database_url: str | None, schema: str | None, **options: Any
-) -> None:
-    """Cancel the jobs with these IDs, or all waiting and running jobs that match the options.
+def cancel_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: str | None, **filters: Any) -> None:
+    """Cancel jobs by ID, or all waiting and running jobs that match the filters.
 
-    Running handlers are interrupted, and their results are ignored. With options, the command shows the number of jobs
-    and asks for confirmation. It then cancels only these jobs, and only those whose state still matches. Many jobs are
-    canceled in groups, each in a short transaction, so that workers and producers can continue.
+    Running handlers are interrupted, and their results are discarded. With filters, the command counts the jobs and
+    asks for confirmation, then cancels those whose state still matches. It works in batches of short transactions, so
+    workers and producers are not blocked.
 
-    The exit code is 1 if an ID was not found, or if another transaction had locked a job all the time. A job that has
-    already ended is no failure.
+    Exits with code 1 if an ID was not found or a job stayed locked by another transaction. A job that has already
+    finished is not an error.
     """
-    wanted = _wanted(CANCEL, ids, made_filter(**options))
-    states = wanted.states or CANCELABLE
+    query = _bulk_query(ids, filters)
+    states = query.states or CANCELABLE
     if not states <= CANCELABLE:
-        raise UsageError("a job that has ended can't be canceled: only a pending, failed or processing one can")
-    with jobs_database(database_url, schema) as transactions:
-        chosen = _chosen(CANCEL, transactions, ids, replace(wanted, states=states), yes)
-        with _reporting(CANCEL, ids, chosen) as (counts, report):
-            cancel_jobs(transactions, chosen.ids, counts=counts, states=states, progress=report)
+        raise UsageError("only pending, failed and processing jobs can be canceled")
+    with _connect(url, schema) as transactions:
+        selection = _select("cancel", transactions, ids, replace(query, states=states), yes)
+        with _report("cancel", selection, by_id=bool(ids)) as (result, progress):
+            cancel_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
 
 
 @click.command("replay", short_help="Run finished jobs again.")
 @_bulk_options
-def replay_command(
-    ids: tuple[UUID, ...], yes: bool, database_url: str | None, schema: str | None, **options: Any
-) -> None:
-    """Run finished jobs again: those with these IDs, or all that match the options, such as "--topic email.send
-    --state dead".
+def replay_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: str | None, **filters: Any) -> None:
+    """Replay finished jobs by ID, or all that match filters such as "--topic email.send --state dead".
 
-    For each one, the command enqueues a new job with the same topic, payload and priority. The old job does not change.
-    Each job is replayed only once; if you repeat the command, it shows the first replay. With options, it shows the
-    number of jobs and asks for confirmation. Many jobs are replayed in groups, each in a short transaction.
+    A replay is a new job with the same topic, payload and priority; the original is unchanged. Each job is replayed
+    only once, so the command is safe to repeat. With filters, it counts the jobs and asks for confirmation. It works in
+    batches of short transactions.
 
-    The exit code is 1 if an ID was not found, or if its job has not ended.
+    Exits with code 1 if an ID was not found or its job has not finished.
     """
-    wanted = _wanted(REPLAY, ids, made_filter(**options))
-    # Not wanted.states: --ended-within alone stands for all final states, and would replay what is done as well.
-    if not ids and not (options["states"] and wanted.states <= TERMINAL):
-        raise UsageError("only jobs that have ended can be replayed: give --state dead, canceled or done")
-    replays: dict[UUID, Enqueued] = {}
-    with jobs_database(database_url, schema) as transactions:
-        chosen = _chosen(REPLAY, transactions, ids, wanted, yes)
+    query = _bulk_query(ids, filters)
+    # Require an explicit --state, because --ended-within alone would also select the jobs that succeeded.
+    if not ids and not (filters["states"] and query.states <= TERMINAL):
+        raise UsageError("only finished jobs can be replayed: pass --state dead, canceled or done")
+    replays: dict[UUID, Enqueued] | None = {} if ids else None
+    with _connect(url, schema) as transactions:
+        selection = _select("replay", transactions, ids, query, yes)
         try:
-            with _reporting(REPLAY, ids, chosen) as (counts, report):
-                replay_jobs(transactions, chosen.ids, counts=counts, replays=replays if ids else None, progress=report)
+            with _report("replay", selection, by_id=bool(ids)) as (result, progress):
+                replay_jobs(transactions, selection.ids, counts=result, replays=replays, progress=progress)
         finally:
-            for job_id in (job_id for job_id in dict.fromkeys(ids) if job_id in replays):
-                new, created = replays[job_id]
-                click.echo(f"{job_id} {'is' if created else 'had been'} replayed as {new}")
+            for job_id in dict.fromkeys(ids):
+                if replays and job_id in replays:
+                    new_id, created = replays[job_id]
+                    click.echo(f"{job_id} {'replayed' if created else 'already replayed'} as {new_id}")
 
 
-def _wanted(words: Wording, ids: Collection[UUID], wanted: JobQuery) -> JobQuery:
-    """Return *wanted* after checking that there are either IDs or a filter, but not both."""
-    if ids and wanted != ANY:
-        raise click.UsageError("give the ids of jobs, or options that say which, but not both")
-    if not ids and wanted == ANY:
-        raise click.UsageError(f"select the jobs to {words.verb}: by their ids, or by options such as --topic")
-    return wanted
+def _bulk_query(ids: Sequence[UUID], filters: dict[str, Any]) -> JobQuery:
+    query = _build_query(**filters)
+    has_filters = query != JobQuery()
+    if bool(ids) == has_filters:
+        raise UsageError("pass either job IDs or filters such as --topic")
+    return query
 
 
-def _chosen(words: Wording, transactions: Transactions, ids: Iterable[UUID], wanted: JobQuery, yes: bool) -> Selection:
-    """Return the jobs, in ascending order of their IDs. If a filter selected them, the user has to confirm their
-    number.
-    """
+def _select(action: _Action, transactions: Transactions, ids: Sequence[UUID], query: JobQuery, yes: bool) -> Selection:
     if ids:
         return Selection(IdList(sorted(set(ids))))
-    chosen = select_jobs(transactions, wanted, for_replay=words is REPLAY)
-    if not yes and len(chosen.ids):
-        _ask(words, chosen)
-    return chosen
+    selection = select_jobs(transactions, query, for_replay=action == "replay")
+    if not yes and len(selection.ids):
+        details = ", ".join(f"{selection.counts[state]:,} {state}" for state in JobState if state in selection.counts)
+        if selection.replayed:
+            details += f"; {selection.replayed:,} more already replayed"
+        if not _confirm(f"{action} {pluralize(len(selection.ids), 'job')} ({details})"):
+            raise CommandError("nothing was changed")
+    return selection
 
 
-def _ask(words: Wording, chosen: Selection) -> None:
-    number = pluralize(len(chosen.ids), "job")
-    by_state = ", ".join(f"{chosen.counts[state]:,} {state}" for state in JobState if state in chosen.counts)
-    if chosen.replayed:
-        by_state += f"; {chosen.replayed:,} more {words.already}"
-    question = f"{words.verb.capitalize()} {number} ({by_state})?"
-    if is_terminal(sys.stdin):
-        agreed = click.confirm(question, err=True)
-    elif answer := _piped_answer():
-        click.echo(f"{question} {answer.strip()}", err=True)
-        agreed = answer.strip().lower() in ("y", "yes")
-    else:
-        raise UsageError(
-            f"this would {words.verb} {number} ({by_state}), and there is no terminal to confirm it in:"
-            " nothing was changed; use --yes to confirm"
-        )
-    if not agreed:
-        raise CommandError("nothing was changed")
+def _confirm(description: str) -> bool:
+    question = f"{description.capitalize()}?"
+    if sys.stdin.isatty():
+        return click.confirm(question, err=True)
+    if line := _read_piped_line():
+        click.echo(f"{question} {line.strip()}", err=True)
+        return line.strip().lower() in ("y", "yes")
+    raise UsageError(f"cannot ask for confirmation without a terminal: use --yes to {description}")
 
 
-def _piped_answer() -> str:
-    """Return the line that was piped in, or an empty text. A pipe that stays open and silent is not waited for."""
-    if sys.stdin is None:
-        return ""
-    with contextlib.suppress(io.UnsupportedOperation):  # what is no file never blocks
-        if not select.select([sys.stdin], [], [], PIPED)[0]:
+def _read_piped_line() -> str:
+    """Read a line from stdin, without hanging on a pipe that stays open and empty."""
+    with suppress(io.UnsupportedOperation):  # in-memory streams never block
+        if not select.select([sys.stdin], [], [], _STDIN_TIMEOUT)[0]:
             return ""
     return sys.stdin.readline()
 
 
-@contextlib.contextmanager
-def _reporting(
-    words: Wording, ids: Collection[UUID], chosen: Selection
-) -> Iterator[tuple[BulkResult, Callable[[], object]]]:
-    """Yield the counts to update and a function to call after each transaction; print a summary at the end.
+@contextmanager
+def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[tuple[BulkResult, Callable[[], None]]]:
+    """Yield a result to fill in and a progress callback, then print a summary, even after an interruption.
 
-    The summary is printed after an interruption as well. If anything failed, `CommandError` is raised.
+    Raises:
+        CommandError: Some jobs could not be changed.
     """
-    counts = BulkResult(already=chosen.replayed)
+    result = BulkResult(already=selection.replayed)
     try:
-        with progress(words.doing, len(chosen.ids) + counts.total) as move:
-            yield counts, lambda: move(counts.total)
+        with output.progress_bar(f"{action}ing", len(selection.ids) + result.total) as set_position:
+            yield result, lambda: set_position(result.total)
     except BaseException:
-        if counts.total:
-            click.echo(f"so far: {_summary(words, counts)}", err=True)
+        if result.total:
+            click.echo(f"so far: {_summarize(action, result)}", err=True)
         raise
-    click.echo(_summary(words, counts))
-    problems = [str(JobNotFound(job_id)) for job_id in counts.missing if ids]
-    if ids and counts.unfit and words is REPLAY:
-        problems.append("only a job that is done, dead or canceled can be replayed")
-    if counts.held:
-        problems.append(
-            f"{pluralize(counts.held, 'job')} held by transactions of others: try again when these are over"
-        )
+    click.echo(_summarize(action, result))
+    problems = [str(JobNotFound(job_id)) for job_id in result.missing] if by_id else []
+    if by_id and result.unfit and action == "replay":
+        problems.append("only done, dead and canceled jobs can be replayed")
+    if result.held:
+        problems.append(f"skipped {pluralize(result.held, 'job')} locked by other transactions: try again later")
     if problems:
         raise CommandError(*problems)
 
 
-def _summary(words: Wording, counts: BulkResult) -> str:
-    rest = {
-        words.already: counts.already,
-        words.unfit: counts.unfit,
-        "held by others": counts.held,
-        "not found": len(counts.missing),
-    }
-    return "; ".join(
-        [
-            f"{words.done} {pluralize(counts.changed, 'job')}",
-            *(f"{count:,} {what}" for what, count in rest.items() if count),
-        ]
-    )
+def _summarize(action: _Action, result: BulkResult) -> str:
+    if action == "cancel":
+        skipped = {"already finished": result.already, "changed state": result.unfit}
+    else:
+        skipped = {"already replayed": result.already, "not finished": result.unfit}
+    skipped |= {"locked": result.held, "not found": len(result.missing)}
+    details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)
+    return f"{action}ed {pluralize(result.changed, 'job')}{details}"

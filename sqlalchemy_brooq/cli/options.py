@@ -1,299 +1,280 @@
-"""The database options of the commands that read and change jobs, and the connections for them."""
+"""Options shared by several commands, and the settings and database that they select.
+
+Options override the environment, which overrides a ``.env`` file, which overrides the application's `Config`.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable, Iterator, Mapping
-from datetime import timedelta
-from functools import partial
+from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
-from typing import Any, Final, TypeVar
-from uuid import UUID
+from typing import Any, Final
 
 import click
 from sqlalchemy import URL, Engine, create_engine, event
 
-from sqlalchemy_brooq import config as environment
-from sqlalchemy_brooq.cli.errors import UsageError, translate_errors
-from sqlalchemy_brooq.config import SETTINGS, Config
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
-from sqlalchemy_brooq.db.schema import check_schema
+from sqlalchemy_brooq.cli.errors import UsageError
+from sqlalchemy_brooq.config import PREFIX, SETTINGS, TOKEN, Config, Origin, origins, secret_file
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
 
-# Reads the settings of the commands from options, the environment and a ``.env`` file, in this order of precedence.
-#
-# This includes the database URL. The meaning and the limits of each setting are in `config`.
-
-
-Function = TypeVar("Function", bound=Callable[..., Any])
-
 URL_VARIABLE: Final = "DATABASE_URL"
-URL_FILE: Final = "DATABASE_URL_FILE"
-DRIVER: Final = "postgresql+psycopg"
-NO_TEXT: Final = frozenset({"autocommit", "context", "cursor_factory", "row_factory"})
-"""Arguments of ``psycopg.connect()`` that are no options of a URL: psycopg would take the text as it is."""
+URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
+SETTING_FLAGS: Final = {
+    "workers": ("--workers", "N"),
+    "prefetch": ("--prefetch", "N"),
+    "wakeup": ("--wakeup", "listen|poll"),
+    "lease": ("--lease", "DURATION"),
+    "shutdown_grace": ("--shutdown-grace", "DURATION"),
+    "listen_address": ("--listen", "HOST:PORT"),
+}
+"""The flag and metavar of each setting that has an option."""
 
-_URL_OPTION: Final = "--database-url"
-_LONGEST_FILE: Final = 1 << 16
-"""The maximum size in bytes of a file with settings. The path may be that of an endless device."""
+_PYTHON_ONLY_PARAMETERS: Final = frozenset({"autocommit", "context", "cursor_factory", "row_factory"})
+"""Arguments of ``psycopg.connect()`` that would misinterpret a string: ``autocommit=false`` is truthy."""
+
+_Command = Callable[..., Any]
+_Decorator = Callable[[_Command], _Command]
+
+
+class Parsed(click.ParamType):
+    """A parameter type that calls *parse*, and reports its ``ValueError`` as a `UsageError`."""
+
+    def __init__(self, name: str, parse: Callable[[str], object]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:  # noqa: ARG002
+        """Return the parsed *value*."""
+        try:
+            return self._parse(value)
+        except ValueError as error:
+            raise UsageError(f"{param.opts[0]}: {error}" if isinstance(param, click.Option) else str(error)) from None
+
+
+def option_group(*decorators: _Decorator) -> _Decorator:
+    """Combine several click decorators into one."""
+
+    def decorate(command: _Command) -> _Command:
+        for decorator in reversed(decorators):
+            command = decorator(command)
+        return command
+
+    return decorate
+
+
+def duration_option(*names: str, **attributes: Any) -> _Decorator:
+    """Like ``click.option``, for a ``timedelta`` written as ``30s`` or ``2h``."""
+    return click.option(*names, type=Parsed("duration", parse_duration), show_default=True, **attributes)
+
+
+def _setting_option(name: str) -> _Decorator:
+    # The value stays a string, so that `read_overrides` can report all invalid settings together.
+    setting = SETTINGS[name]
+    flag, metavar = SETTING_FLAGS[name]
+    description = f"{setting.help} [{setting.variable}; default: {setting.default_text}]"
+    return click.option(flag, name, type=str.strip, metavar=metavar, help=description)
+
+
+setting_options: Final = option_group(*map(_setting_option, SETTING_FLAGS))
+json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+app_dir_option: Final = click.option(
+    "--app-dir",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    default=".",
+    help="Look for MODULE and .env in this directory instead of the current one.",
+)
+log_options: Final = option_group(
+    click.option(
+        "--log-level",
+        type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
+        help="Log level. Defaults to the application's, or info.",
+    ),
+    click.option(
+        "--log-format",
+        type=click.Choice(["text", "json"], case_sensitive=False),
+        help="Log format. Defaults to the application's, or text.",
+    ),
+)
+database_options: Final = option_group(
+    click.option(
+        "--database-url",
+        "url",
+        metavar="URL",
+        help="Database URL, such as postgresql://user@host/name. Options are visible to other local users, so set"
+        " DATABASE_URL or DATABASE_URL_FILE instead if it contains a password.",
+    ),
+    click.option("--schema", metavar="NAME", help="Schema of the job table. Defaults to the search_path."),
+)
+
+
+# Settings
+
+
+def apply_settings(queue: Queue | None, **options: str | None) -> Config:
+    """Return the effective settings, after applying *options* and the environment to *queue* if there is one.
+
+    Raises:
+        ConfigError: Some settings are invalid, or conflict with the options of a handler.
+    """
+    if queue is None:
+        return Config(**read_overrides(Config(), options))
+    queue.reconfigure(**read_overrides(queue.config, options))
+    return queue.config
+
+
+def read_overrides(config: Config, options: Mapping[str, str | None]) -> dict[str, Any]:
+    """Return the settings given by *options* and the environment, validated together with *config*.
+
+    Raises:
+        ConfigError: Some settings are invalid. Each is named by its flag or variable.
+    """
+    environ, flags = dict(os.environ), {}
+    for name, value in options.items():
+        if value:
+            environ[SETTINGS[name].variable] = value
+            flags[SETTINGS[name].variable] = SETTING_FLAGS[name][0]
+    overridden = origins(environ)
+    # Some rules compare two settings, so validation needs the application's values too.
+    from_application = {
+        name: getattr(config, name)
+        for name, setting in SETTINGS.items()
+        if name not in overridden and not setting.derived and getattr(config, name) != setting.accept(setting.default)
+    }
+    try:
+        merged = Config.from_env(environ, **from_application)
+    except ConfigError as error:
+        parts = (problem.partition(":") for problem in error.problems)
+        raise ConfigError([flags.get(label, label) + colon + rest for label, colon, rest in parts]) from None
+    return {name: getattr(merged, name) for name in overridden}
 
 
 def load_dotenv(directory: Path) -> dict[str, Path]:
-    """Set the variables of the first ``.env`` file in *folder* or above it, as Flask does.
-
-    Variables that are already set stay as they are, except that this library's variables count as unset if they are
-    empty. A secret that the environment has in a file is set as well.
+    """Load the nearest ``.env`` file in or above *directory*, without overriding the environment.
 
     Returns:
-        The names of the variables that were set, each with the path of the file.
+        The variables that were set, each mapped to the path of the file.
     """
-    path = next((file for at in _upwards(directory) if (file := at / ".env") and os.path.isfile(file)), None)  # noqa: PTH113 - pathlib's raises where a folder can't be entered
+    directory = directory.absolute()
+    candidates = (parent / ".env" for parent in (directory, *directory.parents))
+    path = next(filter(os.path.isfile, candidates), None)  # unlike Path.is_file, this ignores permission errors
     if path is None:
         return {}
     try:
-        values = _dotenv_values(path)
+        values = _parse_dotenv(path)
+        missing = {name: value for name, value in values.items() if value is not None and not _is_set(name)}
+        os.environ.update(missing)
     except ImportError:
-        click.echo(f"Note: {path} is not read: python-dotenv is not installed", err=True)
+        click.echo(f"Note: ignoring {path} because python-dotenv is not installed", err=True)
         return {}
-    missing = {name: value for name, value in values.items() if value is not None and not _is_set(name)}
-    for name, value in missing.items():
-        try:
-            os.environ[name] = value
-        except (ValueError, OSError):
-            raise UsageError(f"{path}: {name!r} can't be set, a variable can't hold that name or value") from None
+    except ValueError as error:
+        raise UsageError(f"invalid .env file: {error}") from None
     return dict.fromkeys(missing, path)
 
 
-def database_url(option: str | None) -> URL:
-    """Return the database URL for psycopg.
+def _parse_dotenv(path: Path) -> Mapping[str, str | None]:
+    from dotenv import dotenv_values, parser
 
-    Args:
-        option: The value of ``--database-url``. If it is given, the environment isn't read.
-
-    Raises:
-        Refused: There is no URL, there are two, or it isn't PostgreSQL's.
-    """
-    from sqlalchemy_brooq import migrations  # here, since no worker needs it
-
-    source, text = database_address(option)
-    try:
-        url = migrations.database_url(text)
-    except ConfigError as error:
-        raise UsageError(*(f"{source}: {problem}" for problem in error.problems)) from None
-    if url.drivername != DRIVER:
-        raise UsageError(
-            f"{source}: the database URL names the driver {url.get_driver_name()!r}: "
-            f"this command connects with psycopg, so write postgresql:// or {DRIVER}://"
-        )
-    if wrong := sorted(NO_TEXT & url.query.keys()):
-        raise UsageError(f"{source}: the database URL has the option {wrong[0]!r}, which can't be text: remove it")
-    if "@" in (url.host or ""):
-        raise UsageError(f"{source}: the user or the password in the database URL has an '@': write it as %40")
-    return url
-
-
-def setting_option(flag: str, name: str, metavar: str) -> Callable[[Function], Function]:
-    """Decorate a command with an option for a setting.
-
-    The command receives the text as given. `settings_over` parses it, together with all other settings.
-    """
-    row = SETTINGS[name]
-    described = f"{row.help} [{row.variable}; default: {row.default_text}]"
-    return click.option(flag, name, metavar=metavar, default=None, help=described)
-
-
-def settings_over(config: Config, options: Mapping[str, str | None], flags: Mapping[str, str]) -> dict[str, Any]:
-    """Return the settings that override those of *config*: the options, and the variables of the environment.
-
-    Args:
-        config: The settings that the program gave its queue.
-        options: Name of a setting -> the text of its option.
-        flags: Name of a setting -> the name of its option, for messages.
-
-    Raises:
-        Refused: Some settings are invalid. The messages name all of them by their options or variables.
-    """
-    texts = {name: text for name, text in options.items() if text is not None and text.strip()}
-    environ = {**os.environ, **{SETTINGS[name].variable: text for name, text in texts.items()}}
-    given = environment.origins(environ)
-    # A derived value is derived anew by `reconfigure`; any other is needed here, as the rules compare settings.
-    kept = {
-        name: value
-        for name, row in SETTINGS.items()
-        if name not in given and row.derived is None and (value := getattr(config, name)) != row.accept(row.default)
-    }
-    try:
-        read = Config.from_env(environ, **kept)
-    except ConfigError as error:
-        labels = {SETTINGS[name].variable: flags[name] for name in texts}
-        raise UsageError(*(_relabelled(problem, labels) for problem in error.problems)) from None
-    return {name: getattr(read, name) for name in given}
-
-
-def _upwards(directory: Path) -> tuple[Path, ...]:
-    try:
-        start = directory.absolute()
-    except FileNotFoundError:  # the current folder was removed
-        return ()
-    return (start, *start.parents)
-
-
-def _dotenv_values(path: Path) -> Mapping[str, str | None]:
-    """Return the variables in the file *path*. Invalid lines are skipped with a warning."""
-    import dotenv
-    from dotenv.parser import parse_stream
-
-    bindings = list(parse_stream(StringIO(text_of(path, str(path)))))
-    for wrong in (binding for binding in bindings if binding.error):
-        line = wrong.original.line
-        click.echo(f"Warning: {path}, line {line}: not understood and left out, write NAME=value", err=True)
-    understood = "".join(binding.original.string for binding in bindings if not binding.error)
-    return dotenv.dotenv_values(stream=StringIO(understood))
+    valid = []
+    for binding in parser.parse_stream(StringIO(_read_text(path))):
+        if binding.error:
+            click.echo(f"Warning: {path}, line {binding.original.line}: ignored, expected NAME=value", err=True)
+        else:
+            valid.append(binding.original.string)
+    return dotenv_values(stream=StringIO("".join(valid)))
 
 
 def _is_set(name: str) -> bool:
-    secret = name.removesuffix("_FILE")
-    if secret in {URL_VARIABLE, environment.TOKEN}:
-        return bool(os.environ.get(secret, "").strip()) or environment.secret_file(os.environ, secret) is not None
-    return bool(os.environ.get(name, "").strip()) if name.startswith("QUEUE_") else name in os.environ
+    """Return whether the environment defines *name*. This library's variables count as unset when empty."""
+    if (secret := name.removesuffix("_FILE")) in (URL_VARIABLE, TOKEN):
+        return secret_origin(secret) is not None
+    return bool(_getenv(name)) if name.startswith(PREFIX) else name in os.environ
 
 
-def database_address(option: str | None) -> tuple[str, str]:
-    """Return the database URL, after the name of the option or variable that it comes from.
-
-    Raises:
-        Refused: There is no URL, there are two, or the file can't be read.
-    """
-    if option is not None and option.strip():
-        return _URL_OPTION, option.strip()
-    text, file = (os.environ.get(name, "").strip() for name in (URL_VARIABLE, URL_FILE))
-    if text and file:
-        raise UsageError(f"{URL_FILE}: {URL_VARIABLE} is set as well: keep one of the two")
-    if text:
-        return URL_VARIABLE, text
-    credential = environment.secret_file(os.environ, URL_VARIABLE)
-    if credential is None:
-        raise UsageError(f"there is no database to work on: give {_URL_OPTION}, or set {URL_VARIABLE} or {URL_FILE}")
-    source = URL_FILE if file else URL_VARIABLE
-    label = f"{source}: {credential.name!r}"
-    text = text_of(Path(credential.name), label).strip()
-    if not text:
-        raise UsageError(f"{label} is empty: put the address of the database into it")
-    return source, text
+def _getenv(name: str) -> str:
+    return os.environ.get(name, "").strip()
 
 
-def text_of(path: Path, label: str) -> str:
-    """Return the content of a short text file.
+def secret_origin(variable: str) -> Origin | None:
+    """Return where a secret is defined: in *variable*, in a file or in a systemd credential."""
+    return Origin("environment", variable) if _getenv(variable) else secret_file(os.environ, variable)
 
-    Raises:
-        Refused: The file can't be read. The message calls it *label*.
-    """
+
+def read_secret(path: str) -> str:
+    """Return the stripped content of a file. Raises ``ValueError`` if it is unreadable or empty."""
+    if secret := _read_text(Path(path)).strip():
+        return secret
+    raise ValueError(f"{path} is empty")
+
+
+def _read_text(path: Path) -> str:
     try:
-        with path.open("rb") as file:
-            content = file.read(_LONGEST_FILE + 1)
-        if len(content) > _LONGEST_FILE:
-            raise UsageError(f"{label} is longer than {_LONGEST_FILE} bytes: that is not what belongs there")
-        return content.decode("utf-8-sig")
+        return path.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError:
-        raise UsageError(f"{label} can't be read: it is not UTF-8 text") from None
-    except (OSError, ValueError) as error:  # ValueError: a NUL in the path
-        reason = error.strerror if isinstance(error, OSError) else error
-        raise UsageError(f"{label} can't be read: {reason}") from None
+        raise ValueError(f"cannot read {path}: not UTF-8 text") from None
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
 
 
-def _relabelled(problem: str, labels: Mapping[str, str]) -> str:
-    label, colon, rest = problem.partition(":")
-    return labels.get(label, label) + colon + rest
+# Database
 
 
-APPLICATION: Final = "brooq-worker"
-"""The ``application_name`` of these connections."""
-
-
-def database_options(function: Function) -> Function:
-    """Decorate a command with ``--database-url`` and ``--schema``."""
-    for option in (_SCHEMA, _URL):
-        function = option(function)
-    return function
-
-
-_URL: Final = click.option(
-    "--database-url",
-    metavar="URL",
-    help="The database, such as postgresql://user@host:5432/name. Other users of this machine can read options, so put"
-    " a password into the environment instead. [DATABASE_URL, or a file: DATABASE_URL_FILE]",
-)
-_SCHEMA: Final = click.option(
-    "--schema",
-    metavar="NAME",
-    help="The schema of the table; by default the search_path decides.",
-)
-
-
-@contextlib.contextmanager
-def jobs_database(url: str | None, schema: str | None) -> Iterator[Transactions]:
-    """Check that the table exists, and yield a function that begins short transactions.
-
-    Errors of the library and the database within the ``with`` block end the command with a message.
-
-    Args:
-        url: The value of ``--database-url``.
-        schema: The value of ``--schema``.
-    """
-    with translate_errors(), database_engine(url, schema) as engine:
-        transactions = partial(short_transaction, engine)
-        with transactions() as connection:
-            check_schema(connection)
-        yield transactions
-
-
-@contextlib.contextmanager
-def database_engine(url: str | None, schema: str | None, *, connections: int = 2) -> Iterator[Engine]:
-    """Yield an engine for the database that the options or the environment name.
-
-    Args:
-        url: The value of ``--database-url``.
-        schema: The value of ``--schema``.
-        connections: The engine opens no more connections than this.
-    """
+@contextmanager
+def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) -> Iterator[Engine]:
+    """Yield an engine for the values of `database_options`, and dispose of it afterwards."""
     load_dotenv(Path())
-    address = database_url(url)
-    defaults = {"connect_timeout": str(CONNECT_TIMEOUT), "application_name": APPLICATION}
-    given = {name: value for name, value in defaults.items() if name not in address.query}
-    # Nothing of the session's state is used, so that a pooler in transaction mode may stand in between.
-    arguments = {**given, "prepare_threshold": None}
-    engine = create_engine(address, connect_args=arguments, pool_size=connections, max_overflow=0)
-    event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the version
+    resolved = resolve_url(url)
+    defaults = {"connect_timeout": str(CONNECT_TIMEOUT), "application_name": "brooq-worker"}
+    resolved = resolved.set(query={**defaults, **resolved.query})
+    # No prepared statements, so that the commands work behind a pooler in transaction mode.
+    engine = create_engine(resolved, connect_args={"prepare_threshold": None}, pool_size=pool_size, max_overflow=0)
+    event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the server version
     try:
-        yield engine.execution_options(schema_translate_map={None: schema}) if schema else engine
+        yield with_schema(engine, schema)
     finally:
         engine.dispose()
 
 
-def duration(text: str) -> timedelta:
-    """Convert the value of an option to a duration."""
+def with_schema(engine: Engine, schema: str | None) -> Engine:
+    """Return *engine*, set up to find the job table in *schema* if one is given."""
+    return engine.execution_options(schema_translate_map={None: schema}) if schema else engine
+
+
+def resolve_url(option: str | None) -> URL:
+    """Return the psycopg URL given by ``--database-url``, or else by the environment.
+
+    Raises:
+        UsageError: The URL is missing, ambiguous or invalid.
+    """
+    if option and option.strip():
+        return _parse_url(option.strip(), "--database-url")
+    if _getenv(URL_VARIABLE) and _getenv(URL_FILE_VARIABLE):
+        raise UsageError(f"{URL_VARIABLE} and {URL_FILE_VARIABLE} are both set: use only one of them")
+    origin = secret_origin(URL_VARIABLE)
+    if origin is None:
+        raise UsageError(f"no database URL: pass --database-url, or set {URL_VARIABLE} or {URL_FILE_VARIABLE}")
+    source = URL_FILE_VARIABLE if origin.kind == "file" else URL_VARIABLE
     try:
-        return parse_duration(text)
+        return _parse_url(_getenv(URL_VARIABLE) or read_secret(origin.name), source)
     except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+        raise UsageError(f"{source}: {error}") from None
 
 
-def parsed_id(text: str) -> UUID:
-    """Convert an argument to the ID of a job. It may have spaces around it, as in the output of psql."""
+def _parse_url(text: str, source: str) -> URL:
+    from sqlalchemy_brooq import migrations  # imports alembic, which a worker does not need
+
     try:
-        return UUID(text.strip())
-    except ValueError:
-        raise click.BadParameter(f"{short_repr(text)} is not the ID of a job, which is a UUID") from None
-
-
-def plain_text(text: str) -> str:
-    """Return the value of an option, and refuse it if it is not valid UTF-8, which the database couldn't store."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise click.BadParameter(f"{short_repr(text)} is not UTF-8 text") from None
-    return text
+        url = migrations.database_url(text)
+    except ConfigError as error:
+        raise UsageError(*(f"{source}: {problem}" for problem in error.problems)) from None
+    if url.drivername != "postgresql+psycopg":
+        raise UsageError(f"{source}: the driver must be psycopg, got {url.get_driver_name()!r}: use postgresql://")
+    if unsupported := _PYTHON_ONLY_PARAMETERS & url.query.keys():
+        raise UsageError(f"{source}: the parameter {min(unsupported)!r} cannot be set in a URL")
+    if "@" in (url.host or ""):
+        raise UsageError(f"{source}: an '@' in the user name or password must be written as %40")
+    return url

@@ -1,136 +1,284 @@
-"""The database's address: every way to give it, and no password shown."""
+"""The ``migrate`` command. ``check`` is tested in tests/admin."""
 
 from __future__ import annotations
 
-import os
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from io import StringIO
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
-from uuid import UUID
 
+import psycopg
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from psycopg import sql
+from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
-from sqlalchemy_brooq.cli.errors import UsageError, mask_secrets
-from sqlalchemy_brooq.cli.options import database_url
-from tests.support.commands import SECRET, UNREACHABLE_URL, invoke
+from sqlalchemy_brooq.cli.database import _index_progress
+from sqlalchemy_brooq.db.sql.catalog import index_build_progress
+from sqlalchemy_brooq.migrations.runner import LOCK_KEY
+from sqlalchemy_brooq.models import REVISION, VERSION_MARK
+from tests.support.catalogs import run_sql, tables
+from tests.support.commands import SECRET, CommandResult, free_port, invoke, render_url
+from tests.support.local_postgres import LocalPostgres
+from tests.support.waiting import eventually
 
-FILE = "DATABASE_URL_FILE"
-
-pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-# -- the address
+BLOCKING_FUNCTION = """
+    CREATE FUNCTION hold(text) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$
+    BEGIN IF $1 = 'stop' THEN PERFORM pg_advisory_xact_lock(1); END IF; RETURN $1; END $$
+"""
 
 
-@pytest.mark.parametrize("scheme", ["postgres", "postgresql", "postgresql+psycopg"])
-def test_each_way_to_write_the_address_leads_to_psycopg(scheme: str) -> None:
-    os.environ["DATABASE_URL"] = f"{scheme}://shop:{SECRET}@db:5433/shop?sslmode=require\n"
+def migrate(*arguments: str, url: URL) -> CommandResult:
+    return invoke("migrate", *arguments, url=url)
 
-    url = database_url(None)
-    assert url.drivername == "postgresql+psycopg"
-    assert (url.username, url.password, url.host, url.port) == ("shop", "S3cr@t!%", "db", 5433)
-    assert url.query == {"sslmode": "require"}
+
+def test_migrate_is_idempotent(tmp_path: Path, empty_database_url: URL) -> None:
+    first = invoke("migrate", cwd=tmp_path, DATABASE_URL=render_url(empty_database_url))
+    again = invoke("migrate", cwd=tmp_path, DATABASE_URL=render_url(empty_database_url))
+
+    assert (first.code, first.err) == (0, "")
+    assert first.out == f"migrated the schema 'public' from base to {REVISION}\n"
+    assert tables(empty_database_url) == {"job", "brooq_alembic_version"}
+    assert (again.code, again.err) == (0, "")
+    assert again.out.startswith("nothing to do: ")
+    assert len(again.out.splitlines()) == 1
+
+
+def test_migrate_to_base_drops_tables(empty_database_url: URL) -> None:
+    migrate("--to", REVISION, url=empty_database_url)
+
+    result = migrate("--to", "base", url=empty_database_url)
+
+    assert (result.code, result.err) == (0, "")
+    assert tables(empty_database_url) == set()
+
+
+def test_url_from_option_file_or_dotenv(tmp_path: Path, empty_database_url: URL) -> None:
+    url = render_url(empty_database_url.set(drivername="postgres"))
+    (tmp_path / "url").write_text(f"{url}\n")
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / ".env").write_text(f"DATABASE_URL='{url}'\n")
+
+    by_option = invoke("migrate", "--database-url", url, cwd=tmp_path, DATABASE_URL="mysql://")
+    by_file = invoke("migrate", cwd=tmp_path, DATABASE_URL_FILE=str(tmp_path / "url"))
+    by_dotenv = invoke("migrate", cwd=tmp_path / "project")
+
+    assert [result.code for result in (by_option, by_file, by_dotenv)] == [0, 0, 0]
+    assert by_option.out.startswith("migrated ")
+    assert by_file.out.startswith("nothing to do: ")
+    assert by_dotenv.out.startswith("nothing to do: ")
+
+
+def test_sql_output_matches_migration(tmp_path: Path, empty_database_url: URL) -> None:
+    result = invoke("migrate", "--sql", cwd=tmp_path)
+
+    assert (result.code, result.err) == (0, "")
+    run_sql(empty_database_url, result.out)
+    assert migrate(url=empty_database_url).out.startswith("nothing to do: ")
+
+
+def test_stamp_adopts_and_releases_table(database_url: URL) -> None:
+    run_sql(database_url, "DROP TABLE IF EXISTS brooq_alembic_version")
+
+    adopted = migrate("--stamp", url=database_url)
+    current = migrate(url=database_url)
+    released = migrate("--stamp", "--to", "base", url=database_url)
+
+    assert [result.code for result in (adopted, current, released)] == [0, 0, 0]
+    assert adopted.out.startswith(f"recorded {REVISION} in brooq_alembic_version: ")
+    assert current.out.startswith("nothing to do: ")
+    assert released.out.startswith("dropped brooq_alembic_version: ")
+    assert tables(database_url) == {"job"}
+
+
+class FakeTerminal(StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def test_index_build_shows_progress(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = FakeTerminal()
+    monkeypatch.setattr("sys.stderr", terminal)
+    monkeypatch.setattr("sqlalchemy_brooq.cli.database._PROGRESS_INTERVAL", 0.02)
+    build = "CREATE INDEX CONCURRENTLY mine ON job (created_at)"
+
+    with engine.connect() as producer, ThreadPoolExecutor(1) as pool:
+        producer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+        with _index_progress(engine):
+            building = pool.submit(run_sql, engine, build)
+            eventually(lambda: "building an index (waiting for writers before build)" in terminal.getvalue())
+            producer.commit()
+            building.result()
+
+
+def test_index_progress_counts_blocks(engine: Engine) -> None:
+    insert = text("INSERT INTO job (topic) SELECT :topic FROM generate_series(1, :count)")
+    with engine.begin() as connection:
+        connection.execute(text(BLOCKING_FUNCTION))
+        connection.execute(insert, [{"topic": t, "count": n} for t, n in (("t", 500), ("stop", 1), ("t", 500))])
+        blocks = connection.scalar(text("SELECT pg_relation_size('job') / current_setting('block_size')::int"))
+
+    with engine.connect() as connection, ThreadPoolExecutor(1) as pool:
+        connection.execution_options(isolation_level="AUTOCOMMIT")
+        connection.execute(text("SELECT pg_advisory_lock(1)"))
+        building = pool.submit(run_sql, engine, "CREATE INDEX mine ON job (hold(topic))")
+
+        def halfway() -> Any:
+            row = connection.execute(index_build_progress(None)).first()
+            # While PostgreSQL reads the first block, it reports all of them as done.
+            return row is not None and row.total // 3 < row.done < row.total and row
+
+        found = eventually(halfway, message="the build made no progress")
+        assert connection.execute(index_build_progress("pg_catalog")).all() == []
+        connection.execute(text("SELECT pg_advisory_unlock(1)"))
+        building.result()
+
+    assert (found.phase, found.total) == ("building index: scanning table", blocks)
+
+
+def test_no_progress_without_terminal(engine: Engine, capsys: pytest.CaptureFixture[str]) -> None:
+    with _index_progress(engine):
+        assert [thread.name for thread in threading.enumerate() if "_watch" in thread.name] == []
+    assert capsys.readouterr().err == ""
+
+
+# -- usage errors
+
+
+def test_missing_url(tmp_path: Path) -> None:
+    result = invoke("migrate", cwd=tmp_path)
+
+    assert result.code == 2
+    assert result.error == "no database URL: pass --database-url, or set DATABASE_URL or DATABASE_URL_FILE"
+
+
+@pytest.mark.parametrize("arguments", [("--to", "brooq9999"), ("--sql", "--to", "brooq9999")])
+def test_unknown_revision(server_url: URL, arguments: tuple[str, ...]) -> None:
+    result = migrate(*arguments, url=server_url)
+
+    assert result.code == 2
+    assert result.error == f"unknown revision 'brooq9999': expected head, {REVISION} or base"
+
+
+@pytest.mark.parametrize("options", [("--database-url", "postgresql://db/shop"), ("--stamp",), ("--schema", "queue")])
+def test_sql_conflicts_with_database_options(tmp_path: Path, options: tuple[str, ...]) -> None:
+    result = invoke("migrate", "--sql", *options, cwd=tmp_path)
+
+    assert result.code == 2
+    assert "--sql cannot be combined with" in result.error
+    assert options[0] in result.error
+
+
+def test_lock_timeout_requires_unit(server_url: URL) -> None:
+    result = migrate("--lock-timeout", "3", url=server_url)
+
+    assert result.code == 2
+    assert result.error.startswith("--lock-timeout: '3' has no unit")
 
 
 @pytest.mark.parametrize(
-    ("text", "reason"),
-    [
-        (f"mysql+pymysql://shop:{SECRET}@db/shop", "'mysql+pymysql'"),
-        (f"sqlite:///{SECRET}", "'sqlite'"),
-        (f"postgresql+asyncpg://shop:{SECRET}@db/shop", "'asyncpg'"),
-        (f"postgresql//shop:{SECRET}@db/shop", "invalid database URL"),
-        (f"postgresql://shop:{SECRET}@db:port/shop", "invalid database URL"),
-        (f"postgresql://shop:S3@{SECRET}@db/shop", "%40"),
-        (f"host=db password={SECRET}", "invalid database URL"),
-        (f"postgresql://shop:{SECRET}@db/shop?row_factory=dict_row", "'row_factory'"),
-    ],
+    "url",
+    [f"mysql://shop:{SECRET}@db/shop", f"postgresql//shop:{SECRET}@db", f"postgres://shop:{SECRET}@db:x/shop"],
 )
-@pytest.mark.parametrize("source", ["--database-url", "DATABASE_URL", FILE])
-def test_another_address_is_refused_by_name_and_without_its_password(
-    tmp_path: Path, source: str, text: str, reason: str
-) -> None:
-    (tmp_path / "address").write_text(text)
-    if source != "--database-url":
-        os.environ[source] = text if source == "DATABASE_URL" else str(tmp_path / "address")
+def test_invalid_url_hides_password(tmp_path: Path, url: str) -> None:
+    result = invoke("migrate", cwd=tmp_path, DATABASE_URL=url)
 
-    with pytest.raises(UsageError) as refused:
-        database_url(text if source == "--database-url" else None)
-
-    (problem,) = refused.value.problems
-    assert problem.startswith(f"{source}: ")
-    assert reason in problem
-    assert "S3cr" not in problem
+    assert result.code == 2
+    assert result.error.startswith("DATABASE_URL: ")
+    assert "S3cr" not in result.err
 
 
-def test_the_option_goes_before_the_variables_which_are_not_even_read() -> None:
-    os.environ.update({"DATABASE_URL": "mysql://", FILE: "/nowhere"})
-
-    assert database_url("postgres://db/shop").host == "db"
+# -- failures
 
 
-def test_the_address_can_stand_in_a_file(tmp_path: Path) -> None:
-    (tmp_path / "address").write_text(f"{UNREACHABLE_URL}\r\n")
-    os.environ[FILE] = str(tmp_path / "address")
+def test_connection_error_hides_password(tmp_path: Path) -> None:
+    result = invoke("migrate", cwd=tmp_path, DATABASE_URL=f"postgresql://shop:{SECRET}@127.0.0.1:1/shop")
 
-    assert database_url(None).password == "S3cr@t!%"  # noqa: S105 - as above
-
-
-def test_two_addresses_are_one_too_many() -> None:
-    os.environ.update({"DATABASE_URL": UNREACHABLE_URL, FILE: "/somewhere"})
-
-    with pytest.raises(UsageError, match="DATABASE_URL is set as well: keep one"):
-        database_url(None)
+    assert result.code == 1
+    assert "refused" in result.error
+    assert "S3cr" not in result.err
 
 
-@pytest.mark.parametrize(
-    ("make", "reason"),
-    [
-        (Path.exists, "No such file"),
-        (Path.mkdir, "Is a directory"),
-        (lambda path: path.write_text(" \n"), "is empty"),
-        (lambda path: path.write_bytes(b"\xff\xfe"), "not UTF-8"),
-        (lambda path: path.symlink_to("/dev/zero"), "longer than 65536 bytes"),
-    ],
-)
-def test_a_file_without_an_address_is_one_error(tmp_path: Path, make: Any, reason: str) -> None:
-    make(tmp_path / "address")
-    os.environ[FILE] = str(tmp_path / "address")
-
-    with pytest.raises(UsageError, match=reason) as refused:
-        database_url(None)
-
-    assert len(refused.value.problems) == 1
+@pytest.fixture
+def password_server() -> Iterator[URL]:
+    """A server that asks for a password over TCP."""
+    port = free_port()
+    with LocalPostgres(durable=False, listen_addresses="127.0.0.1", port=port) as server:
+        url = server.url()
+        with psycopg.connect(render_url(url.set(drivername="postgresql")), autocommit=True) as connection:
+            rules = connection.execute("SHOW hba_file").fetchone()
+            assert rules is not None
+            rule = "SELECT 'host all all all scram-sha-256' UNION ALL SELECT 'local all all trust'"
+            connection.execute(sql.SQL("COPY ({}) TO {}").format(sql.SQL(rule), sql.Literal(rules[0])))
+            connection.execute("CREATE ROLE shop LOGIN PASSWORD 'right'")
+            connection.execute("SELECT pg_reload_conf()")
+        yield URL.create("postgresql", "shop", "S3cr@t!%", "127.0.0.1", port, "postgres")
 
 
-# -- secrets
+def test_authentication_error_hides_password(password_server: URL) -> None:
+    result = migrate(url=password_server)
+
+    assert result.code == 1
+    assert 'password authentication failed for user "shop"' in result.error
+    assert "S3cr" not in result.err
 
 
-PASSWORDS = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1).map(lambda text: f"S3cr{text}")
+def test_missing_database(server_url: URL) -> None:
+    result = migrate(url=server_url.set(database="brooq_nowhere"))
+
+    assert result.code == 1
+    assert 'database "brooq_nowhere" does not exist' in result.error
 
 
-@given(PASSWORDS, st.sampled_from(["postgres://shop:{}@db/shop", "postgres//shop:{}@db", "shop:{}@db", "://:{}@"]))
-def test_no_password_in_an_address_is_shown_however_it_is_misspelt(password: str, address: str) -> None:
-    said = mask_secrets(f"the address {address.format(password)} is no good")
+def test_foreign_table_is_unchanged(empty_database_url: URL) -> None:
+    run_sql(empty_database_url, "CREATE TABLE job (mine int)")
 
-    assert "S3cr" not in said
-    assert said.startswith("the address ")
-    assert said.endswith(" is no good")
+    result = migrate(url=empty_database_url)
 
-
-@pytest.mark.parametrize("text", [f"host=db password={SECRET} x", f"host=db password='{SECRET} {SECRET}'"])
-def test_no_password_in_a_connection_string_is_shown(text: str) -> None:
-    assert "S3cr" not in mask_secrets(text)
+    assert result.code == 1
+    assert "does not belong to sqlalchemy-brooq" in result.error
+    assert tables(empty_database_url) == {"job"}
 
 
-def test_what_stands_in_the_secret_variables_is_never_shown() -> None:
-    os.environ.update(DATABASE_URL=f"a b {SECRET}", QUEUE_API_TOKEN="t0k3n-1")  # noqa: S106 - as above
+def test_newer_table_is_unchanged(database_url: URL) -> None:
+    run_sql(database_url, f"COMMENT ON TABLE job IS '{VERSION_MARK}brooq9999'")
 
-    assert mask_secrets(f"no: 'a b {SECRET}' t0k3n-1") == "no: '<DATABASE_URL>' <QUEUE_API_TOKEN>"
+    result = migrate(url=database_url)
+
+    assert result.code == 1
+    assert "brooq9999" in result.error
 
 
-@pytest.mark.parametrize("command", [("stats",), ("migrate",), ("check",), ("show", str(UUID(int=1)))])
-def test_a_host_that_can_not_exist_is_told_in_one_line(command: tuple[str, ...]) -> None:
-    answer = invoke(*command, DATABASE_URL="postgresql://shop@db..example.com/shop")
+def test_table_managed_by_alembic_is_skipped(database_url: URL) -> None:
+    run_sql(database_url, "DROP TABLE IF EXISTS brooq_alembic_version")
 
-    assert (answer.code, answer.error.partition(":")[0]) == (1, "the host in the database URL is not a valid name")
+    result = migrate(url=database_url)
+
+    assert (result.code, result.err) == (0, "")
+    assert result.out.startswith("nothing was changed: ")
+    assert len(result.out.splitlines()) == 1
+
+
+def test_concurrent_migration_times_out(empty_database_url: URL) -> None:
+    engine = create_engine(empty_database_url, poolclass=NullPool)
+    with engine.connect() as connection:
+        connection.execute(text("SELECT pg_advisory_lock(:key)"), {"key": LOCK_KEY})
+
+        result = migrate("--lock-timeout", "200ms", url=empty_database_url)
+
+    assert result.code == 1
+    assert result.error.startswith("another migration is running")
+
+
+def test_missing_create_privilege(empty_database_url: URL) -> None:
+    role = f"brooq_test_{token_hex(6)}"  # roles are shared by all databases
+    run_sql(empty_database_url, f"CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    try:
+        result = migrate(url=empty_database_url.set(username=role))
+    finally:
+        run_sql(empty_database_url, f"DROP ROLE {role}")
+
+    assert result.code == 1
+    assert result.error == "database error: permission denied for schema public"

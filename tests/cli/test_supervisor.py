@@ -1,4 +1,4 @@
-"""The supervisor alone: its workers are small programs that behave as badly as a test wants."""
+"""The supervisor, with scripted fake workers."""
 
 from __future__ import annotations
 
@@ -9,252 +9,381 @@ from pathlib import Path
 
 import pytest
 
-from sqlalchemy_brooq.cli.supervisor.pool import FIRST_PAUSE, LONGEST_PAUSE, backoff, ending
+from sqlalchemy_brooq.cli.supervisor.parent import MAX_RESTART_DELAY, MIN_RESTART_DELAY, _describe_exit, _restart_delay
 from tests.support.commands import http_get
 from tests.support.processes import is_alive
-from tests.support.supervisors import TELLS, WORKS, RunningCrew, ended
+from tests.support.supervisors import (
+    DELAYED_WORKER,
+    GRACEFUL_WORKER,
+    HEALTHY_WORKER,
+    TERMINAL_WRAPPER,
+    RunningSupervisor,
+    all_exited,
+)
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 # -- starting and stopping
 
 
-def test_workers_are_started_and_announced_once_all_are_ready(tmp_path: Path) -> None:
-    with RunningCrew(tmp_path, WORKS, 3) as crew:
-        assert crew.announcement() == "3 processes serve t in 3 slots; no health address"
-        pids = crew.pids(number=3)
+def test_banner_when_all_workers_are_ready(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER, 3) as supervisor:
+        assert supervisor.announcement() == "3 processes serve t in 3 slots; health server disabled"
+        pids = supervisor.pids(count=3)
 
-        assert crew.end(signal.SIGTERM) == 0
-        assert ended(*pids)
+        assert supervisor.end(signal.SIGTERM) == 0
+        assert all_exited(*pids)
 
 
-def test_the_others_are_started_when_the_first_is_ready(tmp_path: Path) -> None:
-    code = """
-    settings()
-    while not os.path.exists("open"):
-        time.sleep(0.01)
-    ready()
-    answers()
-    """
-    with RunningCrew(tmp_path, code, 3) as crew:
-        crew.pids("started", 1)
-        time.sleep(0.3)  # there is nothing to wait for: others that don't wait would have started within this time
-        assert len(crew.told("started")) == 1
+def test_first_worker_starts_alone(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, DELAYED_WORKER, 3) as supervisor:
+        supervisor.pids("started", 1)
+        time.sleep(0.3)  # long enough for the others to start, if they did not wait
+        assert len(supervisor.events("started")) == 1
 
         (tmp_path / "open").touch()
-        crew.pids(number=3)
+        supervisor.pids(count=3)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_is_passed_on_and_its_effect_waited_for(tmp_path: Path, number: int) -> None:
-    with RunningCrew(tmp_path, TELLS) as crew:
-        pids = crew.pids()
+def test_signal_stops_workers_gracefully(tmp_path: Path, number: int) -> None:
+    with RunningSupervisor(tmp_path, GRACEFUL_WORKER) as supervisor:
+        pids = supervisor.pids()
 
-        assert crew.end(number) == 0
-        assert sorted(crew.told("stopped")) == sorted(map(str, pids))
+        assert supervisor.end(number) == 0
+        assert sorted(supervisor.events("stopped")) == sorted(map(str, pids))
 
 
-def test_a_second_signal_is_passed_on_as_a_word_to_hurry(tmp_path: Path) -> None:
+def test_second_signal_sends_force_stop(tmp_path: Path) -> None:
     code = """
-    signal.signal(signal.SIGTERM, lambda *_: told("signal", os.getpid()))
+    signal.signal(signal.SIGTERM, lambda *_: record("signal", os.getpid()))
     settings(grace=600)
     ready()
     for line in lines:
-        told(json.loads(line)["say"], os.getpid())
+        record(json.loads(line)["type"], os.getpid())
         os._exit(1)
     """
-    with RunningCrew(tmp_path, code) as crew:
-        crew.pids()
-        crew.process.send_signal(signal.SIGTERM)
-        eventually(lambda: len(crew.told("signal")) == 2)
-        assert crew.told("hurry") == []
+    with RunningSupervisor(tmp_path, code) as supervisor:
+        supervisor.pids()
+        supervisor.process.send_signal(signal.SIGTERM)
+        eventually(lambda: len(supervisor.events("signal")) == 2)
+        assert supervisor.events("force_stop") == []
 
-        assert crew.end(signal.SIGTERM) == 1
-        assert len(crew.told("hurry")) == len(crew.told("signal")) == 2
-
-
-def test_a_worker_that_ignores_the_end_is_killed_after_its_grace(tmp_path: Path) -> None:
-    code = "signal.signal(signal.SIGTERM, signal.SIG_IGN)\nworks(grace=0.4)"
-    with RunningCrew(tmp_path, code, changes="process.PATIENCE = 0.2") as crew:
-        pids = crew.pids()
-        began = time.monotonic()
-
-        assert crew.end() == 1
-        assert time.monotonic() - began >= 0.6
-        assert ended(*pids)
-        assert crew.err.count("ignores that it is to stop: it is killed") == 2
+        assert supervisor.end(signal.SIGTERM) == 1
+        assert len(supervisor.events("force_stop")) == len(supervisor.events("signal")) == 2
 
 
-def test_workers_that_have_not_started_yet_end_at_the_signal(tmp_path: Path) -> None:
-    with RunningCrew(tmp_path, "settings()\ntime.sleep(600)") as crew:
-        crew.pids("started", 1)
+def test_worker_is_killed_after_grace_period(tmp_path: Path) -> None:
+    code = "signal.signal(signal.SIGTERM, signal.SIG_IGN)\nrun(grace=0.4)"
+    with RunningSupervisor(tmp_path, code, setup="process.EXIT_TIMEOUT = 0.2") as supervisor:
+        pids = supervisor.pids()
+        start = time.monotonic()
 
-        assert crew.end() == 0
+        assert supervisor.end() == 1
+        assert time.monotonic() - start >= 0.6
+        assert all_exited(*pids)
+        assert supervisor.err.count("did not stop in time; killing it") == 2
 
 
-# -- workers that end by themselves
+def test_signal_stops_starting_worker(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, "settings()\ntime.sleep(600)") as supervisor:
+        supervisor.pids("started", 1)
+
+        assert supervisor.end() == 0
 
 
-def test_a_worker_that_is_killed_is_replaced_at_once(tmp_path: Path) -> None:
-    with RunningCrew(tmp_path, WORKS, changes="crew.STEADY = 0") as crew:
-        crew.announcement()
-        killed = crew.pids()[0]
+# -- crashes
+
+
+def test_killed_worker_is_restarted(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER, setup="parent.STABLE_UPTIME = 0") as supervisor:
+        supervisor.announcement()
+        killed = supervisor.pids()[0]
         os.kill(killed, signal.SIGKILL)
 
-        assert killed not in crew.pids(number=3)[2:]
-        assert f"(pid {killed}) was killed by SIGKILL: another one is started" in crew.err
-        assert crew.end() == 0
+        assert killed not in supervisor.pids(count=3)[2:]
+        assert f"(pid {killed}) was killed by SIGKILL; restarting" in supervisor.err
+        assert supervisor.end() == 0
 
 
 @pytest.mark.slow
-def test_one_that_dies_at_once_again_and_again_is_started_ever_more_rarely(tmp_path: Path) -> None:
+def test_crash_loop_backs_off(tmp_path: Path) -> None:
     code = """
     if os.path.exists("broken"):
         os._exit(9)
-    works()
+    run()
     """
-    changes = "crew.FIRST_PAUSE = 0.2; crew.LONGEST_PAUSE = 0.8"
-    with RunningCrew(tmp_path, code, changes=changes) as crew:
-        crew.announcement()
+    setup = "parent.MIN_RESTART_DELAY = 0.2; parent.MAX_RESTART_DELAY = 0.8"
+    with RunningSupervisor(tmp_path, code, setup=setup) as supervisor:
+        supervisor.announcement()
         (tmp_path / "broken").touch()
-        os.kill(crew.pids()[0], signal.SIGKILL)
-        began = time.monotonic()
-        eventually(lambda: len(crew.told("started")) == 6)
+        os.kill(supervisor.pids()[0], signal.SIGKILL)
+        start = time.monotonic()
+        eventually(lambda: len(supervisor.events("started")) == 6)
 
-        # At the least 0.15 + 0.3 + 0.6 + 0.6 s.
-        assert time.monotonic() - began > 1.6
+        # At least 0.15 + 0.3 + 0.6 + 0.6 s.
+        assert time.monotonic() - start > 1.6
         (tmp_path / "broken").unlink()
-        crew.pids(number=3)
-        assert crew.end() == 0
+        supervisor.pids(count=3)
+        assert supervisor.end() == 0
 
 
-def test_the_pause_doubles_up_to_a_minute() -> None:
-    assert [backoff(failures) for failures in (1, 2, 3)] == [FIRST_PAUSE, 2 * FIRST_PAUSE, 4 * FIRST_PAUSE]
-    assert backoff(1_000) == LONGEST_PAUSE == 60.0
+def test_restart_delay_doubles_up_to_maximum() -> None:
+    assert [_restart_delay(failures) for failures in (1, 2, 3)] == [
+        MIN_RESTART_DELAY,
+        2 * MIN_RESTART_DELAY,
+        4 * MIN_RESTART_DELAY,
+    ]
+    assert _restart_delay(1_000) == MAX_RESTART_DELAY == 60.0
 
 
-def test_a_crash_before_the_first_start_is_retried(tmp_path: Path) -> None:
+def test_crash_during_first_start_is_retried(tmp_path: Path) -> None:
     code = """
-    if len(open("told").readlines()) < 2:
+    if len(open("events").readlines()) < 2:
         os.kill(os.getpid(), signal.SIGSEGV)
-    works()
+    run()
     """
-    with RunningCrew(tmp_path, code, changes="crew.FIRST_PAUSE = 0.1") as crew:
-        crew.announcement()
+    with RunningSupervisor(tmp_path, code, setup="parent.MIN_RESTART_DELAY = 0.1") as supervisor:
+        supervisor.announcement()
 
-        assert "was killed by SIGSEGV: another one is started in 0.1 s" in crew.err
+        assert "was killed by SIGSEGV; restarting in 0.1 s" in supervisor.err
 
 
 @pytest.mark.parametrize("code", [1, 2])
-def test_a_first_worker_that_ends_with_its_error_is_the_end_and_nobody_says_more(tmp_path: Path, code: int) -> None:
-    with RunningCrew(tmp_path, f"sys.exit(print('Error: mine', file=sys.stderr) or {code})", 3) as crew:
-        assert crew.process.wait(WAIT_TIMEOUT) == code
-        assert crew.err == "Error: mine\n"
-        assert len(crew.told("started")) == 1
+def test_error_in_first_worker_exits_with_its_code(tmp_path: Path, code: int) -> None:
+    with RunningSupervisor(tmp_path, f"sys.exit(print('Error: mine', file=sys.stderr) or {code})", 3) as supervisor:
+        assert supervisor.process.wait(WAIT_TIMEOUT) == code
+        assert supervisor.err == "Error: mine\n"
+        assert len(supervisor.events("started")) == 1
 
 
-@pytest.mark.parametrize("last_words", ["sys.exit(2)", "say('final')\nsys.exit(1)"])
-def test_an_error_that_each_new_worker_would_have_is_the_end_once_nobody_works(tmp_path: Path, last_words: str) -> None:
-    broken = f"if os.path.exists('broken'):\n    {last_words.replace(chr(10), chr(10) + '    ')}\n"
-    code = 2 if "2" in last_words else 1
-    with RunningCrew(tmp_path, broken + TELLS, changes="crew.STEADY = 0") as crew:
-        crew.announcement()
+@pytest.mark.parametrize("failure", ["sys.exit(2)", "send('fatal')\nsys.exit(1)"])
+def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path, failure: str) -> None:
+    broken = f"if os.path.exists('broken'):\n    {failure.replace(chr(10), chr(10) + '    ')}\n"
+    code = 2 if "2" in failure else 1
+    with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER, setup="parent.STABLE_UPTIME = 0") as supervisor:
+        supervisor.announcement()
         (tmp_path / "broken").touch()
-        killed, other = crew.pids()
+        killed, other = supervisor.pids()
         os.kill(killed, signal.SIGKILL)
-        eventually(lambda: f"ended with exit code {code}: another one is started in " in crew.err)
+        eventually(lambda: f"exited with code {code}; restarting in " in supervisor.err)
         assert is_alive(other)
         os.kill(other, signal.SIGKILL)
 
-        assert crew.process.wait(WAIT_TIMEOUT) == code
-        assert "and so would any other: all are to stop" in crew.err
+        assert supervisor.process.wait(WAIT_TIMEOUT) == code
+        assert "a restart would fail too; shutting down" in supervisor.err
 
 
-def test_a_program_that_is_mended_gets_its_workers_back(tmp_path: Path) -> None:
-    with RunningCrew(tmp_path, WORKS, changes="crew.FIRST_PAUSE = 0.1") as crew:
-        crew.announcement()
-        killed, other = crew.pids()
-        crew.change("sys.exit(2)")
+def test_fixed_application_recovers(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER, setup="parent.MIN_RESTART_DELAY = 0.1") as supervisor:
+        supervisor.announcement()
+        killed, other = supervisor.pids()
+        supervisor.deploy("sys.exit(2)")
         os.kill(killed, signal.SIGKILL)
-        eventually(lambda: "ended with exit code 2: another one is started in " in crew.err)
-        crew.change(WORKS)
+        eventually(lambda: "exited with code 2; restarting in " in supervisor.err)
+        supervisor.deploy(HEALTHY_WORKER)
 
-        assert crew.pids(number=3)[1] == other
+        assert supervisor.pids(count=3)[1] == other
         assert is_alive(other)
-        assert crew.end() == 0
+        assert supervisor.end() == 0
 
 
-def test_an_ordinary_failure_of_a_later_start_is_retried(tmp_path: Path) -> None:
-    code = "if len(open('told').readlines()) == 5:\n    sys.exit(1)\nworks()"
-    with RunningCrew(tmp_path, code, changes="crew.STEADY = 0") as crew:
-        crew.announcement()
-        os.kill(crew.pids()[0], signal.SIGKILL)
+def test_later_startup_failure_is_retried(tmp_path: Path) -> None:
+    code = "if len(open('events').readlines()) == 5:\n    sys.exit(1)\nrun()"
+    with RunningSupervisor(tmp_path, code, setup="parent.STABLE_UPTIME = 0") as supervisor:
+        supervisor.announcement()
+        os.kill(supervisor.pids()[0], signal.SIGKILL)
 
-        crew.pids(number=3)
-        assert "ended with exit code 1: another one is started" in crew.err
+        supervisor.pids(count=3)
+        assert "exited with code 1; restarting" in supervisor.err
 
 
-def test_a_program_that_is_gone_is_tried_again(tmp_path: Path) -> None:
-    changes = f"import sys, os; sys.executable = {str(tmp_path / 'python')!r}; crew.FIRST_PAUSE = 0.1"
-    with RunningCrew(tmp_path, WORKS, changes=changes) as crew:
-        eventually(lambda: "process 0 can't be started, next try in" in crew.err)
+def test_spawn_failure_is_retried(tmp_path: Path) -> None:
+    setup = "parent.MIN_RESTART_DELAY = 0.1"
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER, setup=setup, python=str(tmp_path / "python")) as supervisor:
+        eventually(lambda: "could not start process 0, retrying in" in supervisor.err)
         (tmp_path / "python").symlink_to(os.path.realpath("/proc/self/exe"))
 
-        crew.announcement()
+        supervisor.announcement()
 
 
 @pytest.mark.parametrize(
-    ("code", "words"),
-    [(0, "ended with exit code 0"), (-9, "was killed by SIGKILL"), (-40, "was killed by signal 40")],
+    ("code", "expected"),
+    [(0, "exited with code 0"), (-9, "was killed by SIGKILL"), (-40, "was killed by signal 40")],
 )
-def test_an_ending_in_words(code: int, words: str) -> None:
-    assert ending(code) == words
+def test_describe_exit(code: int, expected: str) -> None:
+    assert _describe_exit(code) == expected
 
 
-# -- the supervisor's own end
+# -- the supervisor process
 
 
-def test_a_supervisor_that_is_killed_is_noticed_by_its_workers(tmp_path: Path) -> None:
-    # They don't ask the kernel for a signal, as the library's do on Linux: the end of the wire must do.
-    with RunningCrew(tmp_path, WORKS) as crew:
-        pids = crew.pids()
-        crew.process.kill()
+def test_workers_notice_killed_supervisor(tmp_path: Path) -> None:
+    # The fake workers have no parent-death signal, so they rely on the closed channel.
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        pids = supervisor.pids()
+        supervisor.process.kill()
 
-        eventually(lambda: ended(*pids))
-
-
-def test_workers_are_out_of_reach_of_the_terminals_ctrl_c(tmp_path: Path) -> None:
-    with RunningCrew(tmp_path, WORKS) as crew:
-        group = os.getpgid(crew.process.pid)
-
-        assert group not in {os.getpgid(pid) for pid in crew.pids()}
+        eventually(lambda: all_exited(*pids))
 
 
-def test_it_reaps_what_is_left_to_it_as_the_first_process_of_a_container_must(tmp_path: Path) -> None:
+def test_workers_have_own_process_groups(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        group = os.getpgid(supervisor.process.pid)
+
+        assert group not in {os.getpgid(pid) for pid in supervisor.pids()}
+
+
+def test_orphans_are_reaped(tmp_path: Path) -> None:
     code = """
     if not os.fork():
-        stranger = os.fork()
-        if stranger:
-            told("stranger", stranger)
+        orphan = os.fork()
+        if orphan:
+            record("orphan", orphan)
             os._exit(0)
         time.sleep(0.2)
         os._exit(0)
-    works()
+    run()
     """
     subreaper = "import ctypes; ctypes.CDLL(None).prctl(36, 1)"
-    with RunningCrew(tmp_path, code, 1, changes=subreaper) as crew:
-        (stranger,) = crew.pids("stranger", 1)
+    with RunningSupervisor(tmp_path, code, 1, setup=subreaper) as supervisor:
+        (orphan,) = supervisor.pids("orphan", 1)
 
-        eventually(lambda: not Path(f"/proc/{stranger}").exists())
+        eventually(lambda: not Path(f"/proc/{orphan}").exists())
 
 
-def test_it_imports_nothing_that_a_worker_needs_and_it_does_not(tmp_path: Path) -> None:
-    changes = "import atexit; atexit.register(lambda: open('modules', 'w').write('\\n'.join(sys.modules)))"
-    code = WORKS.replace("()", "(listen=['127.0.0.1', 0])")
-    with RunningCrew(tmp_path, code, changes=changes) as crew:
-        http_get(crew.url("/metrics"))
-        http_get(crew.url("/healthz"))
-        assert crew.end() == 0
+def test_supervisor_does_not_import_sqlalchemy(tmp_path: Path) -> None:
+    setup = "import atexit; atexit.register(lambda: open('modules', 'w').write('\\n'.join(sys.modules)))"
+    code = "run(listen=['127.0.0.1', 0])"
+    with RunningSupervisor(tmp_path, code, setup=setup) as supervisor:
+        http_get(supervisor.url("/metrics"))
+        http_get(supervisor.url("/healthz"))
+        assert supervisor.end() == 0
 
     imported = {name.partition(".")[0] for name in (tmp_path / "modules").read_text().split()}
     assert "prometheus_client" in imported
     assert imported & {"sqlalchemy", "alembic", "click", "psycopg", "asyncio"} == set()
+
+
+# -- rolling restart
+
+
+def test_sighup_replaces_workers_one_by_one(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, GRACEFUL_WORKER, 3) as supervisor:
+        old = supervisor.pids(count=3)
+        supervisor.announcement()
+        supervisor.process.send_signal(signal.SIGHUP)
+        new = supervisor.pids(count=6)[3:]
+        eventually(lambda: len(supervisor.events("stopped")) == 3)
+
+        assert not set(old) & set(new)
+        steps = [line.split() for line in (tmp_path / "events").read_text().splitlines()]
+        assert [event for event, _ in steps[6:]] == ["started", "ready", "stopping", "stopped"] * 3
+        eventually(lambda: all_exited(*old))
+        eventually(lambda: "rolling restart complete" in supervisor.err)
+        assert supervisor.end() == 0
+        assert sorted(supervisor.events("stopped")[3:]) == sorted(map(str, new))
+
+
+@pytest.mark.slow
+def test_failed_rolling_restart_keeps_old_workers(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        old = supervisor.pids()
+        supervisor.announcement()
+        supervisor.deploy("sys.exit(2)")
+        supervisor.process.send_signal(signal.SIGHUP)
+
+        eventually(lambda: "rolling restart aborted, keeping the running processes: process 0 (pid " in supervisor.err)
+        assert "exited with code 2 during startup" in supervisor.err
+        assert all(map(is_alive, old))
+        assert len(supervisor.events("started")) == 3
+        supervisor.deploy(HEALTHY_WORKER)
+        supervisor.process.send_signal(signal.SIGHUP)
+        supervisor.pids(count=4)
+        eventually(lambda: all_exited(*old))
+        assert supervisor.end() == 0
+
+
+@pytest.mark.slow
+def test_second_sighup_replaces_hung_replacement(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        supervisor.announcement()
+        supervisor.deploy("settings()\ntime.sleep(600)")
+        supervisor.process.send_signal(signal.SIGHUP)
+        hanging = supervisor.pids("started", 3)[2]
+        supervisor.deploy(HEALTHY_WORKER)
+        supervisor.process.send_signal(signal.SIGHUP)
+
+        new = supervisor.pids(count=4)[2:]
+        eventually(lambda: "rolling restart complete" in supervisor.err)
+        eventually(lambda: all_exited(hanging, *supervisor.pids()[:2]))
+        assert all(map(is_alive, new))
+        assert supervisor.end() == 0
+
+
+@pytest.mark.slow
+def test_stopping_replacement_is_not_promoted(tmp_path: Path) -> None:
+    late = """
+    def stop(*_):
+        ready()
+        time.sleep(0.2)
+        os._exit(0)
+
+    signal.signal(signal.SIGTERM, stop)
+    settings()
+    record("starting", os.getpid())
+    time.sleep(600)
+    """
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        old = supervisor.pids()
+        supervisor.announcement()
+        supervisor.deploy(late)
+        supervisor.process.send_signal(signal.SIGHUP)
+        supervisor.pids("starting", 1)
+        supervisor.deploy("sys.exit(2)")
+        supervisor.process.send_signal(signal.SIGHUP)
+
+        eventually(lambda: "rolling restart aborted" in supervisor.err)
+        assert all(map(is_alive, old))
+        assert supervisor.end() == 0
+
+
+@pytest.mark.slow
+def test_burst_of_sighups(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER, 3) as supervisor:
+        supervisor.announcement()
+        for _ in range(20):
+            supervisor.process.send_signal(signal.SIGHUP)
+            time.sleep(0.02)
+
+        eventually(lambda: "rolling restart complete" in supervisor.err)
+        eventually(lambda: sum(map(is_alive, supervisor.pids("started"))) == 3)
+        assert supervisor.end() == 0
+
+
+@pytest.mark.slow
+def test_replacement_takes_over_from_crashed_worker(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        old = supervisor.pids()
+        supervisor.announcement()
+        supervisor.deploy(DELAYED_WORKER)
+        supervisor.process.send_signal(signal.SIGHUP)
+        supervisor.pids("started", 3)
+        os.kill(old[0], signal.SIGKILL)
+        eventually(lambda: "its replacement takes over" in supervisor.err)
+        (tmp_path / "open").touch()
+
+        supervisor.pids(count=4)
+        eventually(lambda: all_exited(*old))
+        assert len(supervisor.events("started")) == 4
+        assert supervisor.end() == 0
+
+
+def test_closed_terminal_stops_supervisor(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, GRACEFUL_WORKER, wrapper=TERMINAL_WRAPPER) as supervisor:
+        pids = supervisor.pids()
+        (supervisor_pid,) = supervisor.pids("supervisor", 1)
+        (tmp_path / "hang up").touch()
+
+        eventually(lambda: all_exited(supervisor_pid, *pids))
+    assert sorted(supervisor.events("stopped")) == sorted(map(str, pids))
+    assert "rolling" not in supervisor.err

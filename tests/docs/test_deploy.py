@@ -19,7 +19,7 @@ from sqlalchemy import URL
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.cli.errors import EXIT_USAGE
-from sqlalchemy_brooq.cli.options import URL_FILE, URL_VARIABLE
+from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, TOKEN
 from sqlalchemy_brooq.worker.worker import FLUSH_TIMEOUT, INTERRUPT_TIMEOUT, JOIN_TIMEOUT
 from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
@@ -99,7 +99,7 @@ def settings(given: Mapping[str, str]) -> brooq.Config:
 
 @pytest.mark.parametrize("file", FILES, ids=name)
 def test_variables_exist(file: Path) -> None:
-    known = {URL_VARIABLE, URL_FILE, TOKEN, f"{TOKEN}_FILE", *(row.variable for row in SETTINGS.values())}
+    known = {URL_VARIABLE, URL_FILE_VARIABLE, TOKEN, f"{TOKEN}_FILE", *(row.variable for row in SETTINGS.values())}
 
     named = set(re.findall(r"\b(?:QUEUE|DATABASE)_[A-Z_]+", file.read_text()))
 
@@ -160,13 +160,13 @@ def test_probes_use_health_server_address() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variable", ["CREDENTIALS_DIRECTORY", URL_FILE])
+@pytest.mark.parametrize("variable", ["CREDENTIALS_DIRECTORY", URL_FILE_VARIABLE])
 def test_guide_application_passes_health_check(tmp_path: Path, database_url: URL, variable: str) -> None:
     program = next(block.text for block in blocks(GUIDE) if block.text.startswith("# jobs.py\n"))
     (tmp_path / "jobs.py").write_text(program)
     (file := tmp_path / URL_VARIABLE).write_text(render_url(database_url) + "\n")
 
-    found = {variable: str(file if variable == URL_FILE else tmp_path)}
+    found = {variable: str(file if variable == URL_FILE_VARIABLE else tmp_path)}
     with RunningWorker("jobs:queue", cwd=tmp_path, stdout=None, command=RUN, **found) as worker:
         address = worker.url("/healthz")
         assert http_get(address)[0] == 200

@@ -20,7 +20,7 @@ from sqlalchemy.orm import scoped_session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.support.cli_app import REFUSING
+from tests.support.cli_app import UNREACHABLE_SHOP_URL
 from tests.support.commands import environment, invoke, render_url
 from tests.support.processes import ROOT
 from tests.support.queues import count_by_state, count_rows
@@ -48,7 +48,7 @@ def test_plain_script_confirms_order(engine: Engine, database_url: URL) -> None:
 
 @pytest.mark.parametrize("example", ["plain", "flask_app", "fastapi_app"])
 def test_example_imports_without_database(example: str) -> None:
-    result = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=REFUSING)
+    result = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=UNREACHABLE_SHOP_URL)
 
     assert result.code == 0, result.err
 

@@ -1,4 +1,4 @@
-"""A program with a queue, as a folder that the command is run in, and jobs for it."""
+"""A small application for the command-line tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import time
 import sqlalchemy as sa
 import sqlalchemy_brooq as brooq
 
-engine = sa.create_engine(os.environ["SHOP_URL"])
+engine = sa.create_engine(os.environ["SHOP_URL"], poolclass=sa.NullPool)
 queue = brooq.Queue(engine, brooq.Config(poll_interval="100ms"))
 
 
@@ -44,29 +44,29 @@ def make_queue():
 class namespace:
     jobs = queue
 """
-REFUSING = f"postgresql+psycopg://shop:{SECRET}@127.0.0.1:1/shop"
+UNREACHABLE_SHOP_URL = f"postgresql+psycopg://shop:{SECRET}@127.0.0.1:1/shop"
 
 
-def insert(engine: Engine, topic: str, payload: str = "{}") -> UUID:
-    """Enqueue a job from outside, in plain SQL."""
+def insert_job(engine: Engine, topic: str, payload: str = "{}") -> UUID:
+    """Enqueue a job with plain SQL."""
     with engine.begin() as connection:
         statement = text("INSERT INTO job (topic, payload) VALUES (:topic, :payload) RETURNING id")
         job_id: UUID = connection.execute(statement, {"topic": topic, "payload": payload}).scalar_one()
     return job_id
 
 
-def done(engine: Engine, job_id: UUID) -> object:
+def wait_for_result(engine: Engine, job_id: UUID) -> object:
     """Wait until a job is done, and return its result."""
     eventually(lambda: job_row(engine, job_id)["state"] == "done", message="the job was not done")
     return job_row(engine, job_id)["result"]
 
 
-def take_a_nap(engine: Engine, shop: Path) -> None:
-    """Enqueue a job that sleeps, and wait until its handler runs: one that was only claimed would be given back."""
-    insert(engine, "nap")
-    eventually((shop / "napping").exists, message="the handler did not begin")
+def start_hung_job(engine: Engine, shop: Path) -> None:
+    """Enqueue a job that ignores interruption, and wait until its handler is running."""
+    insert_job(engine, "nap")
+    eventually((shop / "napping").exists, message="the handler did not start")
 
 
-def write(directory: Path, program: str) -> None:
-    """Put *program* where the command finds it."""
-    (directory / "shop.py").write_text(program)
+def write_app(directory: Path, source: str) -> None:
+    """Write *source* as the module ``shop``."""
+    (directory / "shop.py").write_text(source)

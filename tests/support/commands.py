@@ -1,4 +1,4 @@
-"""Running ``brooq-worker`` as a user does: in a process of its own, in a folder with the user's program."""
+"""Helpers that run ``brooq-worker`` in this process, in a subprocess or in a terminal."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from importlib.metadata import entry_points
 from inspect import signature
 from pathlib import Path
 from typing import Any, Final, Self, TextIO
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 from urllib.error import HTTPError
 
 from click.testing import CliRunner
@@ -37,20 +37,19 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 COMMAND: Final = (sys.executable, "-m", "sqlalchemy_brooq")
 SECRET: Final = "S3cr%40t!%25"  # noqa: S105 - a secret to look for
 UNREACHABLE_URL: Final = f"postgresql://shop:{SECRET}@127.0.0.1:1/shop"
-"""Where nobody listens."""
-#: Imported by every run of pytest, these take ten times as long as a test of a consumer's: it has anyio's with FastAPI.
-OTHERS_PLUGINS: Final = {plugin.name for plugin in entry_points(group="pytest11")} - {"brooq", "anyio"}
+#: Disabled in nested pytest runs, where importing them takes longer than the tests.
+_UNUSED_PLUGINS: Final = {plugin.name for plugin in entry_points(group="pytest11")} - {"brooq", "anyio"}
 ANY_PORT: Final = {"QUEUE_LISTEN_ADDRESS": "127.0.0.1:0"}
 
 
 def command_after(statements: str) -> tuple[str, ...]:
-    """Return the command in a process that has executed *statements* first."""
+    """Return a command line that executes *statements* and then ``brooq-worker``."""
     return sys.executable, "-c", f"{statements}\nfrom sqlalchemy_brooq.cli import main; main()"
 
 
 @dataclass(frozen=True)
 class CommandResult:
-    """What a command said, and its exit code."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -58,7 +57,7 @@ class CommandResult:
 
     @property
     def error(self) -> str:
-        """The one line that the command ended with; fails where it said anything else."""
+        """The error message. Fails unless it is the only output."""
         __tracebackhide__ = True
         lines = self.err.splitlines()
         assert len(lines) == 1, self
@@ -68,18 +67,18 @@ class CommandResult:
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return this process's environment without what the command or libpq would read, and with *variables*.
+    """Return the environment for a subprocess: no inherited queue or libpq settings, plus *variables*.
 
-    Unless these say otherwise, workers take any free port, and pytest has no plugins but those of a consumer.
+    Workers listen on a free port by default.
     """
-    ours = ("QUEUE_", "DATABASE_URL", "PG")
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
-    given = {
+    prefixes = ("QUEUE_", "DATABASE_URL", "PG")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+    defaults = {
         "PYTHONDONTWRITEBYTECODE": "1",
-        "PYTEST_ADDOPTS": " ".join(f"-p no:{name}" for name in sorted(OTHERS_PLUGINS)),
+        "PYTEST_ADDOPTS": " ".join(f"-p no:{name}" for name in sorted(_UNUSED_PLUGINS)),
     }
     path = {"PYTHONPATH": f"{variables.get('PYTHONPATH', ROOT)}:{ROOT / 'tests/support/site'}"}
-    return {**inherited, **given, **ANY_PORT, **variables, **path}
+    return {**inherited, **defaults, **ANY_PORT, **variables, **path}
 
 
 def brooq_worker(
@@ -90,8 +89,8 @@ def brooq_worker(
     stdin: TextIO | None = None,
     **variables: str,
 ) -> CommandResult:
-    """Run the command to its end; fail where it shows a *traceback* that wasn't asked for."""
-    done = subprocess.run(
+    """Run the command in a subprocess, and assert that it prints a traceback only if *traceback* is set."""
+    result = subprocess.run(
         [*command, *arguments],
         cwd=cwd,
         env=environment(variables),
@@ -101,33 +100,39 @@ def brooq_worker(
         timeout=WAIT_TIMEOUT,
         check=False,
     )
-    assert ("Traceback" in done.stdout + done.stderr) is traceback, done
-    return CommandResult(done.returncode, done.stdout, done.stderr)
+    assert ("Traceback" in result.stdout + result.stderr) is traceback, result
+    return CommandResult(result.returncode, result.stdout, result.stderr)
 
 
 def invoke(
     *arguments: str, url: URL | None = None, stdin: str = "", cwd: Path | None = None, **variables: str
 ) -> CommandResult:
-    """Run the command in this process, which is quick; fail where it ends with an exception that a user would see.
+    """Run the command in this process, which is much faster. Fails on an unhandled exception.
 
-    A worker that starts needs a process of its own, and so does a program that changes more than its own modules.
+    Use a subprocess for a worker that starts, or for an application that changes global state.
     """
     inherited = dict.fromkeys(name for name in os.environ if name.startswith(("QUEUE_", "DATABASE_URL", "PG")))
-    given = {"DATABASE_URL": render_url(url)} if url is not None else {}
-    # Before click 8.2, one had to ask for it to keep stderr apart.
-    apart: dict[str, Any] = {"mix_stderr": False} if "mix_stderr" in signature(CliRunner).parameters else {}
-    env = {**inherited, **given, **variables}
-    with contextlib.nullcontext() if cwd is None else _visited(cwd):
-        # 78 is what click takes of a terminal with 80 columns.
-        done = CliRunner(**apart).invoke(main, arguments, input=stdin, env=env, terminal_width=78)
-    assert done.exception is None or isinstance(done.exception, SystemExit), done.exception
-    return CommandResult(done.exit_code, done.stdout, done.stderr)
+    defaults = {"DATABASE_URL": render_url(url)} if url is not None else {}
+    # Before click 8.2, stderr is mixed into stdout by default.
+    runner_options: dict[str, Any] = {"mix_stderr": False} if "mix_stderr" in signature(CliRunner).parameters else {}
+    env = {**inherited, **defaults, **variables}
+    with contextlib.nullcontext() if cwd is None else _isolated(cwd):
+        # Click uses 78 columns of an 80-column terminal.
+        result = CliRunner(**runner_options).invoke(main, arguments, input=stdin, env=env, terminal_width=78)
+    assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+    return CommandResult(result.exit_code, result.stdout, result.stderr)
 
 
 @contextlib.contextmanager
-def _visited(directory: Path) -> Iterator[None]:
-    """Be in *folder*, and forget at the end what was imported and read from there."""
-    with contextlib.chdir(directory), patch.dict(os.environ), patch.object(sys, "path", [*sys.path]):
+def _isolated(directory: Path) -> Iterator[None]:
+    """Change to *directory*, and undo the imports, variables and process setup of a command run there."""
+    with (
+        contextlib.chdir(directory),
+        patch.dict(os.environ),
+        patch.object(sys, "path", [*sys.path]),
+        patch.multiple("sqlalchemy_brooq.cli.run", gc=Mock(), log_to_stderr=Mock()),
+        patch("sqlalchemy_brooq.cli.web.log_to_stderr"),
+    ):
         before = set(sys.modules)
         yield
         for name in sys.modules.keys() - before:
@@ -136,22 +141,22 @@ def _visited(directory: Path) -> Iterator[None]:
 
 
 class Terminal:
-    """The command in a terminal of its own, with somebody who types."""
+    """Runs the command in a pseudo-terminal."""
 
     def __init__(self, *arguments: str, cwd: Path, columns: int = 80, **variables: str) -> None:
-        ours, theirs = pty.openpty()
-        fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
-        self._terminal, self.text = ours, ""
+        master, slave = pty.openpty()
+        fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
+        self._terminal, self.text = master, ""
         self.process = subprocess.Popen(
             [*COMMAND, *arguments],
             cwd=cwd,
             env={**environment(variables), "TERM": "xterm"},
-            stdin=theirs,
-            stdout=theirs,
-            stderr=theirs,
+            stdin=slave,
+            stdout=slave,
+            stderr=slave,
             start_new_session=True,
         )
-        os.close(theirs)
+        os.close(slave)
 
     def __enter__(self) -> Self:
         return self
@@ -162,17 +167,17 @@ class Terminal:
         self.process.wait()
         os.close(self._terminal)
 
-    def shows(self, part: str) -> None:
-        """Wait until it shows *part*."""
+    def wait_for(self, part: str) -> None:
+        """Wait until the output contains *part*."""
         while part not in self.text:
-            assert self._read(), f"{part!r} never came: {self.text}"
+            assert self._read(), f"{part!r} not found in: {self.text}"
 
-    def types(self, text: str) -> None:
+    def send(self, text: str) -> None:
         """Type *text*."""
         os.write(self._terminal, text.encode())
 
-    def ends(self) -> int:
-        """Wait for the end, and return the exit code."""
+    def wait(self) -> int:
+        """Wait for the command to exit, and return the exit code."""
         while self._read():
             pass
         assert "Traceback" not in self.text, self.text
@@ -180,17 +185,17 @@ class Terminal:
 
     def _read(self) -> bool:
         ready, _, _ = select.select([self._terminal], [], [], 30)
-        assert ready, f"nothing more came: {self.text}"
+        assert ready, f"timed out after: {self.text}"
         try:
-            read = os.read(self._terminal, 1 << 16)
+            chunk = os.read(self._terminal, 1 << 16)
         except OSError:  # the other side is closed
             return False
-        self.text += read.decode().replace("\r\n", "\n")
-        return bool(read)
+        self.text += chunk.decode().replace("\r\n", "\n")
+        return bool(chunk)
 
 
 class RunningWorker:
-    """``brooq-worker run`` in the background; it is killed at the end of the block if it still runs."""
+    """Runs ``brooq-worker run`` in the background, and kills it at the end of the ``with`` block."""
 
     def __init__(
         self,
@@ -227,40 +232,40 @@ class RunningWorker:
         return self._err.read_text()
 
     def announcement(self) -> str:
-        """Wait for the line that tells that it works, and return it."""
-        eventually(lambda: self._announced() or self.process.poll() is not None, 60.0, "it never started")
+        """Wait for the startup banner, and return it."""
+        eventually(lambda: self._announced() or self.process.poll() is not None, 60.0, "no startup banner")
         assert self.process.poll() is None, self.err
         (line,) = self._announced()
         return line
 
     def _announced(self) -> list[str]:
-        # A handler may print before, and the last line may be half there.
-        whole, _, _ = self.out.rpartition("\n")
+        # A handler may print first, and the last line may be incomplete.
+        complete, _, _ = self.out.rpartition("\n")
         pattern = r"(worker \S+ serves|\d+ processes serve|the dashboard is at) "
-        return [line for line in whole.splitlines() if re.match(pattern, line)]
+        return [line for line in complete.splitlines() if re.match(pattern, line)]
 
     def url(self, path: str) -> str:
-        """Return the address of *path* on its service surface."""
+        """Return the URL of *path* on the health server."""
         return self.announcement().rpartition(" ")[2].removesuffix("/healthz") + path
 
     def end(self, *signals: int, timeout: float = 10.0) -> int:
-        """Send *signals*, wait for the end, and return the exit code."""
-        for number in signals or (signal.SIGTERM,):
-            self.process.send_signal(number)
+        """Send *signals*, wait for the command to exit, and return the exit code."""
+        for signum in signals or (signal.SIGTERM,):
+            self.process.send_signal(signum)
         code = self.process.wait(timeout)
         assert not has_crashed(self.err + self.out), self.err
         return code
 
 
 def has_crashed(output: str) -> bool:
-    """Tell whether *output* has a traceback that doesn't belong to a line of the log, where those of handlers are."""
+    """Return whether *output* contains a traceback that is not part of a log record."""
     tracebacks = re.findall(r"(.*)\n+Traceback \(", "\n" + output)
     logged = re.compile(r"\d{4}-\d\d-\d\d |During handling |The above exception |\.\.\. which led to:")
     return any(not logged.match(before) for before in tracebacks)
 
 
 def free_port() -> int:
-    """Return a port that nobody listens on; from below those that the system hands out to connections meanwhile."""
+    """Return an unused port below the ephemeral range, so that no outgoing connection takes it."""
     while True:
         port = random.randint(20_000, 32_000)
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -269,21 +274,22 @@ def free_port() -> int:
 
 
 def http_get(url: str) -> tuple[int, str]:
-    """Return code and body of the answer of *url*."""
+    """Return the status code and body of a GET request."""
     try:
-        with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as answer:  # noqa: S310 - a worker's address
-            return answer.status, answer.read().decode()
+        with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as response:  # noqa: S310
+            return response.status, response.read().decode()
     except HTTPError as error:
         return error.code, error.read().decode()
 
 
 def render_url(url: URL) -> str:
-    """Return *url* with its password, as one puts it into a variable."""
+    """Return *url* with its password."""
     return url.render_as_string(hide_password=False)
 
 
-def parsed(url: URL, *arguments: str) -> Any:
-    answer = invoke(*arguments, "--json", url=url)
-    assert (answer.code, answer.err) == (0, "")
-    assert answer.out.isascii()
-    return json.loads(answer.out)
+def invoke_json(url: URL, *arguments: str) -> Any:
+    """Run the command with ``--json``, and return the parsed output."""
+    result = invoke(*arguments, "--json", url=url)
+    assert (result.code, result.err) == (0, "")
+    assert result.out.isascii()
+    return json.loads(result.out)

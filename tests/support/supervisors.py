@@ -1,6 +1,4 @@
-"""Supervisors with workers of the test's own making: small programs that speak the channel's words, and start at
-once.
-"""
+"""Runs the real supervisor with fake workers: short scripts that speak the channel protocol and start quickly."""
 
 from __future__ import annotations
 
@@ -13,80 +11,79 @@ from tests.support.commands import RunningWorker
 from tests.support.processes import ROOT, is_alive
 from tests.support.waiting import eventually
 
-PROGRAM = ROOT / "sqlalchemy_brooq/cli/supervisor/__main__.py"
-
-#: Has its constants changed, executes the program as it is.
-_CHANGED = """
+_ENTRY_POINT = ROOT / "sqlalchemy_brooq/cli/supervisor/__main__.py"
+_SUPERVISOR = """
 import runpy, sys
-sys.path.append({root!r})
-runpy.run_path({program!r}, run_name="changed")["_stay_small"]()
-from sqlalchemy_brooq.cli.supervisor import crew, process, surface
-{changes}
-sys.argv[0] = {program!r}
-runpy.run_path({program!r}, run_name="__main__")
+runpy.run_path({entry_point!r})  # only stubs the parent packages
+from sqlalchemy_brooq.cli.supervisor import monitoring, parent, process
+{setup}
+runpy.run_path({entry_point!r}, run_name="__main__")
 """
+_WORKER_PRELUDE = """
+import json, os, signal, socket, sys, time
 
-#: What every worker begins with. `told` are the lines that the test finds in the file "told".
-_WORKER = """
-import json, os, select, signal, socket, sys, threading, time
+_, fd = os.environ["BROOQ_SUPERVISOR"].split(":")
+channel = socket.socket(fileno=int(fd))
+lines = channel.makefile("rw")
 
-_, wire = os.environ["BROOQ_SUPERVISOR"].split(":")
-wire = socket.socket(fileno=int(wire))
-lines = wire.makefile("rw")
+def record(event, pid):
+    with open("events", "a") as file:
+        file.write(f"{event} {pid}\\n")
 
-def told(*words):
-    with open("told", "a") as file:
-        file.write(" ".join(map(str, words)) + "\\n")
-
-def say(word, **record):
-    lines.write(json.dumps({"say": word, **record}) + "\\n")
+def send(message_type, **fields):
+    lines.write(json.dumps({"type": message_type, **fields}) + "\\n")
     lines.flush()
 
 def settings(listen=None, grace=0.0):
-    say("settings", listen=listen, token=None, grace=grace)
+    send("settings", listen=listen, token=None, grace=grace)
     return json.loads(lines.readline())
 
 def ready():
-    told("ready", os.getpid())
-    say("ready", topics=["t"], slots=1)
+    record("ready", os.getpid())
+    send("ready", topics=["t"], slots=1)
 
-def answers(healthy=True):
+def serve(healthy=True):
     for line in lines:
-        what = json.loads(line)["what"]
-        say("answer", what=what, answer={"healthy": healthy, "slots": 1, "leases": 2} if what == "health" else [])
+        name = json.loads(line)["name"]
+        send("response", name=name, value={"healthy": healthy, "slots": 1, "leases": 2} if name == "health" else [])
 
-def works(**given):
-    settings(**given)
+def run(**options):
+    settings(**options)
     ready()
-    answers()
+    serve()
 
-told("started", os.getpid())
+record("started", os.getpid())
 """
-#: Is ready once there is a file ``open``.
-WAITS = "settings()\nwhile not os.path.exists('open'):\n    time.sleep(0.01)\nready()\nanswers()"
-WORKS = "works()"
-#: Ends when it is told to, and tells of it first; needs a moment.
-TELLS = """
+
+HEALTHY_WORKER = "run()"
+DELAYED_WORKER = """
+settings()
+while not os.path.exists("open"):
+    time.sleep(0.01)
+ready()
+serve()
+"""
+GRACEFUL_WORKER = """
 def stop(*_):
-    told("stopping", os.getpid())
+    record("stopping", os.getpid())
     time.sleep(0.2)
-    told("stopped", os.getpid())
+    record("stopped", os.getpid())
     os._exit(0)
 
 signal.signal(signal.SIGTERM, stop)
-works()
+run()
 """
-#: Runs the command that follows in a terminal of its own, until there is a file "hang up".
-IN_A_TERMINAL = (
+#: Runs a command in a pseudo-terminal, which is closed when the file "hang up" appears.
+TERMINAL_WRAPPER = (
     sys.executable,
     "-c",
     """
 import os, pty, sys, time
-errors = os.dup(2)
+stderr = os.dup(2)
 pid, terminal = pty.fork()
 if not pid:
-    os.dup2(errors, 2)
-    with open("told", "a") as file:
+    os.dup2(stderr, 2)
+    with open("events", "a") as file:
         print("supervisor", os.getpid(), file=file)
     os.execv(sys.argv[1], sys.argv[1:])
 while not os.path.exists("hang up"):
@@ -97,48 +94,50 @@ os.waitpid(pid, 0)
 )
 
 
-class RunningCrew(RunningWorker):
-    """A supervisor of workers that execute *code*.
+class RunningSupervisor(RunningWorker):
+    """Runs a supervisor in the background.
 
     Args:
-        folder: Where everything happens; the workers find a change of the code.
-        code: The workers' program.
-        size: How many.
-        changes: Statements that change the supervisor's constants.
-        within: A command that executes the supervisor's.
-        environ: Variables of its environment.
+        directory: The working directory.
+        code: The script of the workers, which can use the functions in `_WORKER_PRELUDE`.
+        processes: The number of workers.
+        setup: Statements to execute in the supervisor first, for example to shorten its timeouts.
+        wrapper: A command that runs the supervisor's command.
+        python: The interpreter of the workers.
     """
 
     def __init__(
-        self, directory: Path, code: str, size: int = 2, changes: str = "", within: tuple[str, ...] = (), **environ: str
+        self,
+        directory: Path,
+        code: str,
+        processes: int = 2,
+        *,
+        setup: str = "",
+        wrapper: tuple[str, ...] = (),
+        python: str = sys.executable,
     ) -> None:
-        self._folder = directory
-        self.change(code)
-        (directory / "told").touch()
-        orders = {
-            "command": [sys.executable, "-I", "worker.py"],
-            "processes": size,
-            "log": {"level": "INFO", "text": "%(levelname)s %(message)s"},
-        }
-        program = _CHANGED.format(root=str(ROOT), program=str(PROGRAM), changes=changes)
-        super().__init__(
-            json.dumps(orders), cwd=directory, command=(*within, sys.executable, "-c", program), stdout=None, **environ
-        )
+        self._directory = directory
+        self.deploy(code)
+        (directory / "events").touch()
+        command = [python, "-I", "-S", "worker.py"]
+        arguments = {"command": command, "processes": processes, "log_level": None, "log_format": None}
+        script = _SUPERVISOR.format(entry_point=str(_ENTRY_POINT), setup=setup)
+        super().__init__(json.dumps(arguments), cwd=directory, command=(*wrapper, sys.executable, "-c", script))
 
-    def change(self, code: str) -> None:
-        """Let workers that are started from now on execute *code*."""
-        (self._folder / "worker.py").write_text(_WORKER + textwrap.dedent(code))
+    def deploy(self, code: str) -> None:
+        """Replace the script that new workers execute."""
+        (self._directory / "worker.py").write_text(_WORKER_PRELUDE + textwrap.dedent(code))
 
-    def told(self, word: str) -> list[str]:
-        """Return what workers told that begins with *word*, without it."""
-        lines = (self._folder / "told").read_text().splitlines()
-        return [line.removeprefix(word).strip() for line in lines if line.split()[0] == word]
+    def events(self, event: str) -> list[str]:
+        """Return the process IDs that have recorded *event* so far."""
+        lines = (self._directory / "events").read_text().splitlines()
+        return [pid for name, pid in map(str.split, lines) if name == event]
 
-    def pids(self, word: str = "ready", number: int = 2) -> list[int]:
-        """Wait until as many workers have told *word*, and return the pids of all that did."""
-        eventually(lambda: len(self.told(word)) >= number, message=self.err)
-        return [int(pid) for pid in self.told(word)]
+    def pids(self, event: str = "ready", count: int = 2) -> list[int]:
+        """Wait until *event* has been recorded at least *count* times, and return the process IDs."""
+        eventually(lambda: len(self.events(event)) >= count, message=self.err)
+        return [int(pid) for pid in self.events(event)]
 
 
-def ended(*pids: int) -> bool:
+def all_exited(*pids: int) -> bool:
     return not any(map(is_alive, pids))

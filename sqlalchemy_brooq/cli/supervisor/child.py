@@ -1,0 +1,129 @@
+"""The worker's side of the channel to the supervisor."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any, Final
+
+from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
+from sqlalchemy_brooq.errors import SchemaMismatch
+from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.worker.health import health_report
+from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.worker.worker import StopReport
+
+log = logging.getLogger("sqlalchemy_brooq.worker")
+
+_METRICS_INTERVAL: Final = 1.0
+_MAX_METRICS_LOAD: Final = 0.02
+"""Fraction of time that pushing metrics may take. With very many series, the interval grows accordingly."""
+_REPARENT_TIMEOUT: Final = 2.0
+"""Seconds to wait for the parent process ID to change, which happens shortly after the channel closes."""
+_PR_SET_PDEATHSIG: Final = 1
+
+
+class SupervisedWorker:
+    """Runs a worker that reports to a supervisor, and stops if the supervisor dies.
+
+    Create it before loading the application, so that a process that hangs on import is not left behind.
+
+    Args:
+        supervisor_pid: Process ID of the supervisor.
+        fd: File descriptor of the channel.
+    """
+
+    def __init__(self, supervisor_pid: int, fd: int) -> None:
+        os.set_inheritable(fd, False)
+        self._channel = Channel(socket.socket(fileno=fd))
+        self._supervisor_pid = supervisor_pid
+        self._shutdown_grace = 0.0
+        self._collectors: dict[str, Callable[[], Any]] = {}
+        self._signals = StopSignals(once=True)
+        self._may_start = threading.Event()
+        self._stopped = threading.Event()
+        # Held from collecting to sending, so that older metrics never arrive after newer ones.
+        self._lock = threading.Lock()
+        _set_parent_death_signal()
+        threading.Thread(target=self._listen, name="brooq-supervised", daemon=True).start()
+
+    def run(self, queue: Queue) -> StopReport:
+        """Wait for the supervisor's permission to start, run *queue* until it is stopped, and close it."""
+        config = queue.config
+        self._shutdown_grace = config.shutdown_grace.total_seconds()
+        self._collectors = {
+            "health": lambda: health_report(queue.health()),
+            "metrics": lambda: serialize_metrics(queue.metrics.collect_local()),
+            "table_metrics": lambda: serialize_metrics(queue.metrics.collect_sampled()),
+        }
+        self._channel.send("settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace)
+        self._may_start.wait()
+
+        def report_ready() -> None:
+            self._channel.send("ready", topics=sorted(queue.topics), slots=config.workers)
+
+        pusher = threading.Thread(target=self._push_metrics, name="brooq-metrics", daemon=True)
+        pusher.start()
+        try:
+            with closing(queue):
+                return queue.run(ready=report_ready, signals=self._signals)
+        except SchemaMismatch:
+            self._channel.send("fatal")
+            raise
+        finally:
+            self._stopped.set()
+            pusher.join()
+
+    def _listen(self) -> None:
+        for message in self._channel.receive(block=True):
+            match message:
+                case {"type": "start"}:
+                    self._may_start.set()
+                case {"type": "force_stop"}:
+                    self._signals.force_stop()
+                case {"type": "request", "name": name}:
+                    with self._lock:
+                        self._channel.send("response", name=name, value=self._collect(name))
+        self._exit_if_orphaned()
+
+    def _push_metrics(self) -> None:
+        """Send the metrics periodically and once after stopping, because a dead process cannot be queried."""
+        elapsed, stopped = 0.0, False
+        while not stopped:
+            stopped = self._stopped.wait(max(_METRICS_INTERVAL, elapsed / _MAX_METRICS_LOAD))
+            start = time.monotonic()
+            with self._lock:
+                self._channel.send("metrics", value=self._collect("metrics"))
+            elapsed = time.monotonic() - start
+
+    def _collect(self, name: str) -> Any:
+        try:
+            return self._collectors[name]()
+        except Exception:
+            log.exception("could not collect %s for the supervisor", name)
+            return None
+
+    def _exit_if_orphaned(self) -> None:
+        deadline = time.monotonic() + _REPARENT_TIMEOUT
+        while os.getppid() == self._supervisor_pid:
+            if time.monotonic() >= deadline:
+                return
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(self._shutdown_grace + EXIT_TIMEOUT)
+        os._exit(1)
+
+
+def _set_parent_death_signal() -> None:
+    """Have Linux send SIGTERM when the parent exits. Unlike the listener thread, this does not need the GIL."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)

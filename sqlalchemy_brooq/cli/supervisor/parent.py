@@ -1,0 +1,337 @@
+"""The supervisor's main loop: spawning, restarting and stopping the worker processes.
+
+All of it runs in the main thread, because Linux sends the parent-death signal when the *thread* that spawned a child
+exits.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import selectors
+import signal
+import socket
+import sys
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
+from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
+from sqlalchemy_brooq.cli.supervisor.process import Message, Replica, WorkerProcess
+from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
+
+log = logging.getLogger("sqlalchemy_brooq.supervisor")
+
+STABLE_UPTIME: Final = 10.0
+"""A process that ran for at least this many seconds is restarted without a delay."""
+MIN_RESTART_DELAY: Final = 1.0
+MAX_RESTART_DELAY: Final = 60.0
+
+_IDLE_TIMEOUT: Final = 60.0
+# As in `cli.errors`, which imports SQLAlchemy.
+_EXIT_FAILURE: Final = 1
+_EXIT_USAGE: Final = 2
+
+
+def main(command: Sequence[str], processes: int, log_level: str | None, log_format: str | None) -> int:
+    """Configure logging, run a supervisor, and return its exit code."""
+    configure_root_logger(log_level, log_format)
+    return Supervisor(command, processes).run()
+
+
+class Supervisor:
+    """Keeps *processes* copies of the worker *command* running, and serves their health and metrics."""
+
+    def __init__(self, command: Sequence[str], processes: int) -> None:
+        self._command = command
+        self._replicas = [Replica(index) for index in range(processes)]
+        self._processes: dict[int, WorkerProcess] = {}
+        self._metrics = MetricsAggregator()
+        self._server: HealthServer | None = None
+
+        # Rolling restart: the replicas that are left, and the new process that is starting.
+        self._restart_queue: deque[Replica] = deque()
+        self._replacement: WorkerProcess | None = None
+
+        self._started = False  # at least one worker has been ready
+        self._announced = False
+        self._stopping = False
+        self._signaled = False
+        self._exit_code = 0
+
+        self._signals = _SignalReader()
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._signals.socket, selectors.EVENT_READ)
+
+    def run(self) -> int:
+        """Run until a signal or a fatal error has stopped all workers, and return the exit code."""
+        try:
+            while self._processes or not self._stopping:
+                self._run_due_actions()
+                for key, _ in self._selector.select(self._next_timeout()):
+                    if key.data is not None:
+                        self._receive(key.data)
+                for signum in self._signals.read():
+                    self._on_signal(signum)
+                self._reap()
+        finally:
+            if self._server is not None:
+                self._server.close()
+        return self._exit_code
+
+    def _next_timeout(self) -> float:
+        deadlines = [process.kill_at for process in self._processes.values() if process.kill_at is not None]
+        deadlines += [replica.start_at for replica in self._vacant_replicas()]
+        return max(min(deadlines) - time.monotonic(), 0.0) if deadlines else _IDLE_TIMEOUT
+
+    def _run_due_actions(self) -> None:
+        now = time.monotonic()
+        for process in self._processes.values():
+            if process.kill_at is not None and process.kill_at <= now:
+                log.error("%r did not stop in time; killing it, its leases will expire", process)
+                process.kill(retry_at=now + _IDLE_TIMEOUT)
+        for replica in self._vacant_replicas():
+            if replica.start_at <= now:
+                replica.process = self._spawn(replica)
+        any_stopping = any(process.stopping for process in self._processes.values())
+        if self._restart_queue and self._replacement is None and not any_stopping:
+            self._replace(self._restart_queue.popleft())
+
+    # Starting and stopping
+
+    def _vacant_replicas(self) -> list[Replica]:
+        # The first worker starts alone, so that a broken application, setting or database is reported only once.
+        replicas = self._replicas if self._started else self._replicas[:1]
+        return [] if self._stopping else [replica for replica in replicas if replica.process is None]
+
+    def _ready_processes(self) -> list[WorkerProcess]:
+        return [replica.process for replica in self._replicas if replica.process and replica.process.ready]
+
+    def _spawn(self, replica: Replica) -> WorkerProcess | None:
+        try:
+            process = WorkerProcess(replica.index, self._command)
+        except OSError as error:
+            delay = _back_off(replica)
+            log.error("could not start process %d, retrying in %.1f s: %s", replica.index, delay, error)  # noqa: TRY400
+            return None
+        self._processes[process.pid] = process
+        self._selector.register(process.channel.socket, selectors.EVENT_READ, process)
+        return process
+
+    def _on_signal(self, signum: int) -> None:
+        if signum in (signal.SIGTERM, signal.SIGINT):
+            log.info("stopping %d processes%s", len(self._processes), " immediately" if self._signaled else "")
+            self._stop_all(force=self._signaled)
+            self._signaled = True
+        elif signum == signal.SIGHUP and not self._stopping:
+            self._begin_rolling_restart()
+
+    def _stop_all(self, *, force: bool = False) -> None:
+        self._stopping = True
+        self._restart_queue.clear()
+        for process in self._processes.values():
+            if force or not process.stopping:
+                process.stop()
+
+    # Rolling restart
+
+    def _begin_rolling_restart(self) -> None:
+        log.info("rolling restart of %d processes", len(self._replicas))
+        self._restart_queue = deque(self._replicas)
+        if self._replacement is not None:
+            self._replacement.stop()  # it has loaded the previous code, and may be hung
+
+    def _replace(self, replica: Replica) -> None:
+        """Spawn a second process for *replica*. The old one keeps running until the new one is ready."""
+        replica.failures, replica.start_at = 0, 0.0
+        if replica.process is None:
+            return
+        if not replica.process.ready:
+            replica.process.stop()
+            return
+        self._replacement = self._spawn(replica)
+        if self._replacement is None:
+            self._abort_rolling_restart("could not start a process")
+
+    def _promote(self, process: WorkerProcess) -> None:
+        replica = self._replicas[process.index]
+        previous, replica.process = replica.process, process
+        self._replacement = None
+        if previous is not None:
+            log.info("%r is ready, stopping %r", process, previous)
+            previous.stop()
+        if not self._restart_queue:
+            log.info("rolling restart complete")
+
+    def _abort_rolling_restart(self, reason: str) -> None:
+        self._restart_queue.clear()
+        log.error("rolling restart aborted, keeping the running processes: %s", reason)
+
+    # Messages from workers
+
+    def _receive(self, process: WorkerProcess) -> None:
+        for message in process.channel.receive(block=False):
+            match message["type"]:
+                case "settings":
+                    self._on_settings(process, message)
+                case "ready":
+                    self._on_ready(process, message)
+                case "fatal":
+                    process.fatal = True
+                case "metrics":
+                    self._metrics.update(process.pid, process.index, message["value"])
+                case "response":
+                    if message["name"] == "metrics":
+                        self._metrics.update(process.pid, process.index, message["value"])
+                    process.resolve(message["name"], message["value"])
+        if process.channel.at_eof:
+            self._selector.unregister(process.channel.socket)
+
+    def _on_settings(self, process: WorkerProcess, message: Message) -> None:
+        """Let the worker start once the health server is listening, so that no job is claimed if its port is busy."""
+        process.shutdown_grace = message["grace"]
+        if not self._started and self._server is None and message["listen"] is not None:
+            app = create_health_app(self._replicas, self._metrics, message["token"])
+            try:
+                self._server = HealthServer(app, *message["listen"])
+            except ServiceError as error:
+                print(f"Error: {error}", file=sys.stderr)
+                self._exit_code = _EXIT_USAGE
+                self._stop_all()
+                return
+            self._server.start()
+        process.channel.send("start")
+
+    def _on_ready(self, process: WorkerProcess, message: Message) -> None:
+        process.ready = self._started = True
+        process.slots = message["slots"]
+        if process is self._replacement and not process.stopping:
+            self._promote(process)
+        ready = self._ready_processes()
+        if len(ready) == len(self._replicas) and not self._announced:
+            self._announced = True
+            slots = sum(worker.slots for worker in ready)
+            print_banner(f"{len(ready)} processes serve {', '.join(message['topics'])} in {slots} slots", self._server)
+
+    # Exited workers
+
+    def _reap(self) -> None:
+        """Reap all exited children, including the orphans that PID 1 of a container inherits."""
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                return
+            if not pid:
+                return
+            if process := self._processes.pop(pid, None):
+                self._close(process)
+                self._on_exit(process, os.waitstatus_to_exitcode(status))
+
+    def _close(self, process: WorkerProcess) -> None:
+        if not process.channel.at_eof:
+            self._receive(process)
+        if not process.channel.at_eof:  # a child of the worker still holds the socket
+            self._selector.unregister(process.channel.socket)
+        process.close()
+        self._metrics.retire(process.pid)
+
+    def _on_exit(self, process: WorkerProcess, code: int) -> None:
+        replica = self._replicas[process.index]
+        if process is self._replacement:
+            self._replacement = None
+            if not process.stopping:
+                self._abort_rolling_restart(f"{process!r} {_describe_exit(code)} during startup")
+        elif process.stopping:
+            if replica.process is process:
+                replica.process = None
+            if code not in (0, -signal.SIGTERM):  # SIGTERM kills a worker that is still starting
+                log.error("%r %s during shutdown", process, _describe_exit(code))
+                if self._stopping and not self._exit_code:
+                    self._exit_code = _EXIT_FAILURE
+        elif self._replacement is not None and self._replacement.index == process.index:
+            replica.process, self._replacement = self._replacement, None
+            replica.restarts += 1
+            log.error("%r %s; its replacement takes over", process, _describe_exit(code))
+        else:
+            self._on_crash(process, replica, code)
+
+    def _on_crash(self, process: WorkerProcess, replica: Replica, code: int) -> None:
+        """Schedule a restart, or shut down if the error is fatal and no other worker is running.
+
+        A fatal error never stops running workers: after a broken deployment, they still run the previous code.
+        """
+        replica.process = None
+        fatal = code == _EXIT_USAGE or process.fatal or (code == _EXIT_FAILURE and not self._started)
+        if fatal and all(other.stopping for other in self._ready_processes()):
+            if self._started:  # otherwise the worker's own error message is enough
+                log.error("%r %s and a restart would fail too; shutting down", process, _describe_exit(code))
+            self._exit_code = code
+            self._stop_all()
+            return
+        replica.restarts += 1
+        if fatal or time.monotonic() - process.started_at < STABLE_UPTIME:
+            delay = _back_off(replica)
+            log.error("%r %s; restarting in %.1f s", process, _describe_exit(code), delay)
+        else:
+            replica.failures, replica.start_at = 0, 0.0
+            log.error("%r %s; restarting", process, _describe_exit(code))
+
+
+class _SignalReader:
+    """Delivers signals through a socket that a selector can wait for."""
+
+    def __init__(self) -> None:
+        self._nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+        self._had_terminal = _has_terminal()
+        self.socket, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
+            signal.signal(signum, lambda *_: None)
+
+    def read(self) -> Iterator[int]:
+        """Yield the signals received since the last call.
+
+        The SIGHUP of a closed terminal is not a request to restart: it becomes SIGTERM, or is dropped under ``nohup``.
+        """
+        with suppress(BlockingIOError):
+            for signum in self.socket.recv(4096, socket.MSG_DONTWAIT):
+                terminal_closed = signum == signal.SIGHUP and self._had_terminal and not _has_terminal()
+                if not terminal_closed:
+                    yield signum
+                elif not self._nohup:
+                    yield signal.SIGTERM
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True
+
+
+def _back_off(replica: Replica) -> float:
+    """Record a failure and postpone the next start of *replica*. Return the delay in seconds."""
+    replica.failures += 1
+    delay = _restart_delay(replica.failures) * random.uniform(0.75, 1.25)  # noqa: S311 - jitter
+    replica.start_at = time.monotonic() + delay
+    return delay
+
+
+def _restart_delay(failures: int) -> float:
+    return min(MIN_RESTART_DELAY * 2.0 ** min(failures - 1, 62), MAX_RESTART_DELAY)
+
+
+def _describe_exit(code: int) -> str:
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:  # real-time signals have no names
+        return f"was killed by signal {-code}"

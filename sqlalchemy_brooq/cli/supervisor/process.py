@@ -1,0 +1,169 @@
+"""The supervisor's handle on a worker process, and the channel between the two.
+
+The channel is a socket pair that carries one JSON message per line::
+
+    worker → supervisor
+      settings    {listen, token, grace}   the application is loaded; the worker waits for "start"
+      ready       {topics, slots}          the worker is running
+      response    {name, value}            reply to a request
+      metrics     {value}                  sent periodically, and before exiting
+      fatal       {}                       the worker is exiting, and a new one would fail in the same way
+
+    supervisor → worker
+      start       {}                       the health server is listening
+      request     {name}                   "health", "metrics" or "table_metrics"
+      force_stop  {}                       equivalent to a second signal
+
+After a package upgrade, a running supervisor spawns workers of the new version. Messages and fields may therefore be
+added, but not changed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+SUPERVISOR_VARIABLE: Final = "BROOQ_SUPERVISOR"
+"""Set to ``PID:FD`` in each worker: the supervisor's process ID and the file descriptor of the channel."""
+EXIT_TIMEOUT: Final = 15.0
+"""Seconds a worker has to exit after its grace period. It needs up to ten if handlers ignore the shutdown."""
+
+_READ_SIZE: Final = 1 << 16
+
+Message = Mapping[str, Any]
+
+
+class WorkerProcess:
+    """A spawned worker. `request` is thread-safe; only the main thread calls the other methods.
+
+    Args:
+        index: Index of the replica that the process belongs to.
+        command: The executable and its arguments.
+
+    Raises:
+        OSError: The process could not be spawned.
+    """
+
+    def __init__(self, index: int, command: Sequence[str]) -> None:
+        self.index = index
+        self.started_at = time.monotonic()
+        self.shutdown_grace = 0.0
+        self.slots = 0
+        self.ready = False
+        self.fatal = False
+        self.kill_at: float | None = None
+        self.pending_requests: dict[str, Future[Any]] = {}
+        self._lock = threading.Lock()
+
+        parent_socket, child_socket = socket.socketpair()
+        self.channel = Channel(parent_socket)
+        with child_socket:
+            child_socket.set_inheritable(True)
+            self.pid = os.posix_spawn(
+                command[0],
+                list(command),
+                {**os.environ, SUPERVISOR_VARIABLE: f"{os.getpid()}:{child_socket.fileno()}"},
+                setpgroup=0,  # Ctrl-C in a terminal must reach only the supervisor, which forwards it
+                setsigmask=[],
+                setsigdef=(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGPIPE),
+            )
+
+    def __repr__(self) -> str:
+        return f"process {self.index} (pid {self.pid})"
+
+    @property
+    def stopping(self) -> bool:
+        """Whether `stop` has been called."""
+        return self.kill_at is not None
+
+    def stop(self) -> None:
+        """Begin a graceful shutdown. A second call ends the grace period."""
+        if self.kill_at is None:
+            self.kill_at = time.monotonic() + self.shutdown_grace + EXIT_TIMEOUT
+            self._send_signal(signal.SIGTERM)
+        else:
+            # Supervised workers ignore a second signal, because an init system may signal them as well.
+            self.kill_at = min(self.kill_at, time.monotonic() + EXIT_TIMEOUT)
+            self.channel.send("force_stop")
+
+    def kill(self, retry_at: float) -> None:
+        """Send SIGKILL, and schedule another one for the monotonic time *retry_at*."""
+        self.kill_at = retry_at
+        self._send_signal(signal.SIGKILL)
+
+    def request(self, name: str) -> Future[Any]:
+        """Send a request unless an identical one is pending, and return its future response."""
+        with self._lock:
+            if name not in self.pending_requests:
+                self.pending_requests[name] = Future()
+                self.channel.send("request", name=name)
+            return self.pending_requests[name]
+
+    def resolve(self, name: str, value: Any) -> None:
+        """Complete the pending request *name*, if there is one."""
+        with self._lock:
+            if future := self.pending_requests.pop(name, None):
+                future.set_result(value)
+
+    def close(self) -> None:
+        """Close the channel, and complete all pending requests with ``None``."""
+        self.channel.socket.close()
+        for name in self.pending_requests.copy():
+            self.resolve(name, None)
+
+    def _send_signal(self, signum: int) -> None:
+        # The process has not been reaped, so its ID cannot have been reused.
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, signum)
+
+
+@dataclass
+class Replica:
+    """One of the N workers to keep running. It outlives the processes that run it."""
+
+    index: int
+    process: WorkerProcess | None = None
+    failures: int = 0
+    """Number of consecutive processes that exited soon after starting."""
+    restarts: int = 0
+    """Number of processes that exited unexpectedly."""
+    start_at: float = 0.0
+    """Monotonic time at which to spawn a process, if there is none."""
+
+
+class Channel:
+    """One end of the socket pair. Any thread may send, but only one may receive."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.socket = sock
+        self.at_eof = False
+        self._send_lock = threading.Lock()
+        self._buffer = b""
+
+    def send(self, message_type: str, **fields: Any) -> None:
+        """Send a message. It is dropped if the peer has exited."""
+        line = json.dumps({"type": message_type, **fields}).encode() + b"\n"
+        with self._send_lock, suppress(OSError):
+            self.socket.sendall(line)
+
+    def receive(self, *, block: bool) -> Iterator[Message]:
+        """Yield messages until the peer closes the channel or, unless *block* is set, until none is available."""
+        while not self.at_eof:
+            try:
+                chunk = self.socket.recv(_READ_SIZE, 0 if block else socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return
+            except OSError:
+                chunk = b""
+            self.at_eof = not chunk
+            *lines, self._buffer = (self._buffer + chunk).split(b"\n")
+            yield from map(json.loads, lines)

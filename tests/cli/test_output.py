@@ -1,0 +1,114 @@
+"""Escaping, truncation and formatting of command output."""
+
+from __future__ import annotations
+
+import subprocess
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Engine
+
+from sqlalchemy_brooq.cli.output import display_width, escape, format_age, format_value, truncate
+from tests.support.commands import COMMAND, Terminal, brooq_worker, environment, invoke, invoke_json, render_url
+from tests.support.rows import insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT
+
+CONTROL_CHARACTERS = "\x1b[2J\x1b]0;gone\x07 \x9b31m red\r\n\x7f \u202eabc"
+
+
+def test_control_characters_are_escaped(engine: Engine, database_url: URL) -> None:
+    (job_id,) = insert_jobs(engine, "dead")
+    with engine.begin() as connection:
+        columns = ("topic", "locked_by", "last_error", "idempotency_key")
+        connection.exec_driver_sql(
+            f"UPDATE job SET payload = jsonb_build_object('k', %(t)s::text), meta = jsonb_build_object('replays',"
+            f" %(t)s::text), {', '.join(f'{name} = %(t)s' for name in columns)}",
+            {"t": CONTROL_CHARACTERS},
+        )
+    fields = ("--with", "error", "--with", "key", "--with", "payload")
+
+    for arguments in (("jobs", *fields), ("show", str(job_id)), ("stats",), ("check",)):
+        result = invoke(*arguments, url=database_url)
+        assert result.code == 0, result
+        assert all(line.isprintable() for line in result.out.split("\n")), result.out
+    assert len(invoke("jobs", *fields, url=database_url).out.splitlines()) == 2 + 3
+    assert invoke_json(database_url, "jobs")[0]["topic"] == CONTROL_CHARACTERS
+
+
+def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    long = "report." + "long-" * 20 + "topic"
+    insert_jobs(engine, "processing", topic=long, last_error=f"'{'x' * 500}'")
+    variables: dict[str, Any] = {"DATABASE_URL": render_url(database_url)}
+
+    assert long in invoke("jobs", url=database_url).out
+    with Terminal("jobs", "--with", "error", cwd=tmp_path, **variables) as terminal:
+        assert terminal.wait() == 0
+    assert max(map(len, terminal.text.splitlines())) == 80
+    assert "report.long-long..." in terminal.text
+    with Terminal("stats", cwd=tmp_path, columns=40, **variables) as terminal:
+        assert terminal.wait() == 0
+    assert "\x1b" not in terminal.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "value"), [("LC_ALL", "C"), ("PYTHONIOENCODING", "latin-1")])
+def test_unencodable_text_is_printed(engine: Engine, database_url: URL, tmp_path: Path, name: str, value: str) -> None:
+    insert_jobs(engine, "pending", topic="日本", payload="'\"日本\"'")
+    variables: dict[str, Any] = {"DATABASE_URL": render_url(database_url), name: value}
+
+    result = brooq_worker("jobs", "--with", "payload", cwd=tmp_path, **variables)
+
+    assert (result.code, result.err) == (0, "")
+    assert len(result.out.splitlines()) == 3
+
+
+@pytest.mark.slow
+def test_broken_pipe_is_silent(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    insert_jobs(engine, "pending", count=5_000)
+
+    for option in ("", "--json"):
+        result = subprocess.run(
+            ["bash", "-c", f'"$@" jobs --limit 5000 {option} | head -1', "-", *COMMAND],
+            cwd=tmp_path,
+            env=environment({"DATABASE_URL": render_url(database_url)}),
+            capture_output=True,
+            text=True,
+            timeout=WAIT_TIMEOUT,
+            check=False,
+        )
+        assert result.stderr == ""
+        assert len(result.stdout.splitlines()) == 1
+
+
+@pytest.mark.slow
+def test_full_disk_is_reported(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    insert_jobs(engine, "pending")
+
+    result = brooq_worker(
+        cwd=tmp_path,
+        command=("bash", "-c", '"$@" stats > /dev/full', "-", *COMMAND),
+        DATABASE_URL=render_url(database_url),
+    )
+
+    assert (result.code, result.err) == (1, "Error: No space left on device\n")
+
+
+def test_display_width_and_truncation() -> None:
+    assert (display_width("ab"), display_width("日本"), display_width("e\u0301")) == (2, 4, 1)
+    assert (truncate("abcdef", 6), truncate("abcdefg", 6), truncate("日本語日本", 6)) == ("abcdef", "abc...", "日...")
+    assert escape("a\x7f\x1b\u202e\n") == r"a\u007f\u001b\u202e\n"
+    assert escape("\udcff") == r"\udcff"
+
+
+def test_duration_formats() -> None:
+    durations = [
+        timedelta(milliseconds=1_234),
+        timedelta(seconds=59),
+        timedelta(hours=2, seconds=5),
+        timedelta(days=3, hours=4),
+    ]
+
+    assert [format_age(duration) for duration in [timedelta(0), *durations]] == ["0s", "1s", "59s", "2h", "3d"]
+    assert [format_value(duration) for duration in [timedelta(0), *durations]] == ["0s", "1.234s", "59s", "2h", "3d4h"]
