@@ -1,4 +1,4 @@
-"""One attempt at one job, by either kind of handler."""
+"""Runs a single attempt with an ordinary or a transactional handler."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from tests.support.sync_async import LEVELS, QueueHarness, write_effect
 
-ONCE: dict[str, Any] = {"workers": 1, "backoff_base": "1h", "backoff_max": "1h"}
-both_kinds_of_handler = pytest.mark.parametrize("transactional", [False, True])
-levels = pytest.mark.parametrize("level", LEVELS)
+SINGLE_ATTEMPT: dict[str, Any] = {"workers": 1, "backoff_base": "1h", "backoff_max": "1h"}
+ordinary_and_transactional = pytest.mark.parametrize("transactional", [False, True])
+isolation_levels = pytest.mark.parametrize("level", LEVELS)
 
 
 def register(
     harness: QueueHarness, body: Callable[[brooq.Claim], Any], *, transactional: bool, topic: str = "t"
 ) -> None:
-    """Register *body*, called with the claim, as either kind of handler; a transactional one has the effect 1."""
+    """Register ``body(claim)`` as a handler. A transactional one first writes note 1."""
 
     def handle(claim: brooq.Claim, session: Session) -> Any:
         write_effect(session, 1)
@@ -38,7 +38,7 @@ def run_one(
     register(harness, body, transactional=transactional)
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
-    found = harness.wait_for_state(job_id, "done", "failed", "canceled", "dead")
+    row = harness.wait_for_state(job_id, "done", "failed", "canceled", "dead")
     assert sum(harness.outcomes("t").values()) == 1
-    assert (harness.notes() != []) == (transactional and found["state"] == "done")
-    return found
+    assert (harness.notes() != []) == (transactional and row["state"] == "done")
+    return row

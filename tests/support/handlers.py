@@ -1,4 +1,4 @@
-"""Handlers for tests: one that goes on until it is told to end, and one function in both kinds."""
+"""Handlers for tests, in sync and async variants."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ sync_and_async = pytest.mark.parametrize("kind", ["sync", "async"])
 
 
 def register(queue: brooq.Queue, topic: str, kind: str, body: Callable[[brooq.Claim], Any], **options: Any) -> None:
-    """Register *body* as a plain handler, or as one in the loop."""
+    """Register *body* as a sync or an async handler, depending on *kind*."""
 
     async def coroutine(claim: brooq.Claim) -> Any:
         await asyncio.sleep(0)
@@ -30,7 +30,7 @@ def register(queue: brooq.Queue, topic: str, kind: str, body: Callable[[brooq.Cl
 
 
 class BlockingHandler:
-    """A handler that goes on until it is interrupted or let go, plain or async, and remembers what it saw."""
+    """A handler that blocks until it is interrupted or released, and records its claims and interruptions."""
 
     def __init__(self, *, interruptible: bool = True) -> None:
         self.started: list[brooq.Claim] = []
@@ -40,7 +40,7 @@ class BlockingHandler:
         self.ended = threading.Semaphore(0)
 
     def run(self, engine: Engine, queue: brooq.Queue, kind: str = "sync") -> UUID:
-        """Start *queue* with this handler, and return the id of a job once it is at work on it."""
+        """Start *queue* with this handler and return the ID of a job once it is running."""
         (job_id,) = add_jobs(engine, brooq.Job("t"))
         queue.register("t", self.for_kind(kind))
         queue.start()
@@ -77,8 +77,8 @@ class BlockingHandler:
             self.ended.release()
 
 
-def outlive_lease(claim: brooq.Claim, pause: Callable[[float], object]) -> None:
-    """Go on until the lease that the claim began with is over, and another one holds."""
+def outlive_lease(claim: brooq.Claim, sleep: Callable[[float], object]) -> None:
+    """Block until the claim's original lease has passed and a renewed one is in effect."""
     first = claim.lease.until
     while claim.lease.until - first < first - claim.claimed_at:
-        pause(0.01)
+        sleep(0.01)

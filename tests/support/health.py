@@ -1,4 +1,4 @@
-"""The service surface without a worker: a queue's stand-in, and a client of its server."""
+"""A fake queue and an HTTP client for testing the health server."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from sqlalchemy_brooq.telemetry.server import HealthServer
 from sqlalchemy_brooq.worker.service import LoopHealth
 from sqlalchemy_brooq.worker.worker import Health
 
-WELL = LoopHealth("dispatcher", alive=True, failures=0, age=0.25, healthy=True)
-HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, loops=(WELL,), busy=2)
+HEALTHY_SERVICE = LoopHealth("dispatcher", alive=True, failures=0, age=0.25, healthy=True)
+HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, loops=(HEALTHY_SERVICE,), busy=2)
 
 
 @dataclass
-class StandIn:
-    """Stands for a queue: a health of the test's choice, and metrics of its own."""
+class FakeQueue:
+    """A fake queue whose `health` returns or raises `result`."""
 
     config: Config = field(default_factory=Config)
     metrics: Metrics = field(default_factory=lambda: Metrics(CollectorRegistry()))
-    answer: Health | Exception | None = HEALTHY
+    result: Health | Exception | None = HEALTHY
 
     def health(self) -> Health | None:
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return self.answer
+        if isinstance(self.result, Exception):
+            raise self.result
+        return self.result
 
 
-class Reply(NamedTuple):
+class Response(NamedTuple):
     status: str
     headers: dict[str, str]
     body: bytes
@@ -45,13 +45,13 @@ class Reply(NamedTuple):
 
 
 @pytest.fixture
-def served() -> StandIn:
-    return StandIn()
+def fake_queue() -> FakeQueue:
+    return FakeQueue()
 
 
-def get(server: HealthServer, path: str = "/healthz", method: str = "GET", body: bytes | None = None) -> Reply:
+def get(server: HealthServer, path: str = "/healthz", method: str = "GET", body: bytes | None = None) -> Response:
     connection = HTTPConnection(*server.address, timeout=10)
     with contextlib.closing(connection):
         connection.request(method, path, body)
         response = connection.getresponse()
-        return Reply(f"{response.status} {response.reason}", dict(response.getheaders()), response.read())
+        return Response(f"{response.status} {response.reason}", dict(response.getheaders()), response.read())

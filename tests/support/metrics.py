@@ -1,4 +1,4 @@
-"""A registry of a test's own: what it shows, and samples to show."""
+"""An isolated Prometheus registry, and factories for samples."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ def values(registry: CollectorRegistry, name: str) -> dict[tuple[str, ...], floa
 
 
 @pytest.fixture
-def watching(registry: CollectorRegistry, clock: Clock) -> Callable[[], SampleCache]:
-    """Make watches whose samples *registry* shows; they live as long as the test."""
-    board = GaugeCollector(registry)
-    kept: list[SampleCache] = []
+def make_cache(registry: CollectorRegistry, clock: Clock) -> Callable[[], SampleCache]:
+    """A factory for sample caches that *registry* exposes until the test ends."""
+    collector = GaugeCollector(registry)
+    caches: list[SampleCache] = []
 
-    def watch() -> SampleCache:
-        kept.append(SampleCache(clock))
-        board.add(kept[-1])
-        return kept[-1]
+    def make() -> SampleCache:
+        caches.append(SampleCache(clock))
+        collector.add(caches[-1])
+        return caches[-1]
 
-    return watch
+    return make
 
 
 def counted(table: str = "db", **topics: Mapping[str, int]) -> Sample:

@@ -1,4 +1,4 @@
-"""Spans of the tests' own: a provider that remembers them, and a caller who enqueues in one."""
+"""An in-memory tracer provider, and helpers for inspecting spans."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sqlalchemy import Engine, text
 import sqlalchemy_brooq as brooq
 from tests.support.waiting import job_row
 
-if TYPE_CHECKING:  # imported where it is used: every run of the tests imports this module
+if TYPE_CHECKING:  # imported lazily, because every test run loads this module
     from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
     from opentelemetry.trace import SpanContext
@@ -31,7 +31,7 @@ def exporter() -> InMemorySpanExporter:
 
 @pytest.fixture
 def provider(exporter: InMemorySpanExporter) -> Iterator[TracerProvider]:
-    """A provider of the test's own, with which tracing is on."""
+    """An isolated provider, with tracing enabled."""
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
@@ -44,7 +44,7 @@ def provider(exporter: InMemorySpanExporter) -> Iterator[TracerProvider]:
 
 
 class Caller:
-    """A span of the consumer's, in which it enqueues."""
+    """An application span in which jobs are enqueued."""
 
     def __init__(self, provider: TracerProvider) -> None:
         self._tracer = provider.get_tracer("test")
@@ -55,7 +55,7 @@ class Caller:
         self.context = self._entered.__enter__().get_span_context()
         return self
 
-    def __exit__(self, *raised: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._entered.__exit__(None, None, None)
 
     @property
@@ -85,8 +85,8 @@ def links(span: ReadableSpan) -> list[str]:
     return [f"{link.context.trace_id:032x}-{link.context.span_id:016x}" for link in span.links]
 
 
-def insert(engine: Engine, topic: str, noted: str) -> None:
+def insert(engine: Engine, topic: str, meta_json: str) -> None:
     with engine.begin() as connection:
         connection.execute(
-            text("INSERT INTO job (topic, meta) VALUES (:topic, :meta)"), {"topic": topic, "meta": noted}
+            text("INSERT INTO job (topic, meta) VALUES (:topic, :meta)"), {"topic": topic, "meta": meta_json}
         )

@@ -1,8 +1,4 @@
-"""The two sides of the library, plain and async, for tests that are written once and run on both.
-
-On the plain side a queue has an `Engine` and plain handlers. On the async side it has an `AsyncEngine`, and ``async
-def`` handlers in a loop of the test's.
-"""
+"""Runs one test twice: with an `Engine` and sync handlers, and with an `AsyncEngine` and async handlers."""
 
 from __future__ import annotations
 
@@ -29,29 +25,29 @@ Body = Callable[..., Any]
 
 
 class LoopThread:
-    """An event loop on a thread of its own, standing for the consumer's."""
+    """An event loop in a separate thread, acting as the application's loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
-        self.thread = threading.Thread(target=self._loop.run_forever, name="the consumer's loop")
+        self.thread = threading.Thread(target=self._loop.run_forever, name="application-loop")
         self.thread.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run *work* in the loop, and return its answer."""
+        """Run *work* in the loop, and return its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(WAIT_TIMEOUT)
 
     def close(self) -> None:
-        """End the loop and its thread."""
+        """Stop the loop and its thread."""
         self._loop.call_soon_threadsafe(self._loop.stop)
         self.thread.join()
         self._loop.close()
 
 
 class QueueHarness:
-    """A queue and its engine, of one kind.
+    """A queue with a sync or an async engine.
 
     Args:
-        engine: A plain engine on the same database, to look at it from outside.
+        engine: A separate sync engine for inspecting the database.
     """
 
     def __init__(
@@ -81,17 +77,17 @@ class QueueHarness:
 
     @property
     def sync_engine(self) -> Engine:
-        """The engine that events are listened for on."""
+        """The engine to attach event listeners to."""
         return self.queue_engine.sync_engine if isinstance(self.queue_engine, AsyncEngine) else self.queue_engine
 
     @property
     def async_engine(self) -> AsyncEngine:
-        """The engine, where it is an async one."""
+        """The queue's engine, which must be async."""
         assert isinstance(self.queue_engine, AsyncEngine)
         return self.queue_engine
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run *work* in the consumer's loop, and return its answer."""
+        """Run *work* in the application's loop, and return its result."""
         assert self._loop is not None
         return self._loop.run(work)
 
@@ -99,7 +95,7 @@ class QueueHarness:
         """Register *body*, called with the claim and a `Session`, as a transactional handler."""
 
         async def handle(claim: brooq.Claim, session: AsyncSession) -> Any:
-            return await session.run_sync(lambda plain: body(claim, plain))
+            return await session.run_sync(lambda sync_session: body(claim, sync_session))
 
         function = handle if self._loop else body
         self.queue.register(topic, function, brooq.HandlerOptions(transactional=True, **options))
@@ -114,19 +110,19 @@ class QueueHarness:
         self.queue.register(topic, handle if self._loop else body, brooq.HandlerOptions(**options))
 
     def callback(self, body: Callable[[Session], Any]) -> Callable[[Any], Any]:
-        """Return *body* as `Claim.on_success` takes it."""
+        """Adapt *body* for `Claim.on_success`."""
 
         async def call(session: AsyncSession) -> None:
             await session.run_sync(body)
 
         return call if self._loop else body
 
-    def wait(self, happened: threading.Event) -> None:
-        """Wait in a body; an ``async def`` handler's loop goes on meanwhile."""
+    def wait(self, event: threading.Event) -> None:
+        """Wait inside a transactional handler without blocking the event loop."""
         if self._loop:
-            await_only(asyncio.to_thread(happened.wait, WAIT_TIMEOUT))
+            await_only(asyncio.to_thread(event.wait, WAIT_TIMEOUT))
         else:
-            happened.wait(WAIT_TIMEOUT)
+            event.wait(WAIT_TIMEOUT)
 
     def start(self) -> None:
         """Start the queue."""
@@ -152,7 +148,7 @@ class QueueHarness:
             self.queue.close()
             self.queue_engine.dispose()
 
-    # -- looking at it from outside
+    # Inspecting the database
 
     def add(self, *jobs: brooq.Job) -> list[UUID]:
         """Enqueue *jobs*, and return their ids."""
@@ -166,33 +162,33 @@ class QueueHarness:
         return dict(job_row(self.engine, job_id))
 
     def scalar(self, sql: str, **parameters: Any) -> Any:
-        """Ask the database something."""
+        """Return the scalar result of *sql*."""
         with self.engine.connect() as connection:
             return connection.scalar(text(sql), parameters)
 
     def column(self, sql: str) -> list[Any]:
-        """Ask the database for the values of one column."""
+        """Return the first column of *sql*."""
         with self.engine.connect() as connection:
             return list(connection.execute(text(sql)).scalars())
 
     def settled(self) -> bool:
-        """Whether no attempt is in flight, and every outcome was written down."""
+        """Return whether the worker holds no attempts."""
         health = self.queue.health()
         return health is not None and health.leases == 0
 
     def outcomes(self, topic: str) -> dict[str, int]:
-        """Return how many attempts of *topic* ended with which label, once all have ended."""
+        """Wait for all attempts to finish, then return the counts by outcome for *topic*."""
         eventually(self.settled)
         (family,) = self.registry.restricted_registry(["brooq_settle_total"]).collect()
         counts = [sample for sample in family.samples if sample.name == "brooq_settle_total"]
-        return {one.labels["outcome"]: int(one.value) for one in counts if one.labels["topic"] == topic and one.value}
+        return {item.labels["outcome"]: int(item.value) for item in counts if item.labels["topic"] == topic and item.value}
 
     def notes(self) -> list[int]:
-        """Return the effects that are committed."""
+        """Return the committed values of `write_effect`."""
         return self.column("SELECT n FROM note ORDER BY n")
 
     def jobs(self, topic: str) -> list[Any]:
-        """Return the rows of a topic in the order in which their objects were built."""
+        """Return the rows of *topic* in creation order."""
         with self.engine.connect() as connection:
             return list(connection.execute(text("SELECT * FROM job WHERE topic = :t ORDER BY id"), {"t": topic}))
 
@@ -202,14 +198,14 @@ MakeHarness = Callable[..., QueueHarness]
 only_async = pytest.mark.parametrize("make_harness", ["async"], indirect=True)
 only_sync = pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
 LEVELS = [None, "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"]
-"""What a consumer's engine may isolate."""
+"""Isolation levels that an application's engine may use."""
 IDLE = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in tr%'"
-"""How many transactions are open that nothing happens in."""
+"""Counts idle open transactions."""
 
 
 @pytest.fixture(params=["sync", "async"])
 def make_harness(request: pytest.FixtureRequest, engine: Engine, database_url: URL) -> Iterator[MakeHarness]:
-    """A function that builds a queue of a kind on the test's database, which has the consumer's table ``note``."""
+    """A factory for harnesses. Also creates the application table ``note``."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE note (n int PRIMARY KEY, secret text)"))
     with ExitStack() as closing:
@@ -230,5 +226,5 @@ def make_harness(request: pytest.FixtureRequest, engine: Engine, database_url: U
 
 
 def write_effect(session: Session, n: int) -> None:
-    """Have the effect *n*."""
+    """Insert note *n*."""
     session.execute(text("INSERT INTO note (n) VALUES (:n)"), {"n": n})

@@ -1,4 +1,4 @@
-"""The threads of a worker: which there are, and a system that has no more of them."""
+"""Lists the worker's threads, and simulates the system's thread limit."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ def brooq_threads() -> set[str]:
 
 
 def fail_thread_start(patch: pytest.MonkeyPatch, *names: str) -> None:
-    """Let the threads of these names not start, as where the system has no more of them."""
-    begin = threading.Thread.start
+    """Make threads with these *names* fail to start."""
+    original_start = threading.Thread.start
 
     def start(thread: threading.Thread) -> None:
         if thread.name in names:
             raise RuntimeError("can't start new thread")
-        begin(thread)
+        original_start(thread)
 
     patch.setattr(threading.Thread, "start", start)

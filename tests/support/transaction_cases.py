@@ -1,4 +1,4 @@
-"""What handlers do about their transactions once they have written, and what is to come of each deed."""
+"""Things that a handler may do to its transaction after writing, with the expected outcomes."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 import sqlalchemy_brooq as brooq
 
 TAKEN = 1000
-"""The effect that is there already."""
-SECRET = "hush"  # noqa: S105 - one that must not be told
+"""The key of a note that already exists."""
+SECRET = "hush"  # noqa: S105 - must not appear in errors
 
 
 class Base(DeclarativeBase):
@@ -29,64 +29,64 @@ class Note(Base):
     secret: Mapped[str | None]
 
 
-Deed = Callable[[Session], Any]
+Action = Callable[[Session], Any]
 
 
 class Case(NamedTuple):
-    """A way in which a handler may go about its transaction after it has written, and what is to come of it."""
+    """An action on the session, and its expected outcome."""
 
-    deed: Deed
+    action: Action
     state: str
     error: str = ""
-    """What ``last_error`` begins with."""
+    """The expected prefix of ``last_error``."""
     label: str = ""
-    """In the metrics; the state's name if not given."""
+    """The expected ``outcome`` label. Defaults to the state."""
 
 
-def broken(session: Session) -> None:
+def divide_by_zero(session: Session) -> None:
     session.execute(text("SELECT 1/0"))
 
 
-def taken(session: Session) -> None:
+def insert_duplicate(session: Session) -> None:
     session.add(Note(n=TAKEN, secret=SECRET))
     session.flush()
 
 
-def swallowing(deed: Deed) -> Deed:
+def swallowing(action: Action) -> Action:
     def act(session: Session) -> None:
         with contextlib.suppress(Exception):
-            deed(session)
+            action(session)
 
     return act
 
 
-def raising(error: BaseException) -> Deed:
+def raising(error: BaseException) -> Action:
     def act(session: Session) -> None:
         raise error
 
     return act
 
 
-def in_savepoint(deed: Deed) -> Deed:
+def in_savepoint(action: Action) -> Action:
     def act(session: Session) -> None:
         with contextlib.suppress(SQLAlchemyError), session.begin_nested():
-            deed(session)
+            action(session)
 
     return act
 
 
-def in_open_savepoint(deed: Deed) -> Deed:
+def in_open_savepoint(action: Action) -> Action:
     def act(session: Session) -> None:
         session.begin_nested()
         with contextlib.suppress(SQLAlchemyError):
-            deed(session)
+            action(session)
 
     return act
 
 
-def then_written(deed: Deed) -> Deed:
+def then_write(action: Action) -> Action:
     def act(session: Session) -> None:
-        deed(session)
+        action(session)
         session.execute(text("INSERT INTO note (n) SELECT max(n) + 100 FROM note"))
 
     return act
@@ -96,11 +96,11 @@ def _execute(sql: str, session: Session) -> None:
     session.execute(text(sql))
 
 
-def via(way: Callable[[Session], Any], name: str) -> Deed:
-    return lambda session: getattr(way(session), name)()
+def call_method(target: Callable[[Session], Any], name: str) -> Action:
+    return lambda session: getattr(target(session), name)()
 
 
-WAYS: dict[str, tuple[Callable[[Session], Any], tuple[str, ...]]] = {
+TARGETS: dict[str, tuple[Callable[[Session], Any], tuple[str, ...]]] = {
     "session": (lambda session: session, ("commit", "rollback", "close", "reset", "invalidate")),
     "session's transaction": (lambda session: session.get_transaction(), ("commit", "rollback", "close")),
     "connection": (lambda session: session.connection(), ("commit", "rollback", "close", "invalidate")),
@@ -112,26 +112,26 @@ WAYS: dict[str, tuple[Callable[[Session], Any], tuple[str, ...]]] = {
 SQL = (
     "COMMIT",
     "rollback",
-    " /* so long */ end",
-    "-- so long\nABORT WORK",
+    " /* comment */ end",
+    "-- comment\nABORT WORK",
     "commit and chain",
     "PREPARE TRANSACTION 'x'",
 )
-#: Each at its place in this table has the effect of its number.
+#: Each case first writes a note with its index.
 CASES: dict[str, Case] = {
     "return": Case(lambda _: None, "done"),
-    "its SQL error": Case(broken, "failed", "DataError: division by zero"),
-    "its SQL error swallowed": Case(swallowing(broken), "failed", "InternalError: current transaction is aborted"),
-    "its SQL error in a savepoint": Case(in_savepoint(broken), "done"),
-    "its SQL error in a savepoint left open": Case(in_open_savepoint(broken), "failed", "InternalError: current"),
-    "its flush failed": Case(taken, "failed", "IntegrityError: duplicate key value violates unique"),
-    "its flush failed, swallowed": Case(swallowing(taken), "failed", "TransactionMisused: a flush failed"),
-    "its flush failed, swallowed, and on it goes": Case(then_written(swallowing(taken)), "failed", "PendingRollback"),
-    "its flush failed in a savepoint": Case(in_savepoint(taken), "done"),
-    "its flush failed in a savepoint left open": Case(in_open_savepoint(taken), "failed", "TransactionMisused: a"),
+    "SQL error": Case(divide_by_zero, "failed", "DataError: division by zero"),
+    "SQL error swallowed": Case(swallowing(divide_by_zero), "failed", "InternalError: current transaction is aborted"),
+    "SQL error in a savepoint": Case(in_savepoint(divide_by_zero), "done"),
+    "SQL error in a savepoint left open": Case(in_open_savepoint(divide_by_zero), "failed", "InternalError: current"),
+    "flush failed": Case(insert_duplicate, "failed", "IntegrityError: duplicate key value violates unique"),
+    "flush failed, swallowed": Case(swallowing(insert_duplicate), "failed", "TransactionMisused: a flush failed"),
+    "flush failed, swallowed, then a write": Case(then_write(swallowing(insert_duplicate)), "failed", "PendingRollback"),
+    "flush failed in a savepoint": Case(in_savepoint(insert_duplicate), "done"),
+    "flush failed in a savepoint left open": Case(in_open_savepoint(insert_duplicate), "failed", "TransactionMisused: a"),
     "a savepoint left open": Case(in_open_savepoint(lambda session: session.add(Note(n=2000))), "done"),
     "a savepoint of the connection left open": Case(lambda session: session.connection().begin_nested(), "done"),
-    "a transaction of its own begun": Case(lambda session: session.begin(), "failed", "InvalidRequestError: A trans"),
+    "session.begin()": Case(lambda session: session.begin(), "failed", "InvalidRequestError: A trans"),
     "the session as a context": Case(lambda session: session.__exit__(None, None, None), "failed", "TransactionMis"),
     "it raises": Case(raising(ValueError("no")), "failed", "ValueError: no"),
     "SystemExit": Case(raising(SystemExit(3)), "failed", "SystemExit: 3"),
@@ -139,12 +139,12 @@ CASES: dict[str, Case] = {
     "CancelJob": Case(raising(brooq.CancelJob("off")), "canceled", "CancelJob: off"),
     "PreserveAttempt": Case(raising(brooq.PreserveAttempt("kept")), "failed", "PreserveAttempt: kept", "preserved"),
 }
-for _name, (_way, _verbs) in WAYS.items():
-    for _verb in _verbs:
-        CASES[f"{_name}.{_verb}()"] = Case(via(_way, _verb), "failed", "TransactionMisused")
-        CASES[f"{_name}.{_verb}(), swallowed"] = Case(swallowing(via(_way, _verb)), "failed", "TransactionMisused")
-        CASES[f"{_name}.{_verb}(), swallowed, and on it goes"] = Case(
-            then_written(swallowing(via(_way, _verb))), "failed"
+for _name, (_target, _methods) in TARGETS.items():
+    for _method in _methods:
+        CASES[f"{_name}.{_verb}()"] = Case(call_method(_target, _method), "failed", "TransactionMisused")
+        CASES[f"{_name}.{_verb}(), swallowed"] = Case(swallowing(call_method(_target, _method)), "failed", "TransactionMisused")
+        CASES[f"{_name}.{_verb}(), swallowed, then a write"] = Case(
+            then_write(swallowing(call_method(_target, _method))), "failed"
         )
 for _sql in SQL:
     CASES[_sql] = Case(partial(_execute, _sql), "failed", "TransactionMisused")

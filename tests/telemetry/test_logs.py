@@ -1,4 +1,4 @@
-"""Log lines: which job they are about, their forms, and what they never show."""
+"""Log records: job fields, formats and redaction."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.queues import MakeQueue, all_settled
 from tests.support.waiting import eventually
 
 CARD = "4111111111111111"
-PROGRAM = """
+APP_SOURCE = """
 import logging
 import os
 
@@ -73,13 +73,13 @@ queue.on("JobDead", lambda event: log.info("alert"))
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Path:
-    (tmp_path / "shop.py").write_text(PROGRAM)
+    (tmp_path / "shop.py").write_text(APP_SOURCE)
     return tmp_path
 
 
 @pytest.fixture
-def own_logging() -> Iterator[logging.Logger]:
-    """The root logger, as a fresh process has it; what the test does to it is undone."""
+def root_logger() -> Iterator[logging.Logger]:
+    """The root logger without handlers, restored after the test."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     root.handlers.clear()
@@ -95,10 +95,10 @@ def enqueue(engine: Engine, *topics: str) -> dict[str, brooq.Job]:
     return jobs
 
 
-def lines_of(directory: Path, engine: Engine, form: str, *topics: str) -> tuple[list[str], dict[str, brooq.Job]]:
-    """Run a job of each topic with a worker that logs all it can, and return its lines."""
+def run_worker(directory: Path, engine: Engine, log_format: str, *topics: str) -> tuple[list[str], dict[str, brooq.Job]]:
+    """Run one job per topic at debug level. Return the log lines and the jobs."""
     jobs = enqueue(engine, *topics)
-    arguments = ("shop:queue", "--log-level", "debug", "--log-format", form)
+    arguments = ("shop:queue", "--log-level", "debug", "--log-format", log_format)
     with RunningWorker(*arguments, cwd=directory, SHOP_URL=render_url(engine.url)) as worker:
         eventually(all_settled(engine), message=worker.err)
         worker.end()
@@ -106,12 +106,12 @@ def lines_of(directory: Path, engine: Engine, form: str, *topics: str) -> tuple[
 
 
 @pytest.mark.slow
-def test_json_is_an_object_a_line_with_the_job_in_each_line_about_it(shop: Path, engine: Engine) -> None:
-    lines, jobs = lines_of(shop, engine, "json", "ok", "late", "db", "off")
+def test_json_format_includes_job_fields(shop: Path, engine: Engine) -> None:
+    lines, jobs = run_worker(shop, engine, "json", "ok", "late", "db", "off")
 
-    found = [json.loads(line) for line in lines]
-    assert all(line.keys() >= {"time", "level", "logger", "message"} for line in found)
-    events = {(line["event"], line.get("topic")): line for line in found if "event" in line}
+    records = [json.loads(line) for line in lines]
+    assert all(line.keys() >= {"time", "level", "logger", "message"} for line in records)
+    events = {(line["event"], line.get("topic")): line for line in records if "event" in line}
     for event, topic, level in [
         ("WorkerStarted", None, "INFO"),
         ("JobClaimed", "ok", "DEBUG"),
@@ -124,7 +124,7 @@ def test_json_is_an_object_a_line_with_the_job_in_each_line_about_it(shop: Path,
         assert line["level"] == level
         if topic:
             assert (line["job_id"], line["attempt"]) == (str(jobs[topic].id), 1)
-    own = {line["job_id"]: line for line in found if line["logger"] == "shop" and line["message"] != "alert"}
+    own = {line["job_id"]: line for line in records if line["logger"] == "shop" and line["message"] != "alert"}
     assert own[str(jobs["ok"].id)] | {"time": ""} == {
         "time": "",
         "level": "INFO",
@@ -141,8 +141,8 @@ def test_json_is_an_object_a_line_with_the_job_in_each_line_about_it(shop: Path,
 
 
 @pytest.mark.slow
-def test_text_names_the_job_in_each_line_about_it_once(shop: Path, engine: Engine) -> None:
-    lines, jobs = lines_of(shop, engine, "text", "ok", "db")
+def test_text_format_names_job_once(shop: Path, engine: Engine) -> None:
+    lines, jobs = run_worker(shop, engine, "text", "ok", "db")
 
     ok = str(jobs["ok"].id)
     assert any(line.endswith(f"INFO    shop: [ok {ok} attempt 1] working") for line in lines)
@@ -152,72 +152,72 @@ def test_text_names_the_job_in_each_line_about_it_once(shop: Path, engine: Engin
 
 
 @pytest.mark.slow
-def test_a_format_that_is_asked_for_goes_before_the_program_s(shop: Path, engine: Engine) -> None:
-    program = (shop / "shop.py").read_text()
+def test_log_format_option_overrides_application_config(shop: Path, engine: Engine) -> None:
+    source = (shop / "shop.py").read_text()
     (shop / "shop.py").write_text(
         f"import logging\nlogging.basicConfig(format='mine: %(message)s', level=20)\n{program}"
     )
 
-    lines, _ = lines_of(shop, engine, "json", "ok")
+    lines, _ = run_worker(shop, engine, "json", "ok")
 
     assert "working" in [json.loads(line)["message"] for line in lines]
 
 
-def test_a_host_s_own_handler_learns_of_the_job_from_the_filter(
+def test_filter_adds_job_fields_to_application_records(
     engine: Engine, make_queue: MakeQueue, engine_kind: str
 ) -> None:
     records: list[logging.LogRecord] = []
 
-    class Keeping(logging.Handler):
+    class ListHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             records.append(record)
 
-    handler, log = Keeping(), logging.getLogger("tests.host")
+    handler, log = ListHandler(), logging.getLogger("tests.host")
     handler.addFilter(brooq.JobLogFilter())
     log.addHandler(handler)
     log.setLevel(logging.INFO)
     queue = make_queue(engine)
 
-    @queue.handler("plain")
-    def plain(claim: brooq.Claim) -> None:
+    @queue.handler("sync")
+    def sync_handler(claim: brooq.Claim) -> None:
         log.info("handler")
         claim.on_success(lambda _: log.info("callback"))
         with ThreadPoolExecutor(1) as pool:
             pool.submit(log.info, "thread").result()
 
     @queue.handler("async")
-    async def awaiting(claim: brooq.Claim) -> None:
+    async def async_handler(claim: brooq.Claim) -> None:
         await asyncio.sleep(0)
         log.info("handler")
-        await asyncio.create_task(said())
+        await asyncio.create_task(child_task())
 
-    async def said() -> None:
+    async def child_task() -> None:
         log.info("task")
 
     try:
-        jobs = enqueue(engine, "plain", "async")
+        jobs = enqueue(engine, "sync", "async")
         with queue:
             eventually(all_settled(engine))
             log.info("outside")
     finally:
         log.removeHandler(handler)
 
-    def about(record: logging.LogRecord) -> tuple[object, ...]:
+    def job_fields(record: logging.LogRecord) -> tuple[object, ...]:
         return tuple(getattr(record, name, None) for name in ("job_id", "topic", "attempt"))
 
-    assert sorted((record.getMessage(), *map(str, about(record))) for record in records) == sorted(
+    assert sorted((record.getMessage(), *map(str, job_fields(record))) for record in records) == sorted(
         [
-            ("handler", str(jobs["plain"].id), "plain", "1"),
-            ("callback", str(jobs["plain"].id), "plain", "1"),
+            ("handler", str(jobs["sync"].id), "sync", "1"),
+            ("callback", str(jobs["sync"].id), "sync", "1"),
             ("handler", str(jobs["async"].id), "async", "1"),
             ("task", str(jobs["async"].id), "async", "1"),
-            ("thread", "None", "None", "None"),  # a thread of the handler's own has a context of its own
+            ("thread", "None", "None", "None"),  # threads do not inherit the context
             ("outside", "None", "None", "None"),
         ]
     )
 
 
-def test_an_error_with_line_breaks_is_one_line(
+def test_multiline_error_is_logged_on_one_line(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue = make_queue(engine, max_attempts=1)
@@ -235,15 +235,15 @@ def test_an_error_with_line_breaks_is_one_line(
     assert vars(line)["error"] == "ValueError: one\r\ntwo"
 
 
-class Hostile:
+class StrRaises:
     def __str__(self) -> str:
-        raise RuntimeError("no text for you")
+        raise RuntimeError("broken __str__")
 
 
 @pytest.mark.parametrize(
     ("extra", "shown"),
     [
-        (Hostile(), "<Hostile>"),
+        (StrRaises(), "<StrRaises>"),
         (float("nan"), "nan"),
         ({"a": [1, {2}]}, {"a": [1, "{2}"]}),
         ({(1, 2): 3}, "{(1, 2): 3}"),
@@ -251,8 +251,8 @@ class Hostile:
         (b"x", "b'x'"),
     ],
 )
-def test_no_field_loses_a_line(extra: object, shown: object) -> None:
-    record = logging.makeLogRecord({"msg": "said", "odd": extra, "level": "mine"})
+def test_json_format_handles_unserializable_fields(extra: object, shown: object) -> None:
+    record = logging.makeLogRecord({"msg": "message", "odd": extra, "level": "mine"})
 
     line = JsonFormatter().format(record)
 
@@ -262,12 +262,12 @@ def test_no_field_loses_a_line(extra: object, shown: object) -> None:
 
 
 @pytest.mark.parametrize("formatter", [TextFormatter(), JsonFormatter()])
-def test_a_traceback_of_a_database_error_has_no_parameters(engine: Engine, formatter: logging.Formatter) -> None:
+def test_database_error_traceback_omits_parameters(engine: Engine, formatter: logging.Formatter) -> None:
     try:
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO job (topic, priority) VALUES (:card, 9)"), {"card": CARD})
     except IntegrityError:
-        record = logging.makeLogRecord({"msg": "said", "exc_info": sys.exc_info()})
+        record = logging.makeLogRecord({"msg": "message", "exc_info": sys.exc_info()})
     logging.Formatter().format(record)  # leaves its own traceback in the record
     assert record.exc_text is not None
     assert CARD in record.exc_text
@@ -278,18 +278,18 @@ def test_a_traceback_of_a_database_error_has_no_parameters(engine: Engine, forma
     assert CARD not in line
 
 
-def test_files_and_services_of_the_program_keep_their_form(own_logging: logging.Logger, tmp_path: Path) -> None:
+def test_application_file_handler_keeps_its_formatter(root_logger: logging.Logger, tmp_path: Path) -> None:
     file = logging.FileHandler(tmp_path / "log")
-    own_logging.handlers[:] = [file]  # and none of pytest's
+    root_logger.handlers[:] = [file]  # and none of pytest's
 
     log_to_stderr("info", "json")
 
     file.close()
-    assert [type(handler.formatter) for handler in own_logging.handlers] == [type(None), JsonFormatter]
-    assert all(any(isinstance(one, brooq.JobLogFilter) for one in handler.filters) for handler in own_logging.handlers)
+    assert [type(handler.formatter) for handler in root_logger.handlers] == [type(None), JsonFormatter]
+    assert all(any(isinstance(one, brooq.JobLogFilter) for one in handler.filters) for handler in root_logger.handlers)
 
 
-def test_the_page_has_every_event_of_the_code() -> None:
+def test_all_events_are_documented() -> None:
     page = ROOT / "docs/reference/logs.md"
     rows = {cells[0].strip("`"): cells[1] for cells in read_table(page, "event")}
 
@@ -299,13 +299,13 @@ def test_the_page_has_every_event_of_the_code() -> None:
     }
 
 
-def test_a_line_of_the_program_s_without_a_job_is_left_as_it_is() -> None:
-    record = logging.makeLogRecord({"msg": "said %s", "args": ("so",), "name": "n", "levelname": "INFO"})
+def test_record_without_job_is_unchanged() -> None:
+    record = logging.makeLogRecord({"msg": "message %s", "args": ("so",), "name": "n", "levelname": "INFO"})
 
-    assert TextFormatter().format(record).endswith(" INFO    n: said so")
+    assert TextFormatter().format(record).endswith(" INFO    n: message so")
 
 
-def test_a_traceback_outside_of_the_log_is_a_crash() -> None:
+def test_has_crashed_ignores_logged_tracebacks() -> None:
     logged = "2026-12-17 07:34:26,992 ERROR   sqlalchemy_brooq.worker: mail.send attempt 1 raised"
     trace = "Traceback (most recent call last):\n  File ...\nOSError: no route"
     chained = f"{trace}\n\nDuring handling of the above exception, another exception occurred:\n\n{trace}"

@@ -1,4 +1,4 @@
-"""The metrics: their names and labels, what they count, and how queues and processes share them."""
+"""Metric names and labels, and how queues and processes share metrics."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ CONTRACT = {
 }
 
 
-class Commits:
-    """What metrics subscribe to."""
+class FakeCommits:
+    """A fake source of commit notifications."""
 
     def __init__(self) -> None:
         self.callbacks: list[Callable[[Any], object]] = []
@@ -56,13 +56,13 @@ class Commits:
         return lambda: self.callbacks.remove(callback)
 
     def commit(self, **counts: int) -> None:
-        note = SimpleNamespace(counts={("t", name == "created"): count for name, count in counts.items()})
+        changes = SimpleNamespace(counts={("t", name == "created"): count for name, count in counts.items()})
         for callback in self.callbacks:
-            callback(note)
+            callback(changes)
 
 
-def test_every_metric_has_the_name_the_type_and_the_labels_of_the_contract(registry: CollectorRegistry) -> None:
-    commits = Commits()
+def test_metric_names_types_and_labels(registry: CollectorRegistry) -> None:
+    commits = FakeCommits()
     metrics = Metrics(registry)
     metrics.count_enqueued(commits.subscribe)
     commits.commit(created=2)
@@ -88,8 +88,8 @@ def test_every_metric_has_the_name_the_type_and_the_labels_of_the_contract(regis
     assert all(family.documentation.endswith(".") for family in registry.collect())
 
 
-def test_two_queues_of_one_registry_count_a_commit_once(registry: CollectorRegistry) -> None:
-    commits = Commits()
+def test_commit_is_counted_once_per_registry(registry: CollectorRegistry) -> None:
+    commits = FakeCommits()
     for _ in range(2):
         Metrics(registry).count_enqueued(commits.subscribe)
 
@@ -98,9 +98,9 @@ def test_two_queues_of_one_registry_count_a_commit_once(registry: CollectorRegis
     assert values(registry, "brooq_enqueued_total") == {("t", "true"): 3}
 
 
-def test_counters_count_what_they_are_told(registry: CollectorRegistry) -> None:
+def test_metric_values(registry: CollectorRegistry) -> None:
     metrics = Metrics(registry)
-    commits = Commits()
+    commits = FakeCommits()
     metrics.count_enqueued(commits.subscribe)
     commits.commit(created=2, existing=1)
     metrics.claimed.labels("t").inc(2)
@@ -123,7 +123,7 @@ def test_counters_count_what_they_are_told(registry: CollectorRegistry) -> None:
     assert values(registry, "brooq_worker_busy") == {("t",): 1}
 
 
-def test_several_queues_on_one_registry_share_its_metrics(registry: CollectorRegistry) -> None:
+def test_queues_on_same_registry_share_metrics(registry: CollectorRegistry) -> None:
     one, other = Metrics(registry), Metrics(registry)
 
     one.claimed.labels("t").inc(1)
@@ -136,7 +136,7 @@ def test_several_queues_on_one_registry_share_its_metrics(registry: CollectorReg
     assert values(registry, "brooq_workers") == {(): 3}
 
 
-def test_queues_on_two_registries_share_nothing(registry: CollectorRegistry) -> None:
+def test_queues_on_different_registries_are_independent(registry: CollectorRegistry) -> None:
     elsewhere = CollectorRegistry()
     Metrics(registry).claimed.labels("t").inc(1)
     Metrics(elsewhere).claimed.labels("t").inc(2)
@@ -145,17 +145,17 @@ def test_queues_on_two_registries_share_nothing(registry: CollectorRegistry) -> 
     assert values(elsewhere, "brooq_claimed_total") == {("t",): 2}
 
 
-def test_the_global_registry_is_the_default() -> None:
+def test_global_registry_is_default() -> None:
     assert Metrics().registry is REGISTRY
     assert Metrics().registry is REGISTRY
 
 
-def test_queues_built_at_once_on_many_threads_find_one_set_of_metrics(registry: CollectorRegistry) -> None:
-    together = threading.Barrier(8)
+def test_concurrent_creation_registers_metrics_once(registry: CollectorRegistry) -> None:
+    barrier = threading.Barrier(8)
     built: list[Metrics] = []
 
     def build() -> None:
-        together.wait()
+        barrier.wait()
         built.append(Metrics(registry))
         built[-1].claimed.labels("t").inc(1)
 
@@ -169,19 +169,19 @@ def test_queues_built_at_once_on_many_threads_find_one_set_of_metrics(registry: 
     assert values(registry, "brooq_claimed_total") == {("t",): 8}
 
 
-def test_a_registry_that_nobody_holds_any_more_is_let_go() -> None:
+def test_unreferenced_registry_is_collected() -> None:
     registry = CollectorRegistry()
     metrics = Metrics(registry)
     metrics.claimed.labels("t").inc(1)
-    left = weakref.ref(registry)
+    reference = weakref.ref(registry)
 
     del registry, metrics
     gc.collect()
 
-    assert left() is None
+    assert reference() is None
 
 
-def test_a_queue_that_nobody_holds_any_more_takes_its_samples_with_it(registry: CollectorRegistry) -> None:
+def test_samples_of_collected_queue_disappear(registry: CollectorRegistry) -> None:
     metrics = Metrics(registry)
     metrics.samples.put(SampleKind.READY_AGES, ages(t=3))
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("t",): 3}
@@ -192,18 +192,18 @@ def test_a_queue_that_nobody_holds_any_more_takes_its_samples_with_it(registry: 
     assert values(registry, "brooq_ready_oldest_age_seconds") == {}
 
 
-def test_any_topic_that_plain_sql_can_write_is_valid_exposition(
-    registry: CollectorRegistry, watching: Callable[[], SampleCache]
+def test_special_characters_in_topic_are_escaped(
+    registry: CollectorRegistry, make_cache: Callable[[], SampleCache]
 ) -> None:
-    hostile = ['a"b', "back\\slash", "line\nbreak", "ünï", "{}", ""]
-    watching().put(SampleKind.READY_AGES, Sample("db", {(topic,): 1.0 for topic in hostile}))
+    topics = ['a"b', "back\\slash", "line\nbreak", "ünï", "{}", ""]
+    make_cache().put(SampleKind.READY_AGES, Sample("db", {(topic,): 1.0 for topic in topics}))
 
     families = text_string_to_metric_families(generate_latest(registry).decode())
 
-    assert {sample.labels["topic"] for family in families for sample in family.samples} == set(hostile)
+    assert {sample.labels["topic"] for family in families for sample in family.samples} == set(topics)
 
 
-def test_counters_of_served_topics_begin_at_0(registry: CollectorRegistry) -> None:
+def test_counters_of_handled_topics_start_at_zero(registry: CollectorRegistry) -> None:
     Metrics(registry).init_topics(["t"])
 
     outcomes = values(registry, "brooq_settle_total")
@@ -213,19 +213,19 @@ def test_counters_of_served_topics_begin_at_0(registry: CollectorRegistry) -> No
 
 
 @pytest.mark.slow
-def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
+def test_multiprocess_mode_sums_counters_but_not_samples(
     engine: Engine, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    program = (
+    source = (
         "import os, sqlalchemy as sa, sqlalchemy_brooq as brooq\n"
         "queue = brooq.Queue(sa.create_engine(os.environ['SHOP_URL']), brooq.Config(poll_interval='50ms'))\n"
         "queue.register('t', lambda claim: None)\n"
     )
     url, shared = render_url(engine.url), str(tmp_path_factory.mktemp("shared"))
-    folders = [tmp_path / "one", tmp_path / "two"]
-    for directory in folders:
+    directories = [tmp_path / "one", tmp_path / "two"]
+    for directory in directories:
         directory.mkdir()
-        (directory / "shop.py").write_text(program)
+        (directory / "shop.py").write_text(source)
     with Session(engine) as session, session.begin():
         session.add_all([*(Job("t") for _ in range(20)), *(Job("elsewhere") for _ in range(3))])
     in_table = 'brooq_jobs{state="pending",topic="elsewhere"} 3.0'
@@ -237,8 +237,8 @@ def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
     }
 
     with (
-        RunningWorker("shop:queue", cwd=folders[0], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as one,
-        RunningWorker("shop:queue", cwd=folders[1], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as two,
+        RunningWorker("shop:queue", cwd=directories[0], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as one,
+        RunningWorker("shop:queue", cwd=directories[1], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as two,
     ):
         eventually(lambda: count_by_state(engine) == {"done": 20, "pending": 3})
         for worker in (one, two):
@@ -252,7 +252,7 @@ def test_processes_that_share_a_folder_show_their_totals_and_the_table_once(
         two.end()
 
 
-def test_what_was_counted_and_what_was_sampled_can_be_asked_for_apart() -> None:
+def test_local_and_sampled_metrics_are_collected_separately() -> None:
     metrics = Metrics(CollectorRegistry())
     metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
     metrics.claimed.labels("t").inc(3)
@@ -269,7 +269,7 @@ def test_what_was_counted_and_what_was_sampled_can_be_asked_for_apart() -> None:
     assert metrics.registry.get_sample_value("brooq_ready_oldest_age_seconds", {"topic": "t"}) == 2.5
 
 
-def test_a_handler_never_counts_as_ended_before_it_has_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_gauge_is_never_negative(monkeypatch: pytest.MonkeyPatch) -> None:
     metrics = Metrics(CollectorRegistry())
     reporter, claim = EventReporter(metrics), cast("Claim", SimpleNamespace(topic="t"))
     lowest, now = 0, 0

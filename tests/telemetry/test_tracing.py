@@ -1,6 +1,4 @@
-"""OpenTelemetry: the span that enqueues a job is linked to by the spans of its attempts, and tracing never breaks a
-job.
-"""
+"""The OpenTelemetry spans of attempts."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ def body(kind: str, work: Any) -> Any:
 
 
 @KINDS
-def test_an_attempt_has_a_span_that_is_current_in_its_handler_and_links_to_the_enqueuing_one(
+def test_span_is_current_in_handler_and_links_to_producer(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, caller: Caller, kind: str
 ) -> None:
     seen: list[int] = []
@@ -76,7 +74,7 @@ def test_an_attempt_has_a_span_that_is_current_in_its_handler_and_links_to_the_e
 
 
 @KINDS
-def test_each_attempt_has_a_span_of_its_own_and_a_failed_one_says_why(
+def test_each_attempt_has_a_span_with_its_error(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, caller: Caller, kind: str
 ) -> None:
     def work(claim: brooq.Claim) -> None:
@@ -98,9 +96,9 @@ def test_each_attempt_has_a_span_of_its_own_and_a_failed_one_says_why(
     assert attributes(failed)["error.type"] == "LookupError"
     assert failed.status.status_code is StatusCode.ERROR
     assert failed.status.description == "LookupError: no such: order"
-    (happened,) = failed.events
-    raised = dict(happened.attributes or {})
-    assert happened.name == "exception"
+    (event,) = failed.events
+    raised = dict(event.attributes or {})
+    assert event.name == "exception"
     assert "in work" in str(raised.pop("exception.stacktrace"))
     assert raised == {"exception.type": "LookupError", "exception.message": "no such: order"}
 
@@ -115,7 +113,7 @@ def test_each_attempt_has_a_span_of_its_own_and_a_failed_one_says_why(
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_span_tells_the_outcome(
+def test_span_records_outcome(
     make_harness: MakeHarness,
     exporter: InMemorySpanExporter,
     provider: Any,
@@ -137,7 +135,7 @@ def test_a_span_tells_the_outcome(
 
 
 @KINDS
-def test_an_interrupted_attempts_span_names_the_cause(
+def test_span_records_interruption_cause(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any, kind: str
 ) -> None:
     harness = make_harness(max_attempts=1)
@@ -152,21 +150,21 @@ def test_an_interrupted_attempts_span_names_the_cause(
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_an_attempt_that_is_given_back_at_a_shutdown_is_no_failure(
+def test_shutdown_is_not_a_span_error(
     engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: Any, is_async: bool
 ) -> None:
     running = threading.Event()
 
-    def plain(claim: brooq.Claim) -> None:
+    def sync_handler(claim: brooq.Claim) -> None:
         running.set()
         claim.wait(60)
 
-    async def in_loop(_: brooq.Claim) -> None:
+    async def async_handler(_: brooq.Claim) -> None:
         running.set()
         await asyncio.sleep(60)
 
     queue = make_queue(engine, shutdown_grace="0")
-    queue.register("t", in_loop if is_async else plain)
+    queue.register("t", async_handler if is_async else sync_handler)
     queue.enqueue(Job("t"))
     queue.start()
     eventually(running.is_set)
@@ -182,7 +180,7 @@ def until_interrupted(harness: QueueHarness, claim: brooq.Claim) -> None:
     claim.check()
 
 
-def test_the_surroundings_of_a_handler_are_part_of_its_span(
+def test_span_covers_around(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
 ) -> None:
     seen: list[int] = []
@@ -205,7 +203,7 @@ def test_the_surroundings_of_a_handler_are_part_of_its_span(
     assert sorted(attributes(span)) == sorted(name.strip("`") for name, _ in read_table(PAGE, "Attribute"))
 
 
-def test_a_span_has_no_values_of_a_database_error(
+def test_span_omits_database_error_values(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
 ) -> None:
     secret = str(uuid4())
@@ -226,7 +224,7 @@ def test_a_span_has_no_values_of_a_database_error(
 
 
 @KINDS
-def test_a_claim_that_is_lost_is_no_failure_of_its_span(
+def test_lost_lease_is_not_a_span_error(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any, kind: str
 ) -> None:
     def work(claim: brooq.Claim) -> None:
@@ -245,7 +243,7 @@ def test_a_claim_that_is_lost_is_no_failure_of_its_span(
     assert span.status.status_code is StatusCode.UNSET
 
 
-def test_a_commit_that_fails_is_the_spans_failure(
+def test_failed_commit_is_a_span_error(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
 ) -> None:
     def work(_: brooq.Claim, session: Session) -> None:
@@ -260,12 +258,12 @@ def test_a_commit_that_fails_is_the_spans_failure(
     (span,) = eventually(lambda: attempts(exporter))
 
     assert attributes(span)["brooq.outcome"] == "dead"
-    (happened,) = span.events
-    assert "exception.stacktrace" in dict(happened.attributes or {})
+    (event,) = span.events
+    assert "exception.stacktrace" in dict(event.attributes or {})
 
 
 @KINDS
-def test_a_chained_job_links_to_the_attempt_that_chained_it(
+def test_chained_job_links_to_parent_attempt(
     make_harness: MakeHarness, exporter: InMemorySpanExporter, caller: Caller, kind: str
 ) -> None:
     harness = make_harness()
@@ -287,7 +285,7 @@ def test_a_chained_job_links_to_the_attempt_that_chained_it(
     assert {job.meta.get("chained_by") for job in committed_jobs(harness.engine)} == {None, str(first)}
 
 
-def test_a_span_ends_with_its_attempt_and_the_next_one_in_its_slot_knows_nothing_of_it(
+def test_span_does_not_leak_into_next_attempt(
     engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: TracerProvider
 ) -> None:
     queue = make_queue(engine, workers=1, prefetch=5)
@@ -301,7 +299,7 @@ def test_a_span_ends_with_its_attempt_and_the_next_one_in_its_slot_knows_nothing
 
     with engine.begin() as connection:
         brooq.enqueue_many(connection, [Job("t") for _ in range(6)])
-    with Caller(provider):  # which the handlers inherit, as all that is in the context at the start
+    with Caller(provider):  # handlers inherit the context of start()
         queue.start()
     eventually(all_settled(engine))
     queue.close()
@@ -310,7 +308,7 @@ def test_a_span_ends_with_its_attempt_and_the_next_one_in_its_slot_knows_nothing
     assert all(span.parent is None for span in attempts(exporter))
 
 
-def test_while_tracing_is_off_a_handler_has_no_span(
+def test_no_span_when_disabled(
     engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, caller: Caller
 ) -> None:
     queue = make_queue(engine)

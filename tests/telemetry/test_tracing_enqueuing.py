@@ -1,4 +1,4 @@
-"""Which span a job notes when it is enqueued, by every door."""
+"""Every entry point stores the current span in the enqueued job."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from tests.support.spans import SPAN, TRACE, Caller, meta
 @pytest.mark.parametrize("place", TRANSACTION_KINDS)
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_job_notes_the_span_that_it_is_enqueued_in(
+def test_job_stores_current_span(
     engine: Engine, caller: Caller, entry_point: EntryPoint, place: str, key: str | None
 ) -> None:
     with open_transaction(place, engine) as producer, caller:
@@ -50,7 +50,7 @@ def test_a_job_notes_the_span_that_it_is_enqueued_in(
 
 @pytest.mark.parametrize("write", [lambda session, _job: session.flush(), brooq.enqueue], ids=["flush", "enqueue"])
 @pytest.mark.parametrize("key", [None, "k"])
-def test_an_added_job_notes_the_span_that_it_was_added_in_and_not_the_one_that_it_is_written_in(
+def test_span_is_captured_at_add_not_at_flush(
     session: Session, engine: Engine, provider: TracerProvider, caller: Caller, key: str | None, write: Any
 ) -> None:
     job = Job("t", idempotency_key=key)
@@ -63,7 +63,7 @@ def test_an_added_job_notes_the_span_that_it_was_added_in_and_not_the_one_that_i
     assert meta(engine, job.id) == job.meta == {"traceparent": caller.traceparent}
 
 
-def test_a_job_added_while_a_flush_is_running_notes_its_span(session: Session, engine: Engine, caller: Caller) -> None:
+def test_job_added_during_flush_stores_span(session: Session, engine: Engine, caller: Caller) -> None:
     late = Job("late")
     event.listen(session, "after_flush", lambda *_: session.add(late), once=True)
     session.add(Job("t"))
@@ -75,23 +75,23 @@ def test_a_job_added_while_a_flush_is_running_notes_its_span(session: Session, e
 
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("many", [3, insert.COPY_THRESHOLD + 1])
-def test_each_of_many_jobs_notes_the_span(engine: Engine, caller: Caller, many: int, key: str | None) -> None:
+def test_enqueue_many_stores_span(engine: Engine, caller: Caller, many: int, key: str | None) -> None:
     with engine.begin() as connection, caller:
         brooq.enqueue_many(connection, (Job("t", idempotency_key=key and f"{key}{n}") for n in range(many)))
 
     assert [job.meta for job in committed_jobs(engine)] == [{"traceparent": caller.traceparent}] * many
 
 
-def test_every_async_door_notes_the_span(async_engine_url: URL, engine: Engine, caller: Caller) -> None:
+def test_async_entry_points_store_span(async_engine_url: URL, engine: Engine, caller: Caller) -> None:
     async def enqueue() -> None:
-        own = create_async_engine(async_engine_url)
-        queue = brooq.Queue(own)
+        async_engine = create_async_engine(async_engine_url)
+        queue = brooq.Queue(async_engine)
         await queue.aenqueue(Job("alone"))
-        async with AsyncSession(own) as session, session.begin():
+        async with AsyncSession(async_engine) as session, session.begin():
             await brooq.aenqueue(session, Job("enqueue"))
             await brooq.aenqueue_many(session, [Job("many") for _ in range(insert.COPY_THRESHOLD)])
             session.add(Job("add"))
-        await own.dispose()
+        await async_engine.dispose()
 
     with caller:
         asyncio.run(enqueue())
@@ -100,7 +100,7 @@ def test_every_async_door_notes_the_span(async_engine_url: URL, engine: Engine, 
     assert all(job.meta == {"traceparent": caller.traceparent} for job in committed_jobs(engine))
 
 
-def test_the_queues_own_door_notes_the_span(engine: Engine, make_queue: MakeQueue, caller: Caller) -> None:
+def test_queue_enqueue_stores_span(engine: Engine, make_queue: MakeQueue, caller: Caller) -> None:
     queue = make_queue(engine)
     with caller:
         job_id = queue.enqueue(Job("t")).id
@@ -108,7 +108,7 @@ def test_the_queues_own_door_notes_the_span(engine: Engine, make_queue: MakeQueu
     assert meta(engine, job_id) == {"traceparent": caller.traceparent}
 
 
-def test_a_replay_notes_the_span_that_asked_for_it_beside_what_it_replays(engine: Engine, caller: Caller) -> None:
+def test_replay_stores_current_span(engine: Engine, caller: Caller) -> None:
     first = create_job_in_state(engine, "dead")
     with Session(engine) as session, session.begin(), caller:
         second = brooq.replay(session, first).id
@@ -116,7 +116,7 @@ def test_a_replay_notes_the_span_that_asked_for_it_beside_what_it_replays(engine
     assert meta(engine, second) == {"replays": str(first), "traceparent": caller.traceparent}
 
 
-def test_the_state_of_a_trace_goes_along_and_so_does_that_it_is_not_sampled(engine: Engine, provider: Any) -> None:
+def test_tracestate_and_sampling_flag_are_stored(engine: Engine, provider: Any) -> None:
     context = SpanContext(int(TRACE, 16), int(SPAN, 16), True, TraceFlags(0), TraceState([("vendor", "x")]))
     with engine.begin() as connection, use_span(NonRecordingSpan(context)):
         job_id = brooq.enqueue(connection, Job("t")).id
@@ -125,7 +125,7 @@ def test_the_state_of_a_trace_goes_along_and_so_does_that_it_is_not_sampled(engi
 
 
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_without_a_span_nothing_is_written(
+def test_nothing_is_stored_without_span(
     session: Session, engine: Engine, provider: Any, entry_point: EntryPoint
 ) -> None:
     job_id = entry_point(session, Job("t")).id
@@ -135,7 +135,7 @@ def test_without_a_span_nothing_is_written(
 
 
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_nothing_is_written_while_tracing_is_off(
+def test_nothing_is_stored_when_disabled(
     session: Session, engine: Engine, caller: Caller, entry_point: EntryPoint
 ) -> None:
     brooq.tracing.disable()
@@ -146,7 +146,7 @@ def test_nothing_is_written_while_tracing_is_off(
     assert meta(engine, job_id) is None
 
 
-def test_baggage_does_not_go_along(engine: Engine, caller: Caller) -> None:
+def test_baggage_is_not_stored(engine: Engine, caller: Caller) -> None:
     token = attach(set_baggage("customer", "42"))
     try:
         with engine.begin() as connection, caller:
@@ -157,7 +157,7 @@ def test_baggage_does_not_go_along(engine: Engine, caller: Caller) -> None:
     assert meta(engine, job_id) == {"traceparent": caller.traceparent}
 
 
-def test_a_job_that_was_there_keeps_the_span_that_enqueued_it(
+def test_duplicate_keeps_original_span(
     engine: Engine, provider: TracerProvider, caller: Caller
 ) -> None:
     for span in (caller, Caller(provider)):
@@ -167,7 +167,7 @@ def test_a_job_that_was_there_keeps_the_span_that_enqueued_it(
     assert meta(engine, job_id) == {"traceparent": caller.traceparent}
 
 
-def test_a_job_added_again_after_a_rollback_notes_the_later_span(
+def test_job_added_again_after_rollback_stores_new_span(
     session: Session, engine: Engine, provider: TracerProvider, caller: Caller
 ) -> None:
     job, other, bare = Job("t"), Caller(provider), Job("bare")

@@ -1,4 +1,4 @@
-"""Tracing that is wrong, broken, sampled out or not there breaks no job."""
+"""Invalid, failing, unsampled or missing tracing never affects a job."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(
-    "noted",
+    "stored",
     [
         "1",
         "[]",
@@ -53,17 +53,17 @@ from tests.support.waiting import eventually
     ],
     ids=range(12),
 )
-def test_what_names_no_span_is_no_link(
+def test_invalid_meta_creates_no_link(
     engine: Engine,
     make_queue: MakeQueue,
     exporter: InMemorySpanExporter,
     provider: Any,
     caplog: pytest.LogCaptureFixture,
-    noted: str,
+    stored: str,
 ) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
-    insert(engine, "t", noted)
+    insert(engine, "t", stored)
     queue.start()
     eventually(all_settled(engine))
     queue.close()
@@ -73,7 +73,7 @@ def test_what_names_no_span_is_no_link(
     assert [line for line in caplog.records if line.levelno >= logging.WARNING and "brooq" in line.name] == []
 
 
-def test_plain_sql_can_name_a_span(
+def test_plain_sql_can_set_traceparent(
     engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: Any
 ) -> None:
     queue = make_queue(engine)
@@ -93,16 +93,16 @@ class BrokenAtStart(NoOpTracer):
 
 class BrokenAtEnd(NoOpTracer):
     def start_span(self, *_: Any, **__: Any) -> Span:
-        return EndlessSpan(INVALID_SPAN_CONTEXT)
+        return BrokenSpan(INVALID_SPAN_CONTEXT)
 
 
-class EndlessSpan(NonRecordingSpan):
+class BrokenSpan(NonRecordingSpan):
     def end(self, *_: Any, **__: Any) -> None:
         raise RuntimeError("no end")
 
 
 class BrokenProvider(NoOpTracerProvider):
-    """Has a tracer that raises. The SDK can't stand for it: its newer versions catch what their own parts raise."""
+    """Provides a tracer that raises. Recent SDK versions catch their own errors, so the SDK cannot be used."""
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
@@ -112,7 +112,7 @@ class BrokenProvider(NoOpTracerProvider):
 
 
 @pytest.mark.parametrize("tracer", [BrokenAtStart, BrokenAtEnd])
-def test_tracing_that_fails_breaks_no_job_and_is_logged_once(
+def test_tracer_error_is_logged_once_and_jobs_succeed(
     make_harness: MakeHarness, tracer: type[Tracer], caplog: pytest.LogCaptureFixture
 ) -> None:
     brooq.tracing.enable(BrokenProvider(tracer()))
@@ -133,7 +133,7 @@ def test_tracing_that_fails_breaks_no_job_and_is_logged_once(
     ]
 
 
-def test_an_attempt_that_is_not_sampled_runs_as_ever(
+def test_unsampled_attempt_runs_normally(
     engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter
 ) -> None:
     provider = TracerProvider(sampler=ALWAYS_OFF, shutdown_on_exit=False)
@@ -151,13 +151,13 @@ def test_an_attempt_that_is_not_sampled_runs_as_ever(
         brooq.tracing.disable()
 
     assert exporter.get_finished_spans() == ()
-    noted = get_current_span(PROPAGATOR.extract(committed_jobs(engine)[1].meta)).get_span_context()
-    assert noted.is_valid
-    assert not noted.trace_flags.sampled
+    stored = get_current_span(PROPAGATOR.extract(committed_jobs(engine)[1].meta)).get_span_context()
+    assert stored.is_valid
+    assert not stored.trace_flags.sampled
 
 
 @pytest.mark.slow
-def test_nothing_of_opentelemetry_is_imported_until_it_is_enabled() -> None:
+def test_opentelemetry_is_imported_lazily() -> None:
     script = (
         "import sys, sqlalchemy_brooq as brooq\n"
         "assert not [name for name in sys.modules if name.startswith('opentelemetry')]\n"
@@ -167,7 +167,7 @@ def test_nothing_of_opentelemetry_is_imported_until_it_is_enabled() -> None:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
-def test_without_opentelemetry_enabling_it_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_opentelemetry_error_names_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in sys.modules if name.startswith("opentelemetry")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.delitem(sys.modules, "sqlalchemy_brooq.telemetry.spans", raising=False)
@@ -179,7 +179,7 @@ def test_without_opentelemetry_enabling_it_names_the_extra(monkeypatch: pytest.M
     assert brooq.tracing.active is None
 
 
-def test_enabling_without_a_provider_takes_the_global_one_also_if_that_is_set_later(
+def test_global_provider_can_be_set_after_enable(
     engine: Engine,
     make_queue: MakeQueue,
     exporter: InMemorySpanExporter,
@@ -198,8 +198,8 @@ def test_enabling_without_a_provider_takes_the_global_one_also_if_that_is_set_la
     assert len(attempts(exporter)) == 1
 
 
-class SwitchedOffMeanwhile:
-    """The switch, as another thread turns it off after each look at it that found it on."""
+class FlappingTracing:
+    """Simulates another thread that disables tracing right after each check."""
 
     def __init__(self) -> None:
         self._is_on = True
@@ -210,12 +210,12 @@ class SwitchedOffMeanwhile:
         return brooq.tracing.active if was_on else None
 
 
-def test_tracing_that_is_switched_off_meanwhile_breaks_nothing(
+def test_concurrent_disable_is_safe(
     engine: Engine, make_queue: MakeQueue, provider: TracerProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, module in list(sys.modules.items()):
         if name.startswith("sqlalchemy_brooq.") and vars(module).get("tracing") is brooq.tracing:
-            monkeypatch.setattr(module, "tracing", SwitchedOffMeanwhile())
+            monkeypatch.setattr(module, "tracing", FlappingTracing())
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
     with Session(engine) as session, session.begin():
@@ -224,4 +224,4 @@ def test_tracing_that_is_switched_off_meanwhile_breaks_nothing(
     queue.start()
 
     eventually(all_settled(engine))
-    assert [(found.state, found.attempts) for found in committed_jobs(engine)] == [("done", 1)] * 4
+    assert [(job.state, job.attempts) for job in committed_jobs(engine)] == [("done", 1)] * 4

@@ -1,6 +1,4 @@
-"""A cancel against an outcome, at the same moment: what `brooq.cancel` answered and what the row says agree for
-good.
-"""
+"""Cancellation racing with an outcome: the result of `brooq.cancel` always matches the final state."""
 
 from __future__ import annotations
 
@@ -24,13 +22,13 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 JOBS = 300
 SLOTS = 4
-BY_HAND = (
+CANCEL_SQL = (
     "UPDATE job SET state = 'canceled', updated_at = now()"
     " WHERE id = :id AND state IN ('pending', 'failed', 'processing')"
 )
 
 
-class Move(NamedTuple):
+class Transition(NamedTuple):
     """A change of a job's row."""
 
     id: UUID
@@ -40,28 +38,28 @@ class Move(NamedTuple):
     """Whether ``available_at`` changed."""
 
 
-WATCH = """
-    CREATE TABLE moved (n serial, id uuid, old text, new text, due boolean);
-    CREATE FUNCTION record_move() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-        INSERT INTO moved (id, old, new, due)
+RECORDING_TRIGGER = """
+    CREATE TABLE transitions (n serial, id uuid, old text, new text, due boolean);
+    CREATE FUNCTION record_transition() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        INSERT INTO transitions (id, old, new, due)
             VALUES (OLD.id, OLD.state, NEW.state, OLD.available_at <> NEW.available_at);
         RETURN NULL;
     END $$;
-    CREATE TRIGGER record_move AFTER UPDATE ON job FOR EACH ROW EXECUTE FUNCTION record_move();
+    CREATE TRIGGER record_transition AFTER UPDATE ON job FOR EACH ROW EXECUTE FUNCTION record_transition();
 """
 
 
-def watch(engine: Engine) -> Callable[[], list[Move]]:
-    """Have a trigger record every change of a job's row; return what reads the record."""
+def record_transitions(engine: Engine) -> Callable[[], list[Transition]]:
+    """Record every update of a job with a trigger. Return a function that reads the records."""
     with engine.begin() as connection:
-        connection.execute(text(WATCH))
+        connection.execute(text(RECORDING_TRIGGER))
 
-    def moves() -> list[Move]:
+    def transitions() -> list[Transition]:
         with engine.connect() as connection:
-            rows = connection.execute(text("SELECT id, old, new, due FROM moved ORDER BY n"))
-            return [Move(*one) for one in rows]
+            rows = connection.execute(text("SELECT id, old, new, due FROM transitions ORDER BY n"))
+            return [Transition(*row) for row in rows]
 
-    return moves
+    return transitions
 
 
 def cancel(engine: Engine, job_id: UUID) -> bool:
@@ -69,23 +67,21 @@ def cancel(engine: Engine, job_id: UUID) -> bool:
         return brooq.cancel(session, job_id)
 
 
-def cancel_by_hand(engine: Engine, job_id: UUID) -> bool:
+def cancel_with_sql(engine: Engine, job_id: UUID) -> bool:
     with engine.begin() as connection:
-        return connection.execute(text(BY_HAND), {"id": job_id}).rowcount == 1
+        return connection.execute(text(CANCEL_SQL), {"id": job_id}).rowcount == 1
 
 
 class Race:
-    """Jobs whose handlers end at the moment in which somebody cancels them, but for a few that are canceled just
-    before or just after it.
-    """
+    """Cancels jobs just as their handlers finish; a few are canceled strictly before or after."""
 
     def __init__(self, harness: QueueHarness) -> None:
-        self.answers: dict[UUID, bool] = {}
-        self._side = harness
+        self.results: dict[UUID, bool] = {}
+        self._harness = harness
         self._running: SimpleQueue[tuple[brooq.Claim, threading.Barrier] | None] = SimpleQueue()
 
     def run(self, claim: brooq.Claim) -> None:
-        """Be a handler: chain a follow-up, wait for the canceler, and end one way or the other."""
+        """Chain a job, wait for the canceler, then return or raise depending on the payload."""
         claim.chain(brooq.Job("follow-up", str(claim.id)))
         barrier = threading.Barrier(2)
         self._running.put((claim, barrier))
@@ -97,7 +93,7 @@ class Race:
 
     @contextmanager
     def canceling(self) -> Iterator[None]:
-        """Cancel whatever runs."""
+        """Cancel every job that runs inside the block."""
         with ThreadPoolExecutor(SLOTS) as pool:
             cancelers = [pool.submit(self._cancel) for _ in range(SLOTS)]
             try:
@@ -109,31 +105,31 @@ class Race:
                 canceler.result(WAIT_TIMEOUT)
 
     def _cancel(self) -> None:
-        while (found := self._running.get()) is not None:
-            claim, barrier = found
-            # On some machines one side always wins: each is given a few jobs for certain.
+        while (item := self._running.get()) is not None:
+            claim, barrier = item
+            # On some machines one side always wins, so force both orders for a few jobs.
             lead = claim.payload // 6 % 10
             if lead == 0:
-                self._answer(claim)
+                self._cancel_job(claim)
             barrier.wait(WAIT_TIMEOUT)
             if lead == 1:
-                self._side.wait_for_state(claim.id, "done", "failed", "canceled")
+                self._harness.wait_for_state(claim.id, "done", "failed", "canceled")
             if lead != 0:
-                self._answer(claim)
+                self._cancel_job(claim)
 
-    def _answer(self, claim: brooq.Claim) -> None:
-        by_hand = claim.payload // 3 % 2
-        self.answers[claim.id] = (cancel_by_hand if by_hand else cancel)(self._side.engine, claim.id)
+    def _cancel_job(self, claim: brooq.Claim) -> None:
+        use_sql = claim.payload // 3 % 2
+        self.results[claim.id] = (cancel_with_sql if use_sql else cancel)(self._harness.engine, claim.id)
 
 
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
-def test_a_cancel_and_an_outcome_agree_every_time(
+def test_cancel_result_matches_final_state(
     make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
     harness = make_harness(workers=SLOTS, level=level, backoff_base="1h", backoff_max="1h")
     race = Race(harness)
-    moves = watch(harness.engine)
+    transitions = record_transitions(harness.engine)
 
     def handle(claim: brooq.Claim, session: Session) -> None:
         write_effect(session, claim.payload)
@@ -146,38 +142,38 @@ def test_a_cancel_and_an_outcome_agree_every_time(
     ids = harness.add(*(brooq.Job("t", n) for n in range(JOBS)))
     with race.canceling():
         harness.start()
-        eventually(lambda: len(race.answers) == JOBS)
+        eventually(lambda: len(race.results) == JOBS)
 
     labels = harness.outcomes("t")
     states = {job.id: job.state for job in harness.jobs("t")}
-    wrong = {job_id for job_id, state in states.items() if not agree(race.answers[job_id], state)}
+    wrong = {job_id for job_id, state in states.items() if not is_consistent(race.results[job_id], state)}
     assert (len(states), wrong) == (JOBS, set())
-    check_moves(moves())
+    check_transitions(transitions())
     done = {str(job_id) for job_id, state in states.items() if state == "done"}
     assert {job.payload for job in harness.jobs("follow-up")} == done
     assert harness.notes() == [n for n, job_id in enumerate(ids) if transactional and states[job_id] == "done"]
     assert (sum(labels.values()), labels.get("done", 0)) == (JOBS, len(done))
-    assert (set(race.answers.values()), len(labels) > 1) == ({True, False}, True)
+    assert (set(race.results.values()), len(labels) > 1) == ({True, False}, True)
 
 
-def agree(canceled: bool, state: str) -> bool:
-    """Whether what a cancel answered is true of the state in which its job is in the end."""
+def is_consistent(canceled: bool, state: str) -> bool:
+    """Return whether the result of a cancel matches the job's final state."""
     return state == "canceled" if canceled else state in TERMINAL
 
 
-def check_moves(moves: list[Move]) -> None:
-    """Check that nothing ever happened to a row that was over, and that a cancel never moves a job's time."""
-    assert [move for move in moves if move.old in TERMINAL] == []
-    assert [move for move in moves if move.new == "canceled" and move.due] == []
+def check_transitions(transitions: list[Transition]) -> None:
+    """Check that finished jobs are never updated, and that canceling keeps ``available_at``."""
+    assert [transition for transition in transitions if transition.old in TERMINAL] == []
+    assert [transition for transition in transitions if transition.new == "canceled" and transition.due] == []
 
 
-def test_a_job_that_was_canceled_between_its_claim_and_its_handler_leaves_nothing(make_harness: MakeHarness) -> None:
+def test_job_canceled_while_prefetched_has_no_effect(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, prefetch=5, lease="2s")
-    running, go_on = threading.Event(), threading.Event()
+    running, resume = threading.Event(), threading.Event()
 
     def first(_: brooq.Claim, session: Session) -> None:
         running.set()
-        harness.wait(go_on)
+        harness.wait(resume)
         write_effect(session, 1)
 
     harness.transactional("first", first)
@@ -189,34 +185,34 @@ def test_a_job_that_was_canceled_between_its_claim_and_its_handler_leaves_nothin
     harness.wait_for_state(waiting, "processing")
 
     assert cancel(harness.engine, waiting)
-    go_on.set()
+    resume.set()
 
     assert harness.outcomes("t") == {"lost": 1}
     assert (harness.notes(), harness.wait_for_state(waiting, "canceled")["attempts"]) == ([1], 1)
 
 
-def test_each_attempt_is_counted_once_whatever_became_of_it(make_harness: MakeHarness) -> None:
+def test_each_attempt_is_counted_once(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=4, max_attempts=3)
-    ends: dict[str, list[BaseException | None]] = {
+    scripts: dict[str, list[BaseException | None]] = {
         "returns": [None],
         "fails, then returns": [ValueError("no"), None],
         "dies": [ValueError("no")] * 3,
-        "calls itself off": [brooq.CancelJob()],
+        "cancels itself": [brooq.CancelJob()],
         "is preserved, then returns": [brooq.PreserveAttempt(), None],
     }
-    begun: Counter[str] = Counter()
+    started: Counter[str] = Counter()
 
     def handle(claim: brooq.Claim, session: Session) -> Any:
         name = claim.payload
-        end = ends[name][begun[name]]
-        begun[name] += 1
-        write_effect(session, list(ends).index(name))
+        error = scripts[name][started[name]]
+        started[name] += 1
+        write_effect(session, list(scripts).index(name))
         claim.on_success(harness.callback(lambda session: session.add(brooq.Job("follow-up"))))
-        if end is not None:
-            raise end
+        if error is not None:
+            raise error
 
     harness.transactional("t", handle)
-    harness.add(*(brooq.Job("t", name) for name in ends))
+    harness.add(*(brooq.Job("t", name) for name in scripts))
     harness.start()
 
     eventually(lambda: all(job.state in TERMINAL for job in harness.jobs("t")))

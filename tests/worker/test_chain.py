@@ -1,6 +1,4 @@
-"""``claim.chain`` and ``claim.on_success``: they come true in the transaction that writes the job as done, or not at
-all.
-"""
+"""Chained jobs are enqueued in the transaction that marks their parent done, or not at all."""
 
 from __future__ import annotations
 
@@ -16,30 +14,30 @@ import pytest
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import ONCE, both_kinds_of_handler, levels, register, run_one
+from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, isolation_levels, register, run_one
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import eventually, job_row
 
 
-@levels
-@both_kinds_of_handler
-def test_chained_jobs_exist_once_the_job_is_done_and_tell_what_chained_them(
+@isolation_levels
+@ordinary_and_transactional
+def test_chained_jobs_are_enqueued_on_success(
     make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
-    harness = make_harness(level=level, **ONCE)
+    harness = make_harness(level=level, **SINGLE_ATTEMPT)
 
     def handle(claim: brooq.Claim) -> None:
         claim.chain(brooq.Job("next", 1), brooq.Job("next", 2, priority=1))
         claim.chain(brooq.Job("next", 3, delay=timedelta(hours=1)))
         assert harness.jobs("next") == []
 
-    found = run_one(harness, handle, transactional=transactional)
+    row = run_one(harness, handle, transactional=transactional)
 
-    assert found["state"] == "done"
+    assert row["state"] == "done"
     jobs = harness.jobs("next")
     assert [(job.payload, job.priority) for job in jobs] == [(1, 0), (2, 1), (3, 0)]
-    assert {job.meta["chained_by"] for job in jobs} == {str(found["id"])}
+    assert {job.meta["chained_by"] for job in jobs} == {str(row["id"])}
     assert jobs[2].available_at - jobs[2].created_at == timedelta(hours=1)
 
 
@@ -54,11 +52,11 @@ def test_chained_jobs_exist_once_the_job_is_done_and_tell_what_chained_them(
     ],
     ids=lambda value: type(value).__name__,
 )
-@both_kinds_of_handler
-def test_what_a_failed_attempt_chained_does_not_exist(
+@ordinary_and_transactional
+def test_failed_attempt_discards_chained_jobs(
     make_harness: MakeHarness, error: BaseException, state: str, *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
     called: list[Any] = []
 
     def handle(claim: brooq.Claim) -> None:
@@ -66,79 +64,79 @@ def test_what_a_failed_attempt_chained_does_not_exist(
         claim.on_success(called.append)
         raise error
 
-    found = run_one(harness, handle, transactional=transactional)
+    row = run_one(harness, handle, transactional=transactional)
 
-    assert (found["state"], harness.jobs("next"), called) == (state, [], [])
-
-
-def refusing_decimals(value: Any) -> str:
-    def refuse(found: object) -> Any:
-        raise ValueError(f"{found!r} is not for this database")
-
-    return json.dumps(value, default=refuse)
+    assert (row["state"], harness.jobs("next"), called) == (state, [], [])
 
 
-@levels
-@both_kinds_of_handler
-def test_a_chained_job_that_became_invalid_fails_the_attempt_and_nothing_of_it_commits(
+def strict_serializer(value: Any) -> str:
+    def reject(value: object) -> Any:
+        raise ValueError(f"cannot serialize {value!r}")
+
+    return json.dumps(value, default=reject)
+
+
+@isolation_levels
+@ordinary_and_transactional
+def test_invalid_chained_job_fails_attempt_and_rolls_back(
     make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
-    harness = make_harness(level=level, engine_options={"json_serializer": refusing_decimals}, **ONCE)
+    harness = make_harness(level=level, engine_options={"json_serializer": strict_serializer}, **SINGLE_ATTEMPT)
 
     def handle(claim: brooq.Claim) -> None:
         claim.chain(brooq.Job("next", "valid"), job := brooq.Job("next", {}), brooq.Job("next", idempotency_key="k"))
         job.payload["value"] = Decimal(1)
 
-    found = run_one(harness, handle, transactional=transactional)
+    row = run_one(harness, handle, transactional=transactional)
 
-    assert (found["state"], harness.jobs("next")) == ("failed", [])
-    assert found["last_error"].startswith("PayloadError")
+    assert (row["state"], harness.jobs("next")) == ("failed", [])
+    assert row["last_error"].startswith("PayloadError")
 
 
-@levels
-@both_kinds_of_handler
-def test_a_chained_duplicate_is_no_error_and_no_second_row(
+@isolation_levels
+@ordinary_and_transactional
+def test_chained_duplicate_is_ignored(
     make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
-    harness = make_harness(level=level, **ONCE)
-    harness.add(brooq.Job("next", "there", idempotency_key="a"))
-    given: list[brooq.Job] = []
+    harness = make_harness(level=level, **SINGLE_ATTEMPT)
+    harness.add(brooq.Job("next", "existing", idempotency_key="a"))
+    jobs: list[brooq.Job] = []
 
     def handle(claim: brooq.Claim) -> None:
-        given.extend(brooq.Job("next", "new", idempotency_key=key) for key in ("a", "b", "b"))
-        claim.chain(*given)
-        claim.chain(given[1])
+        jobs.extend(brooq.Job("next", "new", idempotency_key=key) for key in ("a", "b", "b"))
+        claim.chain(*jobs)
+        claim.chain(jobs[1])
 
     assert run_one(harness, handle, transactional=transactional)["state"] == "done"
 
-    assert [(job.payload, job.idempotency_key) for job in harness.jobs("next")] == [("there", "a"), ("new", "b")]
-    assert [job.created for job in given] == [False, True, False]
+    assert [(job.payload, job.idempotency_key) for job in harness.jobs("next")] == [("existing", "a"), ("new", "b")]
+    assert [job.created for job in jobs] == [False, True, False]
 
 
-def test_a_chained_job_that_has_a_row_already_is_left_as_it_is(make_harness: MakeHarness) -> None:
-    harness = make_harness(**ONCE)
+def test_persistent_chained_job_is_unchanged(make_harness: MakeHarness) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
 
     def handle(claim: brooq.Claim) -> None:
-        job = brooq.Job("next", "there")
+        job = brooq.Job("next", "existing")
         with Session(harness.engine) as session, session.begin():
             session.add(job)
         claim.chain(job, brooq.Job("next", "new"))
 
     assert run_one(harness, handle)["state"] == "done"
 
-    assert [(job.payload, job.meta is None) for job in harness.jobs("next")] == [("there", True), ("new", False)]
+    assert [(job.payload, job.meta is None) for job in harness.jobs("next")] == [("existing", True), ("new", False)]
 
 
-@both_kinds_of_handler
-def test_one_object_that_is_chained_again_and_again_is_one_job(
+@ordinary_and_transactional
+def test_same_object_chained_repeatedly_is_one_job(
     make_harness: MakeHarness, *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
-    always = brooq.Job("next")
+    harness = make_harness(**SINGLE_ATTEMPT)
+    shared = brooq.Job("next")
 
     def handle(claim: brooq.Claim) -> None:
-        claim.chain(always, always)
-        claim.chain(always)
+        claim.chain(shared, shared)
+        claim.chain(shared)
 
     if transactional:
         harness.transactional("t", lambda claim, _: handle(claim))
@@ -153,21 +151,21 @@ def test_one_object_that_is_chained_again_and_again_is_one_job(
 
 @contextmanager
 def longest_lock_wait(harness: QueueHarness) -> Any:
-    """Watch how long anybody waits for a lock, in seconds."""
+    """Yield a function that returns the longest lock wait seen, in seconds."""
     waits = [0.0]
-    over = threading.Event()
+    stop = threading.Event()
 
     def watch() -> None:
-        while not over.wait(0.01):
+        while not stop.wait(0.01):
             waits.append(harness.scalar(LOCK_WAIT) or 0.0)
 
-    watching = threading.Thread(target=watch)
-    watching.start()
+    watcher = threading.Thread(target=watch)
+    watcher.start()
     try:
         yield lambda: max(waits)
     finally:
-        over.set()
-        watching.join()
+        stop.set()
+        watcher.join()
 
 
 LOCK_WAIT = (
@@ -176,12 +174,12 @@ LOCK_WAIT = (
 )
 
 
-@both_kinds_of_handler
+@ordinary_and_transactional
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_chained_key_that_a_stranger_is_about_to_write_is_waited_for_in_short_turns(
+def test_contended_key_is_retried_with_short_lock_waits(
     make_harness: MakeHarness, *, transactional: bool, committed: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
     register(
         harness, lambda claim: claim.chain(brooq.Job("next", "ours", idempotency_key="k")), transactional=transactional
     )
@@ -190,7 +188,7 @@ def test_a_chained_key_that_a_stranger_is_about_to_write_is_waited_for_in_short_
         session.add(brooq.Job("next", "theirs", idempotency_key="k"))
         session.flush()
         harness.start()
-        # The third wait in turn.
+        # Wait for the third try.
         starts: set[Any] = set()
         eventually(lambda: starts.update(harness.column(WAIT_STARTS)) or len(starts) >= 3)  # type: ignore[func-returns-value]
         assert job_row(harness.engine, job_id)["state"] == "processing"
@@ -206,11 +204,11 @@ def test_a_chained_key_that_a_stranger_is_about_to_write_is_waited_for_in_short_
 WAIT_STARTS = f"SELECT waitstart FROM pg_locks WHERE NOT granted AND waitstart IS NOT NULL AND {IN_CURRENT_DATABASE}"
 
 
-@both_kinds_of_handler
-def test_a_job_that_is_canceled_while_it_runs_chains_nothing_and_calls_nothing_back(
+@ordinary_and_transactional
+def test_canceled_job_discards_chain_and_callbacks(
     make_harness: MakeHarness, *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
     called: list[Any] = []
 
     def handle(claim: brooq.Claim) -> None:
@@ -230,11 +228,11 @@ def test_a_job_that_is_canceled_while_it_runs_chains_nothing_and_calls_nothing_b
 
 
 @pytest.mark.parametrize("first", [(), (brooq.Job("u"),)], ids=["alone", "after another"])
-@both_kinds_of_handler
-def test_what_is_chained_after_the_handler_has_returned_is_refused_rather_than_lost(
+@ordinary_and_transactional
+def test_chain_after_handler_returned_is_rejected(
     make_harness: MakeHarness, first: tuple[brooq.Job, ...], *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
     claims: list[brooq.Claim] = []
 
     def body(claim: brooq.Claim) -> None:
@@ -249,7 +247,7 @@ def test_what_is_chained_after_the_handler_has_returned_is_refused_rather_than_l
         claims[0].on_success(print)
 
 
-def test_chained_jobs_run_at_once(make_harness: MakeHarness) -> None:
+def test_chained_jobs_run_without_polling(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, poll_interval="10m")
     harness.ordinary("0", lambda claim: claim.chain(brooq.Job("1")))
     harness.ordinary("1", lambda claim: claim.chain(brooq.Job("2", idempotency_key="k")))
@@ -261,7 +259,7 @@ def test_chained_jobs_run_at_once(make_harness: MakeHarness) -> None:
     eventually(lambda: harness.notes() == [1])
 
 
-def test_a_result_is_kept_beside_a_chain(make_harness: MakeHarness) -> None:
+def test_result_is_stored_with_chained_jobs(make_harness: MakeHarness) -> None:
     harness = make_harness()
 
     def handle(claim: brooq.Claim) -> str:
@@ -275,8 +273,8 @@ def test_a_result_is_kept_beside_a_chain(make_harness: MakeHarness) -> None:
     assert harness.wait_for_state(job_id, "done")["result"] == "kept"
 
 
-@both_kinds_of_handler
-def test_a_result_that_only_the_server_refuses_is_left_out(
+@ordinary_and_transactional
+def test_result_rejected_by_server_is_dropped(
     make_harness: MakeHarness, caplog: pytest.LogCaptureFixture, *, transactional: bool
 ) -> None:
     harness = make_harness(engine_options={"json_serializer": lambda value: "1" + "0" * value}, max_attempts=1)
@@ -292,7 +290,7 @@ def test_a_result_that_only_the_server_refuses_is_left_out(
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()
 
-    found = harness.wait_for_state(job_id, "done", "dead")
-    assert (found["state"], found["result"], harness.outcomes("t")) == ("done", None, {"done": 1})
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (row["state"], row["result"], harness.outcomes("t")) == ("done", None, {"done": 1})
     assert len(harness.jobs("next")) == 1
     assert [record for record in caplog.records if record.levelno == logging.ERROR and "result" in record.message]

@@ -1,6 +1,4 @@
-"""A queue in forked processes: built before the fork and started after it, and never on a connection of the
-parent's.
-"""
+"""Queues in forked processes, which must never use their parent's connections."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  #
 
 @contextmanager
 def forked(body: Callable[[], object]) -> Iterator[int]:
-    """Run *body* in a forked child, and fail unless it has ended well at the end of the block."""
+    """Run *body* in a forked child, and check that it exits successfully after the block."""
     pid = os.fork()
     if not pid:
         try:
@@ -45,7 +43,7 @@ def forked(body: Callable[[], object]) -> Iterator[int]:
         os._exit(0)
     try:
         yield pid
-        _, status = eventually(lambda: (found := os.waitpid(pid, os.WNOHANG)) != (0, 0) and found) or (0, -1)
+        _, status = eventually(lambda: (result := os.waitpid(pid, os.WNOHANG)) != (0, 0) and result) or (0, -1)
         assert status == 0
     finally:
         with suppress(ProcessLookupError, ChildProcessError):
@@ -59,15 +57,15 @@ def enqueue(engine: Engine, number: int, topic: str = "t") -> None:
 
 
 def backends(engine: Engine) -> dict[int, set[int]]:
-    """Return which process has run its jobs on which server sessions."""
-    found: dict[int, set[int]] = {}
+    """Return the backend PIDs that each worker process has used."""
+    result: dict[int, set[int]] = {}
     with engine.connect() as connection:
         for process, backend in connection.execute(text("SELECT result->0, result->1 FROM job WHERE state = 'done'")):
-            found.setdefault(process, set()).add(backend)
-    return found
+            result.setdefault(process, set()).add(backend)
+    return result
 
 
-def test_a_queue_built_before_a_fork_works_in_the_child(
+def test_queue_created_before_fork_works_in_child(
     make_queue: MakeQueue, engine: Engine, engine_kind: str
 ) -> None:
     queue = make_queue(engine)
@@ -75,9 +73,9 @@ def test_a_queue_built_before_a_fork_works_in_the_child(
     enqueue(engine, 20)  # it has a connection in its pool from now on
 
     def child() -> None:
-        own = create_engine(engine.url)
+        child_engine = create_engine(engine.url)
         with queue:
-            eventually(all_settled(own))
+            eventually(all_settled(child_engine))
 
     with forked(child) as pid:
         pass
@@ -86,11 +84,11 @@ def test_a_queue_built_before_a_fork_works_in_the_child(
 
 
 @pytest.mark.slow
-def test_a_connection_that_was_in_the_pool_at_the_fork_stays_the_parents(make_queue: MakeQueue, engine: Engine) -> None:
+def test_child_does_not_use_pooled_connection_of_parent(make_queue: MakeQueue, engine: Engine) -> None:
     queue = make_queue(engine)
 
     @queue.handler("t", transactional=True, keep_result=True)
-    def told(claim: brooq.Claim, session: Session) -> list[int]:
+    def handle(claim: brooq.Claim, session: Session) -> list[int]:
         return [os.getpid(), session.execute(text("SELECT pg_backend_pid()")).scalar_one()]
 
     enqueue(engine, 400)
@@ -109,17 +107,17 @@ def test_a_connection_that_was_in_the_pool_at_the_fork_stays_the_parents(make_qu
         assert connection.scalar(text("SELECT pg_backend_pid()")) == pooled
         eventually(have_both_worked)
 
-    found = backends(engine)
-    assert len(found) == 2
-    assert not set.intersection(*found.values())
-    assert pooled not in set.union(*found.values())
+    result = backends(engine)
+    assert len(result) == 2
+    assert not set.intersection(*result.values())
+    assert pooled not in set.union(*result.values())
 
 
-def test_an_async_engine_with_pooled_connections_is_not_shared_either(
+def test_async_engine_pool_is_not_shared(
     make_queue: MakeQueue, async_engine_url: URL
 ) -> None:
-    asyncs = create_async_engine(async_engine_url)
-    queue = make_queue(asyncs)
+    async_engine = create_async_engine(async_engine_url)
+    queue = make_queue(async_engine)
     inherited = queue.worker_engine()
     with inherited.connect() as connection:
         pooled = connection.scalar(text("SELECT pg_backend_pid()"))
@@ -127,9 +125,9 @@ def test_an_async_engine_with_pooled_connections_is_not_shared_either(
     def child() -> None:
         with inherited.connect() as connection:
             assert connection.scalar(text("SELECT pg_backend_pid()")) != pooled
-        assert asyncs.sync_engine.pool is not pool
+        assert async_engine.sync_engine.pool is not pool
 
-    pool = asyncs.sync_engine.pool
+    pool = async_engine.sync_engine.pool
     with forked(child):
         pass
 
@@ -138,7 +136,7 @@ def test_an_async_engine_with_pooled_connections_is_not_shared_either(
     queue.close()
 
 
-def test_what_a_child_does_to_a_connection_of_its_parents_stays_in_the_child(engine: Engine) -> None:
+def test_closing_connection_in_child_does_not_affect_parent(engine: Engine) -> None:
     private = PrivateConnection(engine)
 
     def child() -> None:
@@ -155,7 +153,7 @@ def test_what_a_child_does_to_a_connection_of_its_parents_stays_in_the_child(eng
         assert connection.scalar(text("SELECT count(*) FROM job")) == 1
 
 
-FORKING = """
+FORK_SCRIPT = """
 import os, sys
 import sqlalchemy as sa, sqlalchemy_brooq as brooq
 from tests.support.waiting import eventually
@@ -178,7 +176,7 @@ with queue:
         assert queue.health() is None
         assert queue.stop() is None
         engine.connect().close()
-        sys.exit()  # leaves the block, and ends as any program does, with all that is finalized then
+        sys.exit()  # a normal exit, which runs all finalizers
     assert os.waitpid(pid, 0)[1] == 0
     with queue.begin() as session:
         session.add(brooq.Job("t"))
@@ -189,20 +187,20 @@ with queue:
 
 
 @pytest.mark.slow
-def test_a_fork_of_a_process_with_a_running_queue_does_not_touch_it(database_url: URL) -> None:
-    with program(FORKING, database_url) as process:
+def test_fork_does_not_affect_running_queue(database_url: URL) -> None:
+    with program(FORK_SCRIPT, database_url) as process:
         await_line(process, "failures []")
         assert process.wait(WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.parametrize("lock", [claim._lock, attempt._lock, metrics._lock], ids=["claim", "attempt", "metrics"])
-def test_a_lock_that_a_thread_holds_at_the_fork_is_free_in_the_child(lock: threading.Lock) -> None:
+def test_lock_held_during_fork_is_free_in_child(lock: threading.Lock) -> None:
     held = threading.Event()
 
     def hold() -> None:
         with lock:
             held.set()
-            time.sleep(0.2)  # longer than a fork takes that doesn't wait
+            time.sleep(0.2)  # longer than an unsynchronized fork would take
 
     holder = threading.Thread(target=hold)
     holder.start()
@@ -218,7 +216,7 @@ def test_a_lock_that_a_thread_holds_at_the_fork_is_free_in_the_child(lock: threa
 FORK: multiprocessing.context.ForkContext = multiprocessing.get_context("fork")
 
 
-def test_a_signal_ends_a_process_that_a_handler_has_forked(engine: Engine, make_queue: MakeQueue) -> None:
+def test_signal_terminates_process_forked_by_handler(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     codes: list[int | None] = []
 
@@ -228,38 +226,38 @@ def test_a_signal_ends_a_process_that_a_handler_has_forked(engine: Engine, make_
             process = FORK.Process(target=time.sleep, args=[60])
             process.start()
             assert process.pid is not None
-            os.kill(process.pid, number)  # at once: it may not have begun yet
+            os.kill(process.pid, number)  # possibly before the process has started running
             process.join(WAIT_TIMEOUT)
             codes.append(process.exitcode)
             process.kill()
 
-    def end() -> None:
+    def stop_when_settled() -> None:
         with suppress(AssertionError):
             eventually(all_settled(engine))
         queue.stop()
 
     enqueue(engine, 1)
-    queue.run(ready=threading.Thread(target=end).start)
+    queue.run(ready=threading.Thread(target=stop_when_settled).start)
 
     assert codes == [-signal.SIGTERM] * 3 + [-signal.SIGKILL]
 
 
-def leave(number: int) -> None:
+def exit_child(number: int) -> None:
     if number == 1:
         sys.exit(3)
     if number == 2:
-        sys.exit("the child says why")
+        sys.exit("exit message")
     if number == 3:
         raise ValueError("the child fails")
 
 
 @sync_and_async
 @pytest.mark.parametrize("transactional", [False, True])
-def test_a_child_that_leaves_its_handler_ends_there(
+def test_forked_child_exits_when_handler_returns(
     engine: Engine, make_queue: MakeQueue, kind: str, transactional: bool, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    asyncs = create_async_engine(engine.url, poolclass=NullPool)
-    queue = make_queue(asyncs if kind == "async" else engine, workers=1, prefetch=10, max_attempts=1)
+    async_engine = create_async_engine(engine.url, poolclass=NullPool)
+    queue = make_queue(async_engine if kind == "async" else engine, workers=1, prefetch=10, max_attempts=1)
     parent, codes = os.getpid(), []
 
     def body(claim: brooq.Claim, *_: object) -> None:
@@ -267,9 +265,9 @@ def test_a_child_that_leaves_its_handler_ends_there(
         if os.getpid() != parent:
             return
         if not (pid := os.fork()):
-            leave(claim.payload)
+            exit_child(claim.payload)
             return
-        killer = threading.Timer(10, os.kill, [pid, signal.SIGKILL])  # it lives on only if this test fails
+        killer = threading.Timer(10, os.kill, [pid, signal.SIGKILL])  # fires only if the test fails
         killer.start()
         codes.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
         killer.cancel()
@@ -283,7 +281,7 @@ def test_a_child_that_leaves_its_handler_ends_there(
         eventually(all_settled(engine))
 
     assert codes == [0, 3, 1, 1]
-    said = capfd.readouterr().err
-    assert [line for line in said.splitlines() if " runs " in line] == [f"{parent} runs {n}" for n in range(4)]
-    assert "the child says why" in said
-    assert "ValueError: the child fails" in said
+    stderr = capfd.readouterr().err
+    assert [line for line in stderr.splitlines() if " runs " in line] == [f"{parent} runs {n}" for n in range(4)]
+    assert "exit message" in stderr
+    assert "ValueError: the child fails" in stderr

@@ -1,4 +1,4 @@
-"""The service surface: what is answered to whom."""
+"""The WSGI application that serves ``/healthz`` and ``/metrics``."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleKind
 from sqlalchemy_brooq.worker.health import MonitoredQueue, service_app
 from sqlalchemy_brooq.worker.service import LoopHealth
-from tests.support.health import HEALTHY, WELL, Reply, StandIn
+from tests.support.health import HEALTHY, HEALTHY_SERVICE, Response, FakeQueue
 
 TOKEN = "s3cr3t-tökén"  # noqa: S105 - a secret to look for
 
 
-def ask(served: MonitoredQueue, path: str = "/healthz", method: str = "GET", **environ: str) -> Reply:
-    """Ask the application, with the standard library's watch over the rules of WSGI."""
+def call_app(fake_queue: MonitoredQueue, path: str = "/healthz", method: str = "GET", **environ: str) -> Response:
+    """Call the application through the standard library's WSGI validator."""
     setup: WSGIEnvironment = {
         "PATH_INFO": path,
         "REQUEST_METHOD": method,
@@ -36,34 +36,34 @@ def ask(served: MonitoredQueue, path: str = "/healthz", method: str = "GET", **e
         **environ,
     }
     setup_testing_defaults(setup)
-    begun: list[tuple[str, list[tuple[str, str]]]] = []
+    started: list[tuple[str, list[tuple[str, str]]]] = []
 
     def start(status: str, headers: list[tuple[str, str]], _error: Any = None) -> Any:
-        begun.append((status, headers))
+        started.append((status, headers))
 
-    answer = validator(service_app(served))(setup, start)
-    body = b"".join(answer)
-    answer.close()  # type: ignore[attr-defined]
-    [(status, headers)] = begun
-    return Reply(status, dict(headers), body)
+    chunks = validator(service_app(fake_queue))(setup, start)
+    body = b"".join(chunks)
+    chunks.close()  # type: ignore[attr-defined]
+    [(status, headers)] = started
+    return Response(status, dict(headers), body)
 
 
-def requests(served: StandIn) -> dict[tuple[str, str], float]:
-    families = served.metrics.registry.collect()
+def request_counts(fake_queue: FakeQueue) -> dict[tuple[str, str], float]:
+    families = fake_queue.metrics.registry.collect()
     return {
         (sample.labels["path"], sample.labels["code"]): sample.value
-        for found in families
-        for sample in found.samples
+        for family in families
+        for sample in family.samples
         if sample.name == "brooq_http_requests_total"
     }
 
 
-def test_a_healthy_worker_answers_200_with_its_loops_and_leases(served: StandIn) -> None:
-    reply = ask(served)
+def test_healthy_worker_returns_200(fake_queue: FakeQueue) -> None:
+    response = call_app(fake_queue)
 
-    assert reply.status == "200 OK"
-    assert reply.headers["Content-Type"] == "application/json"
-    assert json.loads(reply.body) == {
+    assert response.status == "200 OK"
+    assert response.headers["Content-Type"] == "application/json"
+    assert json.loads(response.body) == {
         "healthy": True,
         "database": True,
         "worker": "host:1:abcd",
@@ -75,66 +75,66 @@ def test_a_healthy_worker_answers_200_with_its_loops_and_leases(served: StandIn)
     }
 
 
-def test_a_worker_with_a_bad_loop_answers_503_and_names_it(served: StandIn) -> None:
+def test_failing_service_returns_503(fake_queue: FakeQueue) -> None:
     bad = LoopHealth("reaper", alive=True, failures=7, age=31.0, healthy=False)
-    served.answer = replace(HEALTHY, healthy=False, loops=(WELL, bad))
+    fake_queue.result = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, bad))
 
-    reply = ask(served)
+    response = call_app(fake_queue)
 
-    assert reply.status == "503 Service Unavailable"
-    report = json.loads(reply.body)
+    assert response.status == "503 Service Unavailable"
+    report = json.loads(response.body)
     assert (report["healthy"], report["database"]) == (False, False)
     assert [name for name, loop in report["loops"].items() if not loop["healthy"]] == ["reaper"]
 
 
-def test_a_dead_loop_is_not_blamed_on_the_database(served: StandIn) -> None:
+def test_dead_service_is_not_a_database_failure(fake_queue: FakeQueue) -> None:
     dead = LoopHealth("watchdog", alive=False, failures=0, age=90.0, healthy=False)
-    served.answer = replace(HEALTHY, healthy=False, loops=(WELL, dead))
+    fake_queue.result = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, dead))
 
-    assert json.loads(ask(served).body)["database"] is True
-
-
-def test_a_queue_without_a_worker_answers_503_and_says_so(served: StandIn) -> None:
-    served.answer = None
-
-    reply = ask(served)
-
-    assert reply.code == 503
-    assert json.loads(reply.body) == {"healthy": False, "reason": "no worker runs in this process"}
+    assert json.loads(call_app(fake_queue).body)["database"] is True
 
 
-def test_metrics_are_those_of_the_queues_registry_and_asking_for_them_is_a_scrape(served: StandIn) -> None:
+def test_queue_without_worker_returns_503(fake_queue: FakeQueue) -> None:
+    fake_queue.result = None
+
+    response = call_app(fake_queue)
+
+    assert response.code == 503
+    assert json.loads(response.body) == {"healthy": False, "reason": "no worker runs in this process"}
+
+
+def test_metrics_exposes_registry_and_counts_as_scrape(fake_queue: FakeQueue) -> None:
     scrapes: list[None] = []
-    served.metrics.samples.on_scrape = lambda: scrapes.append(None)
-    served.metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
-    Counter("of_the_host", "The host's own.", registry=served.metrics.registry).inc()
+    fake_queue.metrics.samples.on_scrape = lambda: scrapes.append(None)
+    fake_queue.metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 2.5}))
+    Counter("application_counter", "An application metric.", registry=fake_queue.metrics.registry).inc()
 
-    reply = ask(served, "/metrics")
+    response = call_app(fake_queue, "/metrics")
 
-    assert reply.code == 200
-    assert reply.headers["Content-Type"].startswith("text/plain; version=")
-    families = {family.name: family for family in text_string_to_metric_families(reply.body.decode())}
+    assert response.code == 200
+    assert response.headers["Content-Type"].startswith("text/plain; version=")
+    families = {family.name: family for family in text_string_to_metric_families(response.body.decode())}
     assert families["brooq_ready_oldest_age_seconds"].samples[0].value == 2.5
-    assert "of_the_host" in families
+    assert "application_counter" in families
     assert len(scrapes) == 1
 
 
-def test_health_is_no_scrape(served: StandIn) -> None:
-    served.metrics.samples.on_scrape = lambda: pytest.fail("/healthz looked at the gauges")
+def test_healthz_is_not_a_scrape(fake_queue: FakeQueue) -> None:
+    fake_queue.metrics.samples.on_scrape = lambda: pytest.fail("/healthz looked at the gauges")
 
-    assert ask(served).code == 200
+    assert call_app(fake_queue).code == 200
 
 
-def test_metrics_come_in_the_format_that_the_client_prefers(served: StandIn) -> None:
-    reply = ask(served, "/metrics", HTTP_ACCEPT="application/openmetrics-text; version=1.0.0")
+def test_metrics_honors_accept_header(fake_queue: FakeQueue) -> None:
+    response = call_app(fake_queue, "/metrics", HTTP_ACCEPT="application/openmetrics-text; version=1.0.0")
 
-    assert reply.headers["Content-Type"].startswith("application/openmetrics-text")
-    assert reply.body.endswith(b"# EOF\n")
+    assert response.headers["Content-Type"].startswith("application/openmetrics-text")
+    assert response.body.endswith(b"# EOF\n")
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/metrics", "/nowhere"])
-def test_head_answers_like_get_without_a_body(served: StandIn, path: str) -> None:
-    get, head = ask(served, path), ask(served, path, "HEAD")
+def test_head_matches_get_without_body(fake_queue: FakeQueue, path: str) -> None:
+    get, head = call_app(fake_queue, path), call_app(fake_queue, path, "HEAD")
 
     assert head.status == get.status
     assert head.headers.keys() == get.headers.keys()
@@ -144,84 +144,84 @@ def test_head_answers_like_get_without_a_body(served: StandIn, path: str) -> Non
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "TRACE"])
 @pytest.mark.parametrize("path", ["/healthz", "/metrics"])
-def test_other_methods_are_refused_and_told_which_are_not(served: StandIn, path: str, method: str) -> None:
-    reply = ask(served, path, method)
+def test_other_methods_return_405(fake_queue: FakeQueue, path: str, method: str) -> None:
+    response = call_app(fake_queue, path, method)
 
-    assert reply.status == "405 Method Not Allowed"
-    assert reply.headers["Allow"] == "GET, HEAD"
+    assert response.status == "405 Method Not Allowed"
+    assert response.headers["Allow"] == "GET, HEAD"
 
 
 @pytest.mark.parametrize("path", ["", "/", "/healthz/", "/Metrics", "/metrics/x", "/jobs", "/\xff\x00"])
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_without_a_token_set_every_other_path_is_404(served: StandIn, path: str, method: str) -> None:
-    reply = ask(served, path, method, HTTP_AUTHORIZATION="Bearer ", SCRIPT_NAME="/mounted")
+def test_unknown_path_returns_404_if_no_token_is_configured(fake_queue: FakeQueue, path: str, method: str) -> None:
+    response = call_app(fake_queue, path, method, HTTP_AUTHORIZATION="Bearer ", SCRIPT_NAME="/mounted")
 
-    assert (reply.status, reply.body) == ("404 Not Found", b"Not Found\n")
+    assert (response.status, response.body) == ("404 Not Found", b"Not Found\n")
 
 
 @pytest.mark.parametrize(
-    "given",
+    "header",
     ["", "Bearer", "Bearer ", f"Basic {TOKEN}", f"Bearer {TOKEN}x", f"Bearer {TOKEN[:-1]}", TOKEN, "Bearer \xff"],
 )
-def test_with_a_token_set_every_other_path_is_401_without_it(given: str) -> None:
-    served = StandIn(Config(api_token=TOKEN))
+def test_unknown_path_returns_401_for_invalid_token(header: str) -> None:
+    fake_queue = FakeQueue(Config(api_token=TOKEN))
 
-    reply = ask(served, "/jobs", HTTP_AUTHORIZATION=given.encode().decode("latin-1"))
+    response = call_app(fake_queue, "/jobs", HTTP_AUTHORIZATION=header.encode().decode("latin-1"))
 
-    assert reply.status == "401 Unauthorized"
-    assert reply.headers["WWW-Authenticate"] == "Bearer"
-    assert TOKEN.encode() not in reply.body
+    assert response.status == "401 Unauthorized"
+    assert response.headers["WWW-Authenticate"] == "Bearer"
+    assert TOKEN.encode() not in response.body
 
 
 @pytest.mark.parametrize("scheme", ["Bearer", "bearer"])
-def test_with_the_right_token_a_path_that_does_not_exist_is_404(scheme: str) -> None:
-    served = StandIn(Config(api_token=TOKEN))
+def test_unknown_path_returns_404_for_valid_token(scheme: str) -> None:
+    fake_queue = FakeQueue(Config(api_token=TOKEN))
 
-    reply = ask(served, "/jobs", HTTP_AUTHORIZATION=f"{scheme} {TOKEN}".encode().decode("latin-1"))
+    response = call_app(fake_queue, "/jobs", HTTP_AUTHORIZATION=f"{scheme} {TOKEN}".encode().decode("latin-1"))
 
-    assert reply.code == 404
+    assert response.code == 404
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/metrics"])
-def test_health_and_metrics_need_no_token(path: str) -> None:
-    assert ask(StandIn(Config(api_token=TOKEN)), path).code == 200
+def test_healthz_and_metrics_need_no_token(path: str) -> None:
+    assert call_app(FakeQueue(Config(api_token=TOKEN)), path).code == 200
 
 
-def test_an_error_is_a_500_without_a_word_about_it_and_logged_without_its_values(
-    served: StandIn, caplog: pytest.LogCaptureFixture
+def test_error_returns_500_and_is_logged_without_values(
+    fake_queue: FakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    served.answer = IntegrityError(
+    fake_queue.result = IntegrityError(
         "INSERT INTO card VALUES (:card)", {"card": "4111111111111111"}, Exception("refused")
     )
 
-    reply = ask(served)
+    response = call_app(fake_queue)
 
-    assert (reply.status, reply.body) == ("500 Internal Server Error", b"Internal Server Error\n")
+    assert (response.status, response.body) == ("500 Internal Server Error", b"Internal Server Error\n")
     assert "IntegrityError" in caplog.text
     assert "4111111111111111" not in caplog.text
 
 
-def test_a_collector_of_the_host_that_fails_is_a_500_not_a_traceback(
-    served: StandIn, caplog: pytest.LogCaptureFixture
+def test_failing_collector_returns_500(
+    fake_queue: FakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken:
         def collect(self) -> Iterable[Any]:
             raise RuntimeError("no metrics today")
 
-    served.metrics.registry.register(Broken())
+    fake_queue.metrics.registry.register(Broken())
 
-    assert ask(served, "/metrics").body == b"Internal Server Error\n"
+    assert call_app(fake_queue, "/metrics").body == b"Internal Server Error\n"
     assert "no metrics today" in caplog.text
 
 
-def test_requests_are_counted_under_a_few_names_whatever_is_asked_for(served: StandIn) -> None:
-    ask(served)
-    ask(served, "/healthz", "POST")
-    ask(served, "/metrics")
+def test_unknown_paths_share_one_label(fake_queue: FakeQueue) -> None:
+    call_app(fake_queue)
+    call_app(fake_queue, "/healthz", "POST")
+    call_app(fake_queue, "/metrics")
     for n in range(20):
-        ask(served, f"/wp-admin/{n}")
+        call_app(fake_queue, f"/wp-admin/{n}")
 
-    assert requests(served) == {
+    assert request_counts(fake_queue) == {
         ("/healthz", "200"): 1,
         ("/healthz", "405"): 1,
         ("/metrics", "200"): 1,
@@ -229,9 +229,9 @@ def test_requests_are_counted_under_a_few_names_whatever_is_asked_for(served: St
     }
 
 
-def test_the_application_takes_a_queue_that_was_not_started() -> None:
+def test_app_accepts_unstarted_queue() -> None:
     engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nothing")
     queue = Queue(engine, registry=CollectorRegistry())
 
-    assert ask(queue).code == 503
-    assert b"brooq_workers 0.0" in ask(queue, "/metrics").body
+    assert call_app(queue).code == 503
+    assert b"brooq_workers 0.0" in call_app(queue, "/metrics").body

@@ -1,4 +1,4 @@
-"""Callbacks of events: they hear of everything, and can neither block nor break the engine."""
+"""Event callbacks receive every event, and can neither block nor break the worker."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ def dropped(metrics: Metrics) -> float:
     return metrics.registry.get_sample_value("brooq_events_dropped_total", {"event": "JobDone"}) or 0
 
 
-def listening(queue: brooq.Queue) -> list[brooq.JobEvent]:
+def record_events(queue: brooq.Queue) -> list[brooq.JobEvent]:
     """Return a list to which every event of *queue* is added."""
-    heard: list[brooq.JobEvent] = []
+    received: list[brooq.JobEvent] = []
     for name in EVENTS:
-        queue.on(name, heard.append)
-    return heard
+        queue.on(name, received.append)
+    return received
 
 
-def test_each_event_of_a_job_is_told_in_order(engine: Engine, make_queue: MakeQueue, engine_kind: str) -> None:
+def test_events_are_delivered_in_order(engine: Engine, make_queue: MakeQueue, engine_kind: str) -> None:
     queue = make_queue(engine, max_attempts=2)
-    heard = listening(queue)
+    received = record_events(queue)
 
     @queue.handler("ok")
     def succeed(claim: brooq.Claim) -> None: ...
@@ -50,22 +50,22 @@ def test_each_event_of_a_job_is_told_in_order(engine: Engine, make_queue: MakeQu
         raise ValueError("no")
 
     @queue.handler("off")
-    def call_off(claim: brooq.Claim) -> None:
+    def cancel(claim: brooq.Claim) -> None:
         raise brooq.CancelJob
 
     jobs = {topic: brooq.Job(topic, {"card": "4111"}) for topic in ("ok", "bad", "off")}
     add_jobs(engine, *jobs.values())
     with queue:
         eventually(all_settled(engine))
-        eventually(lambda: len(heard) == 8)
+        eventually(lambda: len(received) == 8)
 
-    def told(topic: str) -> list[tuple[str, int, str | None]]:
-        assert all(one.job_id == jobs[topic].id for one in heard if one.topic == topic)
-        return [(one.event, one.attempt, one.error) for one in heard if one.topic == topic]
+    def events_of(topic: str) -> list[tuple[str, int, str | None]]:
+        assert all(item.job_id == jobs[topic].id for item in received if item.topic == topic)
+        return [(item.event, item.attempt, item.error) for item in received if item.topic == topic]
 
-    assert told("ok") == [("JobClaimed", 1, None), ("JobDone", 1, None)]
-    assert told("off") == [("JobClaimed", 1, None), ("JobCanceled", 1, "CancelJob")]
-    assert told("bad") == [
+    assert events_of("ok") == [("JobClaimed", 1, None), ("JobDone", 1, None)]
+    assert events_of("off") == [("JobClaimed", 1, None), ("JobCanceled", 1, "CancelJob")]
+    assert events_of("bad") == [
         ("JobClaimed", 1, None),
         ("JobFailed", 1, "ValueError: no"),
         ("JobClaimed", 2, None),
@@ -73,7 +73,7 @@ def test_each_event_of_a_job_is_told_in_order(engine: Engine, make_queue: MakeQu
     ]
 
 
-def test_a_requeue_is_told_by_a_shutdown_and_by_the_reaper(
+def test_shutdown_and_reaper_emit_requeued(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "sqlalchemy_brooq.worker")
@@ -87,7 +87,7 @@ def test_a_requeue_is_told_by_a_shutdown_and_by_the_reaper(
             )
         )
     queue = make_queue(engine, shutdown_grace="0", workers=1)
-    heard = listening(queue)
+    received = record_events(queue)
     started = threading.Event()
 
     @queue.handler("t")
@@ -100,12 +100,12 @@ def test_a_requeue_is_told_by_a_shutdown_and_by_the_reaper(
     eventually(lambda: job_row(engine, expired.id)["state"] == "pending")
     queue.stop()
 
-    requeued = {(one.topic, one.job_id, one.attempt) for one in heard if one.event == "JobRequeued"}
+    requeued = {(item.topic, item.job_id, item.attempt) for item in received if item.event == "JobRequeued"}
     assert requeued == {("t", job.id, 1), ("elsewhere", expired.id, 3)}
     assert "reaper: requeued 1 with an expired lease: elsewhere 1; held by gone" in caplog.messages
 
 
-def test_a_job_that_died_of_expired_leases_is_told_as_dead(engine: Engine, make_queue: MakeQueue) -> None:
+def test_max_requeues_emits_dead(engine: Engine, make_queue: MakeQueue) -> None:
     job = brooq.Job("t")
     add_jobs(engine, job)
     with engine.begin() as connection:
@@ -116,16 +116,16 @@ def test_a_job_that_died_of_expired_leases_is_told_as_dead(engine: Engine, make_
             )
         )
     queue = make_queue(engine, max_requeues=1)
-    heard = listening(queue)
+    received = record_events(queue)
     queue.register("t", lambda claim: None)
     with queue:
         eventually(lambda: job_row(engine, job.id)["state"] == "dead")
-        eventually(lambda: heard)
+        eventually(lambda: received)
 
-    assert [(one.event, one.job_id, one.attempt) for one in heard] == [("JobDead", job.id, 2)]
+    assert [(item.event, item.job_id, item.attempt) for item in received] == [("JobDead", job.id, 2)]
 
 
-def test_a_callback_that_hangs_holds_up_no_job_and_not_the_end(
+def test_blocked_callback_delays_neither_jobs_nor_shutdown(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.worker.worker.JOIN_TIMEOUT", 0.2)
@@ -144,35 +144,35 @@ def test_a_callback_that_hangs_holds_up_no_job_and_not_the_end(
     assert report.clean
 
 
-def test_a_callback_that_raises_is_logged_and_the_next_one_is_called(
+def test_callback_error_is_logged_and_next_callback_runs(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def fall(_: brooq.JobEvent) -> None:
-        raise SystemExit("over my dead body")
+    def fail(_: brooq.JobEvent) -> None:
+        raise SystemExit("callback exited")
 
     queue = make_queue(engine)
-    heard: list[brooq.JobEvent] = []
-    queue.on("JobDone", fall)
-    queue.on("JobDone", heard.append)
+    received: list[brooq.JobEvent] = []
+    queue.on("JobDone", fail)
+    queue.on("JobDone", received.append)
     queue.register("t", lambda claim: None)
     add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
     with queue:
-        eventually(lambda: len(heard) == 2)
+        eventually(lambda: len(received) == 2)
 
-    said = [record for record in caplog.records if getattr(record, "event", "") == "CallbackRaised"]
-    assert [vars(record)["topic"] for record in said] == ["t", "t"]
-    assert "SystemExit: over my dead body" in said[0].getMessage()
+    records = [record for record in caplog.records if getattr(record, "event", "") == "CallbackRaised"]
+    assert [vars(record)["topic"] for record in records] == ["t", "t"]
+    assert "SystemExit: callback exited" in records[0].getMessage()
 
 
-def test_a_callback_may_stop_the_queue(engine: Engine, make_queue: MakeQueue) -> None:
+def test_callback_can_stop_queue(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     stopped = threading.Event()
 
-    def end(_: brooq.JobEvent) -> None:
+    def stop_queue(_: brooq.JobEvent) -> None:
         queue.stop()
         stopped.set()
 
-    queue.on("JobDone", end)
+    queue.on("JobDone", stop_queue)
     queue.register("t", lambda claim: None)
     add_jobs(engine, brooq.Job("t"))
     queue.start()
@@ -181,35 +181,35 @@ def test_a_callback_may_stop_the_queue(engine: Engine, make_queue: MakeQueue) ->
     assert queue.health() is None
 
 
-def test_a_queue_that_starts_again_tells_again(engine: Engine, make_queue: MakeQueue) -> None:
+def test_events_are_delivered_after_restart(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
-    heard: list[brooq.JobEvent] = []
-    queue.on("JobDone", heard.append)
+    received: list[brooq.JobEvent] = []
+    queue.on("JobDone", received.append)
     queue.register("t", lambda claim: None)
     for n in (1, 2):
         add_jobs(engine, brooq.Job("t"))
         queue.start()
         eventually(all_settled(engine))
         queue.stop()
-        assert len(heard) == n
+        assert len(received) == n
 
 
-def test_events_that_find_no_room_are_dropped_counted_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_overflowing_events_are_dropped_counted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     metrics = Metrics(CollectorRegistry())
-    begun, go = threading.Event(), threading.Event()
+    started, resume = threading.Event(), threading.Event()
 
     def wait(_: brooq.JobEvent) -> None:
-        begun.set()
-        go.wait(WAIT_TIMEOUT)
+        started.set()
+        resume.wait(WAIT_TIMEOUT)
 
     hooks = Hooks({Event.DONE: [wait]}, metrics, capacity=4)
     hooks.start()
     hooks.put(event())
-    assert begun.wait(WAIT_TIMEOUT)
+    assert started.wait(WAIT_TIMEOUT)
     for n in range(10):
         hooks.put(event(n))
     assert dropped(metrics) == 6
-    go.set()
+    resume.set()
     hooks.stop(10)
 
     assert [record.getMessage() for record in caplog.records] == [
@@ -218,15 +218,15 @@ def test_events_that_find_no_room_are_dropped_counted_and_said_once(caplog: pyte
     ]
 
 
-def test_what_waits_at_the_end_is_told_within_its_time_and_then_dropped() -> None:
-    heard: list[int] = []
+def test_stop_delivers_waiting_events_until_timeout() -> None:
+    received: list[int] = []
     metrics = Metrics(CollectorRegistry())
-    hooks = Hooks({Event.DONE: [lambda one: heard.append(one.attempt)]}, metrics)
+    hooks = Hooks({Event.DONE: [lambda item: received.append(item.attempt)]}, metrics)
     for n in range(3):
         hooks.put(event(n))
     hooks.start()
     hooks.stop(10)
-    assert (heard, dropped(metrics)) == ([0, 1, 2], 0)
+    assert (received, dropped(metrics)) == ([0, 1, 2], 0)
 
     never = threading.Event()
     stuck = Hooks({Event.DONE: [lambda _: never.wait(10)]}, metrics)
@@ -239,18 +239,18 @@ def test_what_waits_at_the_end_is_told_within_its_time_and_then_dropped() -> Non
     assert dropped(metrics) == 1
 
 
-def test_a_queue_without_callbacks_has_no_thread_for_them(engine: Engine, make_queue: MakeQueue) -> None:
+def test_no_thread_is_started_without_callbacks(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
     with queue:
         assert "brooq-hooks" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_what_nobody_listens_to_is_not_put_into_words(
+def test_unobserved_events_are_not_created(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
-        raise AssertionError("it was put into words")
+        raise AssertionError("an event was created")
 
     monkeypatch.setattr(events, "JobEvent", fail)
     claim: Any = type("Claim", (), {"topic": "t", "id": new_id(), "attempt": 1})()
@@ -264,7 +264,7 @@ def test_what_nobody_listens_to_is_not_put_into_words(
 
 
 @pytest.mark.parametrize(
-    ("name", "callback", "fault"),
+    ("name", "callback", "message"),
     [
         ("JobDaed", print, "unknown event 'JobDaed', did you mean JobDead? (events: JobClaimed, "),
         ("done", print, "unknown event 'done'"),
@@ -272,23 +272,23 @@ def test_what_nobody_listens_to_is_not_put_into_words(
         ("JobDead", "mail me", "'mail me' is not a function"),
     ],
 )
-def test_an_unknown_event_and_what_is_no_function_are_refused(
-    engine: Engine, make_queue: MakeQueue, name: Any, callback: Any, fault: str
+def test_invalid_event_or_callback_is_rejected(
+    engine: Engine, make_queue: MakeQueue, name: Any, callback: Any, message: str
 ) -> None:
-    with pytest.raises(brooq.RegistrationError) as refusal:
+    with pytest.raises(brooq.RegistrationError) as excinfo:
         make_queue(engine).on(name, callback)
 
-    assert fault in str(refusal.value)
+    assert message in str(excinfo.value)
 
 
-def test_an_async_callback_is_refused_with_the_way_out(engine: Engine, make_queue: MakeQueue) -> None:
+def test_async_callback_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
     async def callback(_: brooq.JobEvent) -> None: ...
 
     with pytest.raises(brooq.RegistrationError, match="run_coroutine_threadsafe"):
         make_queue(engine).on("JobDead", callback)
 
 
-def test_a_callback_after_start_is_refused(engine: Engine, make_queue: MakeQueue) -> None:
+def test_callback_after_start_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, registry=CollectorRegistry())
     with queue, pytest.raises(brooq.RegistrationError, match=r"before start\(\)"):
         queue.on("JobDead", print)

@@ -1,4 +1,4 @@
-"""A consumer's event loop that is closed under a started queue."""
+"""x"""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from sqlalchemy_brooq.worker.runner import Runner
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-async def handle(_: brooq.Claim) -> None:
+async def unreachable_handler(_: brooq.Claim) -> None:
     raise AssertionError("no handler can run in a closed loop")
 
 
-def test_however_many_jobs_wait_for_a_loop_that_is_gone_each_is_given_back() -> None:
+def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     loop.close()
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
     runner = Runner(tracker, cast(Any, None))
     executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=3000)
-    handler = Handler("t", handle, HandlerOptions().resolve(Config()), is_async=True)
+    handler = Handler("t", unreachable_handler, HandlerOptions().resolve(Config()), is_async=True)
     claims = [Claim(new_id(), "t", None, 1, 0, 0, NOW, NOW, NOW, "w", NOW) for _ in range(3000)]
     attempts = [Attempt(claim, handler, 0.0) for claim in claims]
 

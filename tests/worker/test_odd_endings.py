@@ -1,4 +1,4 @@
-"""Odd rows, odd surroundings and odd moments: each is settled somehow, and nothing else suffers."""
+"""Unusual rows, application code and timing affect neither the worker nor other jobs."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from tests.support.handlers import register, sync_and_async
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-ODD = {
-    "long ago": "available_at = '-infinity'",
-    "before Christ": "available_at = '0044-03-15 BC'",
-    "created never": "created_at = 'infinity'",
-    "created far ahead": "created_at = '20000-01-01'",
-    "too often tried": "attempts = 2147483647",
+EXTREME_VALUES = {
+    "available-minus-infinity": "available_at = '-infinity'",
+    "available-bc": "available_at = '0044-03-15 BC'",
+    "created-infinity": "created_at = 'infinity'",
+    "created-year-20000": "created_at = '20000-01-01'",
+    "max-attempts": "attempts = 2147483647",
 }
 
 
-@pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-def test_a_row_that_plain_sql_made_odd_stops_nobody(engine: Engine, make_queue: MakeQueue, odd: str) -> None:
+@pytest.mark.parametrize("assignment", EXTREME_VALUES.values(), ids=EXTREME_VALUES)
+def test_extreme_column_values_do_not_block_worker(engine: Engine, make_queue: MakeQueue, assignment: str) -> None:
     add_jobs(engine, brooq.Job("odd"))
     with engine.begin() as connection:
-        connection.execute(text(f"UPDATE job SET {odd}"))
+        connection.execute(text(f"UPDATE job SET {assignment}"))
     add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
     queue = make_queue(engine)
     for topic in ("odd", "t"):
@@ -43,7 +43,7 @@ def test_a_row_that_plain_sql_made_odd_stops_nobody(engine: Engine, make_queue: 
 
 
 @sync_and_async
-def test_surroundings_that_swallow_are_a_failure_that_says_so(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+def test_around_suppressing_exception_fails_attempt(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1, options={"around": lambda: contextlib.suppress(ValueError)})
 
@@ -57,23 +57,23 @@ def test_surroundings_that_swallow_are_a_failure_that_says_so(engine: Engine, ma
     assert "must not suppress" in job_row(engine, job_id)["last_error"]
 
 
-class Raising(logging.Filter):
+class RaisingFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if "attempt 1 raised" in record.getMessage():
-            raise RuntimeError("a filter of the consumer's")
+            raise RuntimeError("broken filter")
         return True
 
 
 @pytest.fixture
 def raising_filter() -> Iterator[None]:
-    logger, hostile = logging.getLogger("sqlalchemy_brooq.worker"), Raising()
-    logger.addFilter(hostile)
+    logger, log_filter = logging.getLogger("sqlalchemy_brooq.worker"), RaisingFilter()
+    logger.addFilter(log_filter)
     yield
-    logger.removeFilter(hostile)
+    logger.removeFilter(log_filter)
 
 
 @pytest.mark.usefixtures("raising_filter")
-def test_a_log_filter_that_raises_loses_no_outcome(engine: Engine, make_queue: MakeQueue) -> None:
+def test_raising_log_filter_does_not_lose_outcome(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
 
@@ -87,17 +87,17 @@ def test_a_log_filter_that_raises_loses_no_outcome(engine: Engine, make_queue: M
     assert job_row(engine, job_id)["last_error"] == "ValueError: no"
 
 
-def test_a_task_of_a_handlers_own_that_exits_does_not_end_the_loop(engine: Engine, make_queue: MakeQueue) -> None:
+def test_system_exit_in_child_task_does_not_stop_loop(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t", 1), brooq.Job("t", 2))
     queue = make_queue(engine, workers=1)
 
-    async def leaving() -> None:
+    async def exit_task() -> None:
         raise SystemExit(3)
 
     @queue.handler("t")
     async def handle(claim: brooq.Claim) -> None:
         if claim.payload == 1:
-            task = asyncio.ensure_future(leaving())
+            task = asyncio.ensure_future(exit_task())
             task.add_done_callback(lambda task: task.exception())
             await asyncio.wait([task])
 
@@ -110,7 +110,7 @@ def test_a_task_of_a_handlers_own_that_exits_does_not_end_the_loop(engine: Engin
     assert health.healthy
 
 
-def test_a_handler_that_stops_its_loop_stops_no_other(engine: Engine, make_queue: MakeQueue) -> None:
+def test_handler_stopping_loop_does_not_affect_others(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", number) for number in range(6)))
     queue = make_queue(engine, workers=2)
 
@@ -129,46 +129,46 @@ def test_a_handler_that_stops_its_loop_stops_no_other(engine: Engine, make_queue
     assert report.clean
 
 
-@pytest.mark.parametrize("patience", [planner.STOP_TIMEOUT, 0.0], ids=["soon", "late"])
+@pytest.mark.parametrize("timeout", [planner.STOP_TIMEOUT, 0.0], ids=["soon", "late"])
 @pytest.mark.parametrize("prefetch", [0, 5])
-def test_a_claim_that_is_under_way_when_the_worker_stops_is_given_back(
+def test_claim_in_progress_at_shutdown_is_released(
     engine: Engine,
     make_queue: MakeQueue,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     prefetch: int,
-    patience: float,
+    timeout: float,
 ) -> None:
-    monkeypatch.setattr(planner, "STOP_TIMEOUT", patience)
+    monkeypatch.setattr(planner, "STOP_TIMEOUT", timeout)
     caplog.set_level("INFO")
     queue = make_queue(engine, workers=4, prefetch=prefetch, poll_interval="10m", wakeup="poll")
     ran: list[object] = []
     queue.register("t", lambda claim: ran.append(claim.id))
-    under_way, go_on = threading.Event(), threading.Event()
+    claiming, resume = threading.Event(), threading.Event()
 
-    def late(connection: object, cursor: object, statement: str, *_: object) -> None:
+    def delay_response(connection: object, cursor: object, statement: str, *_: object) -> None:
         if "picked AS" in statement and getattr(cursor, "rowcount", 0) > 0:
-            under_way.set()
-            go_on.wait(WAIT_TIMEOUT)
+            claiming.set()
+            resume.wait(WAIT_TIMEOUT)
 
-    event.listen(engine, "after_cursor_execute", late)
+    event.listen(engine, "after_cursor_execute", delay_response)
     queue.start()
-    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))  # a commit in this process: the pump looks at once
-    assert under_way.wait(WAIT_TIMEOUT)
+    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))  # a local commit wakes the dispatcher
+    assert claiming.wait(WAIT_TIMEOUT)
     stopping = threading.Thread(target=queue.stop)
     stopping.start()
     eventually(lambda: "is stopping" in caplog.text)
-    go_on.set()
+    resume.set()
     stopping.join()
-    event.remove(engine, "after_cursor_execute", late)
+    event.remove(engine, "after_cursor_execute", delay_response)
 
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT DISTINCT state, attempts FROM job")).all()
-    assert {tuple(found) for found in rows} <= {("pending", 0), ("done", 1)}
+    assert {tuple(row) for row in rows} <= {("pending", 0), ("done", 1)}
     assert count_by_state(engine).get("done", 0) == len(ran)
 
 
-def test_a_worker_that_another_thread_stops_ends_its_run(engine: Engine, make_queue: MakeQueue) -> None:
+def test_stop_from_another_thread_ends_run(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
 
@@ -179,28 +179,28 @@ def test_a_worker_that_another_thread_stops_ends_its_run(engine: Engine, make_qu
 
 
 @pytest.mark.slow
-def test_an_outcome_that_the_database_refuses_for_good_is_given_up(
+def test_permanently_rejected_outcome_is_abandoned(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (refused, fine) = add_jobs(engine, brooq.Job("refused"), brooq.Job("fine"))
+    (rejected, accepted) = add_jobs(engine, brooq.Job("rejected"), brooq.Job("accepted"))
     with engine.begin() as connection:
         connection.execute(
             text(
-                "ALTER TABLE job ADD CONSTRAINT no_end CHECK (topic <> 'refused' OR state IN ('pending', 'processing'))"
+                "ALTER TABLE job ADD CONSTRAINT no_end CHECK (topic <> 'rejected' OR state IN ('pending', 'processing'))"
             )
         )
     queue = make_queue(engine)
-    for topic in ("refused", "fine"):
+    for topic in ("rejected", "accepted"):
         queue.register(topic, lambda claim: None)
     queue.start()
 
-    eventually(lambda: job_row(engine, fine)["state"] == "done")
+    eventually(lambda: job_row(engine, accepted)["state"] == "done")
     eventually(lambda: (h := queue.health()) is not None and h.leases == 0)
     eventually(lambda: "giving up and letting the lease expire" in caplog.text)
-    assert job_row(engine, refused)["state"] == "processing"
+    assert job_row(engine, rejected)["state"] == "processing"
 
 
-def test_a_log_handler_that_raises_stops_no_job(
+def test_raising_log_handler_does_not_block_jobs(
     engine: Engine, make_queue: MakeQueue, capsys: pytest.CaptureFixture[str]
 ) -> None:
     class Broken(logging.Handler):

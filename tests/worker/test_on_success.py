@@ -1,4 +1,4 @@
-"""Callbacks for the moment when a job becomes done, in the transaction that writes it."""
+"""``on_success`` callbacks run in the transaction that marks the job done."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import ONCE, both_kinds_of_handler, levels, register, run_one
+from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, isolation_levels, register, run_one
 from tests.support.sync_async import MakeHarness, only_async, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
-@levels
-@both_kinds_of_handler
-def test_callbacks_run_in_order_in_the_transaction_that_writes_done(
+@isolation_levels
+@ordinary_and_transactional
+def test_callbacks_run_in_order_in_settling_transaction(
     make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
-    harness = make_harness(level=level, **ONCE)
+    harness = make_harness(level=level, **SINGLE_ATTEMPT)
     called: list[str] = []
 
     def handle(claim: brooq.Claim) -> None:
@@ -60,16 +60,16 @@ def test_callbacks_run_in_order_in_the_transaction_that_writes_done(
 
 
 @only_async
-@both_kinds_of_handler
-def test_a_callback_that_a_task_of_the_handler_adds_late_is_called_or_refused(
+@ordinary_and_transactional
+def test_late_callback_is_called_or_rejected(
     make_harness: MakeHarness, *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
     added: list[int] = []
     called: list[int] = []
-    left: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []
 
-    async def add_until_refused(claim: brooq.Claim) -> None:
+    async def add_until_rejected(claim: brooq.Claim) -> None:
         with contextlib.suppress(brooq.LifecycleError):
             while True:
                 number = len(added)
@@ -79,11 +79,11 @@ def test_a_callback_that_a_task_of_the_handler_adds_late_is_called_or_refused(
 
     def handle(claim: brooq.Claim) -> None:
         claim.chain(brooq.Job("next"))
-        left.append(asyncio.get_running_loop().create_task(add_until_refused(claim)))
+        tasks.append(asyncio.get_running_loop().create_task(add_until_rejected(claim)))
 
     run_one(harness, handle, transactional=transactional)
 
-    eventually(left[0].done)
+    eventually(tasks[0].done)
     assert called == added
 
 
@@ -108,7 +108,7 @@ def commits(session: Session) -> None:
     session.commit()
 
 
-def commits_underneath(session: Session) -> None:
+def commits_connection(session: Session) -> None:
     write_effect(session, 2)
     session.connection().get_transaction().commit()  # type: ignore[union-attr] # there is one
 
@@ -129,30 +129,30 @@ def exits(session: Session) -> None:
         (fails_in_sql, "DataError: division by zero"),
         (swallows, "InternalError: current transaction is aborted"),
         (commits, "TransactionMisused"),
-        (commits_underneath, "TransactionMisused"),
+        (commits_connection, "TransactionMisused"),
         (rolls_back, "TransactionMisused"),
         (exits, "SystemExit: 4"),
     ],
 )
-@both_kinds_of_handler
-def test_a_callback_that_goes_wrong_fails_the_attempt_and_nothing_of_it_commits(
+@ordinary_and_transactional
+def test_failing_callback_fails_attempt_and_rolls_back(
     make_harness: MakeHarness, callback: Callable[[Session], None], error: str, *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
 
     def handle(claim: brooq.Claim) -> None:
         claim.chain(brooq.Job("next"))
         claim.on_success(harness.callback(callback))
 
-    found = run_one(harness, handle, transactional=transactional)
+    row = run_one(harness, handle, transactional=transactional)
 
-    assert found["state"] == "failed"
-    assert found["last_error"].startswith(error)
+    assert row["state"] == "failed"
+    assert row["last_error"].startswith(error)
     assert harness.jobs("next") == []
 
 
 @only_async
-def test_with_an_async_engine_an_async_handlers_callback_gets_an_async_session_in_the_loop(
+def test_async_handler_with_async_engine_gets_async_session(
     make_harness: MakeHarness,
 ) -> None:
     harness = make_harness()
@@ -174,7 +174,7 @@ def test_with_an_async_engine_an_async_handlers_callback_gets_an_async_session_i
 
 
 @only_async
-def test_with_an_async_engine_a_plain_handlers_callback_gets_a_session_on_a_thread(make_harness: MakeHarness) -> None:
+def test_sync_handler_with_async_engine_gets_session_in_thread(make_harness: MakeHarness) -> None:
     harness = make_harness()
     seen: list[Any] = []
 
@@ -195,7 +195,7 @@ def test_with_an_async_engine_a_plain_handlers_callback_gets_a_session_on_a_thre
 
 
 @pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
-def test_with_a_plain_engine_an_async_handlers_callback_gets_a_session_on_a_thread_and_may_block(
+def test_async_handler_with_sync_engine_runs_callback_in_thread(
     make_harness: MakeHarness,
 ) -> None:
     harness = make_harness()
@@ -233,29 +233,29 @@ def test_with_a_plain_engine_an_async_handlers_callback_gets_a_session_on_a_thre
     assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
 
-@both_kinds_of_handler
-def test_a_callback_of_the_wrong_kind_fails_the_attempt_with_a_word_about_it(
+@ordinary_and_transactional
+def test_sync_async_callback_mismatch_fails_attempt(
     make_harness: MakeHarness, *, transactional: bool
 ) -> None:
-    harness = make_harness(**ONCE)
+    harness = make_harness(**SINGLE_ATTEMPT)
 
     async def coroutine(_: Any) -> None:
-        """What a plain handler must not give."""
+        """Invalid for a sync handler."""
 
     def function(_: Any) -> None:
-        """What an async one must not."""
+        """Invalid for an async handler."""
 
-    found = run_one(
+    row = run_one(
         harness,
         lambda claim: claim.on_success(coroutine if harness.kind == "sync" else function),
         transactional=transactional,
     )
 
-    assert found["state"] == "failed"
-    assert found["last_error"].startswith("TypeError: on_success()")
+    assert row["state"] == "failed"
+    assert row["last_error"].startswith("TypeError: on_success()")
 
 
-def test_the_surroundings_of_a_handler_are_those_of_its_callbacks(make_harness: MakeHarness) -> None:
+def test_callbacks_run_inside_around(make_harness: MakeHarness) -> None:
     entered: list[bool] = []
 
     @contextmanager
@@ -278,7 +278,7 @@ def test_the_surroundings_of_a_handler_are_those_of_its_callbacks(make_harness: 
     assert seen == [True]
 
 
-def test_surroundings_that_fail_after_the_commit_are_told_of_and_change_nothing(
+def test_around_error_after_commit_is_only_logged(
     make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     @contextmanager

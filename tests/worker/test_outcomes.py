@@ -1,4 +1,4 @@
-"""What becomes of a job: each way in which a handler can end, and what its row then says."""
+"""The ways in which a handler can finish, and the resulting job row."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from tests.support.handlers import register, sync_and_async
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-REFUSE_DONE = """
-    CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'not this one'; END $$;
-    CREATE TRIGGER refuse BEFORE UPDATE ON job FOR EACH ROW
-        WHEN (NEW.topic = 'refused' AND NEW.state = 'done') EXECUTE FUNCTION refuse()
+REJECT_DONE = """
+    CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'not this one'; END $$;
+    CREATE TRIGGER reject BEFORE UPDATE ON job FOR EACH ROW
+        WHEN (NEW.topic = 'rejected' AND NEW.state = 'done') EXECUTE FUNCTION reject()
 """
-"""A consumer's trigger, as one that keeps an audit may fail."""
+"""An application trigger that fails, as an audit trigger might."""
 
 
 class Custom(BaseException):
     pass
 
 
-class Hostile(Exception):
+class StrRaises(Exception):
     def __str__(self) -> str:
-        raise RuntimeError("no text for you")
+        raise RuntimeError("broken __str__")
 
 
-class Drawing(Exception):
+class UnstorableMessage(Exception):
     def __str__(self) -> str:
         return "a\x00b \ud800 " + "x" * 10_000
 
@@ -70,60 +70,60 @@ def raising(error: BaseException) -> Any:
 
 
 @sync_and_async
-def test_a_return_is_done(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    found = run_one(engine, make_queue, kind, lambda claim: "ignored")
+def test_return_marks_job_done(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+    row = run_one(engine, make_queue, kind, lambda claim: "ignored")
 
-    assert (found["state"], found["attempts"], found["last_error"], found["result"]) == ("done", 1, None, None)
-    assert found["locked_by"]
-    assert found["updated_at"] >= found["claimed_at"] >= found["created_at"]
+    assert (row["state"], row["attempts"], row["last_error"], row["result"]) == ("done", 1, None, None)
+    assert row["locked_by"]
+    assert row["updated_at"] >= row["claimed_at"] >= row["created_at"]
 
 
 @sync_and_async
-def test_a_failure_is_tried_again_until_the_attempts_are_used_up(
+def test_failure_is_retried_until_max_attempts(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
-    found = run_one(engine, make_queue, kind, raising(ValueError("no luck")))
+    row = run_one(engine, make_queue, kind, raising(ValueError("no luck")))
 
-    assert (found["state"], found["attempts"], found["last_error"]) == ("dead", 3, "ValueError: no luck")
+    assert (row["state"], row["attempts"], row["last_error"]) == ("dead", 3, "ValueError: no luck")
 
 
 @sync_and_async
-def test_retry_later_waits_as_long_as_it_says_up_to_the_limit(
+def test_retry_later_is_capped_at_backoff_max(
     engine: Engine, make_queue: MakeQueue, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     signal = brooq.RetryLater(timedelta(hours=2), "not yet")
-    found = run_one(engine, make_queue, kind, raising(signal), until=("failed",), backoff_max="1h")
+    row = run_one(engine, make_queue, kind, raising(signal), until=("failed",), backoff_max="1h")
 
-    assert found["available_at"] - found["updated_at"] == timedelta(hours=1)
-    assert found["last_error"] == "RetryLater: not yet"
+    assert row["available_at"] - row["updated_at"] == timedelta(hours=1)
+    assert row["last_error"] == "RetryLater: not yet"
     assert caplog.text.count("RetryLater(2h) was capped at the backoff_max of 1h") == 1
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
 @sync_and_async
-def test_a_preserved_attempt_is_given_back_and_never_kills(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+def test_preserve_attempt_is_refunded(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     calls: list[int] = []
 
     def handle(claim: brooq.Claim) -> None:
         calls.append(claim.attempt)
         if len(calls) < 6:
-            raise brooq.PreserveAttempt("the other side sleeps")
+            raise brooq.PreserveAttempt("service unavailable")
 
-    found = run_one(engine, make_queue, kind, handle, max_attempts=1)
+    row = run_one(engine, make_queue, kind, handle, max_attempts=1)
 
     assert calls == [1] * 6
-    assert (found["state"], found["attempts"]) == ("done", 1)
+    assert (row["state"], row["attempts"]) == ("done", 1)
 
 
 @sync_and_async
-def test_a_handler_can_call_its_job_off(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    found = run_one(engine, make_queue, kind, raising(brooq.CancelJob("no longer wanted")))
+def test_cancel_job_cancels(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+    row = run_one(engine, make_queue, kind, raising(brooq.CancelJob("no longer wanted")))
 
-    assert (found["state"], found["attempts"]) == ("canceled", 1)
+    assert (row["state"], row["attempts"]) == ("canceled", 1)
 
 
 @sync_and_async
-def test_a_signal_is_found_behind_another_exception(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+def test_signal_is_found_in_exception_chain(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     def handle(claim: brooq.Claim) -> None:
         try:
             raise ConnectionError("mail server")
@@ -144,12 +144,12 @@ def test_a_signal_is_found_behind_another_exception(engine: Engine, make_queue: 
         asyncio.CancelledError(),
         StopIteration(),
         BaseExceptionGroup("many", [ValueError("x"), Custom("y")]),
-        Hostile(),
-        Drawing(),
+        StrRaises(),
+        UnstorableMessage(),
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_whatever_a_handler_raises_is_a_failure_and_the_worker_lives_on(
+def test_any_exception_fails_attempt_and_worker_survives(
     engine: Engine, make_queue: MakeQueue, kind: str, error: BaseException
 ) -> None:
     bad, good = add_jobs(engine, brooq.Job("bad"), brooq.Job("good"))
@@ -160,35 +160,35 @@ def test_whatever_a_handler_raises_is_a_failure_and_the_worker_lives_on(
 
     eventually(lambda: job_row(engine, good)["state"] == "done")
 
-    found = eventually(lambda: (r := job_row(engine, bad))["state"] == "failed" and r)
-    assert found["attempts"] == 1
+    row = eventually(lambda: (r := job_row(engine, bad))["state"] == "failed" and r)
+    assert row["attempts"] == 1
     # Python turns a StopIteration that leaves a coroutine into a RuntimeError.
-    kind_of_error = RuntimeError if kind == "async" and isinstance(error, StopIteration) else type(error)
-    assert found["last_error"].startswith(kind_of_error.__name__)
-    assert found["locked_by"] is None
-    assert len(found["last_error"]) <= 4000
-    # The row is written a moment before the worker hears of it.
+    error_type = RuntimeError if kind == "async" and isinstance(error, StopIteration) else type(error)
+    assert row["last_error"].startswith(error_type.__name__)
+    assert row["locked_by"] is None
+    assert len(row["last_error"]) <= 4000
+    # The row is committed just before the worker gets the response.
     eventually(lambda: (health := queue.health()) is not None and health.healthy and health.leases == 0)
 
 
-class Leaving(Exception):
+class StrExits(Exception):
     def __str__(self) -> str:
         raise SystemExit(3)
 
 
-class Secretive(Exception):
+class GetattrRaises(Exception):
     def __getattribute__(self, name: str) -> Any:
-        raise ValueError(f"{name} is nobody's business")
+        raise ValueError(f"{name} is not accessible")
 
 
-class Impatient(brooq.RetryLater):
+class DelayRaises(brooq.RetryLater):
     delay = property(lambda self: 1 / 0, lambda self, value: None)
 
     def __init__(self) -> None:
         super().__init__("1s", "soon")
 
 
-class Stuck(Exception):
+class StrBlocks(Exception):
     def __init__(self) -> None:
         super().__init__()
         self.release = threading.Event()
@@ -198,7 +198,7 @@ class Stuck(Exception):
         return "at last"
 
 
-def endless() -> BaseException:
+def long_chain() -> BaseException:
     error: BaseException = ValueError("first")
     for _ in range(5000):
         later = ValueError("later")
@@ -210,47 +210,47 @@ def endless() -> BaseException:
 @sync_and_async
 @pytest.mark.parametrize(
     ("error", "text"),
-    [(Leaving(), "Leaving: (its __str__ raised SystemExit)"), (endless(), "ValueError: later")],
-    ids=["a text that exits", "a chain without end"],
+    [(StrExits(), "Leaving: (its __str__ raised SystemExit)"), (long_chain(), "ValueError: later")],
+    ids=["str-exits", "long-chain"],
 )
-def test_an_error_that_can_not_be_read_is_recorded_all_the_same(
+def test_unprintable_error_is_recorded(
     engine: Engine, make_queue: MakeQueue, kind: str, error: BaseException, text: str
 ) -> None:
-    found = run_one(engine, make_queue, kind, raising(error), max_attempts=1)
+    row = run_one(engine, make_queue, kind, raising(error), max_attempts=1)
 
-    assert (found["state"], found["last_error"]) == ("dead", text)
+    assert (row["state"], row["last_error"]) == ("dead", text)
 
 
 @sync_and_async
-@pytest.mark.parametrize("error", [Secretive, Impatient])
-def test_an_error_whose_attributes_raise_is_a_failure_like_any_other_and_frees_its_slot(
+@pytest.mark.parametrize("error", [GetattrRaises, DelayRaises])
+def test_error_with_raising_attributes_fails_attempt_and_frees_slot(
     engine: Engine, make_queue: MakeQueue, kind: str, error: type[Exception], caplog: pytest.LogCaptureFixture
 ) -> None:
     def handle(claim: brooq.Claim) -> None:
         raise error
 
-    found = run_one(engine, make_queue, kind, handle, workers=1)
+    row = run_one(engine, make_queue, kind, handle, workers=1)
 
-    assert (found["state"], found["attempts"]) == ("dead", 3)
-    assert found["last_error"].startswith(error.__name__)
+    assert (row["state"], row["attempts"]) == ("dead", 3)
+    assert row["last_error"].startswith(error.__name__)
     assert "raise error" in caplog.text  # the traceback
 
 
 @sync_and_async
-def test_the_traceback_of_a_failure_is_logged_under_python_s_own_heading(
+def test_traceback_is_logged_from_handler_frame(
     engine: Engine, make_queue: MakeQueue, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     run_one(engine, make_queue, kind, raising(ValueError("no such order")), max_attempts=1)
 
-    (trace,) = [one.getMessage() for one in caplog.records if "attempt 1 raised" in one.getMessage()]
+    (trace,) = [record.getMessage() for record in caplog.records if "attempt 1 raised" in record.getMessage()]
     heading, _, frames = trace.partition("\nTraceback (most recent call last):\n")
     assert heading.endswith("attempt 1 raised")
-    assert frames.startswith(f'  File "{Path(__file__).parents[1]}')  # not with the engine's calls
+    assert frames.startswith(f'  File "{Path(__file__).parents[1]}')  # the worker's frames are omitted
     assert frames.endswith("\nValueError: no such order")
 
 
 @pytest.mark.parametrize("wrapped", ["itself", "nothing"])
-def test_a_handler_that_can_t_be_unwrapped_fails_like_any_other(
+def test_handler_with_invalid_wrapped_attribute_fails_normally(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, wrapped: str
 ) -> None:
     handle = raising(ValueError("no such order"))
@@ -266,30 +266,30 @@ def test_a_handler_that_can_t_be_unwrapped_fails_like_any_other(
     assert "raise error" in caplog.text
 
 
-def test_an_error_whose_text_takes_forever_is_ended_by_the_ceiling(engine: Engine, make_queue: MakeQueue) -> None:
+def test_blocking_error_message_hits_max_execution_timeout(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, attempt_timeout="100ms", max_execution_timeout="300ms", max_attempts=1)
-    error = Stuck()
+    error = StrBlocks()
     queue.register("t", raising(error))
     queue.start()
 
     eventually(all_settled(engine))
     error.release.set()
 
-    found = job_row(engine, job_id)
-    assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "MaxExecutionExceeded")
+    row = job_row(engine, job_id)
+    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "MaxExecutionExceeded")
 
 
-def test_a_result_that_is_huge_is_left_out_and_holds_nobody_up(
+def test_oversized_result_is_dropped(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    found = run_one(engine, make_queue, "sync", lambda claim: "x" * 2**24, options={"keep_result": True})
+    row = run_one(engine, make_queue, "sync", lambda claim: "x" * 2**24, options={"keep_result": True})
 
-    assert (found["state"], found["result"]) == ("done", None)
+    assert (row["state"], row["result"]) == ("done", None)
     assert "at most 8388608 characters" in caplog.text
 
 
-def test_a_database_error_shows_the_servers_message_and_no_values(
+def test_database_error_is_recorded_without_values(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     with engine.begin() as connection:
@@ -300,53 +300,53 @@ def test_a_database_error_shows_the_servers_message_and_no_values(
             for _ in range(2):
                 connection.execute(text("INSERT INTO card VALUES (:card)"), {"card": "4111" * 4})
 
-    found = run_one(engine, make_queue, "sync", handle)
+    row = run_one(engine, make_queue, "sync", handle)
 
-    assert found["last_error"].startswith(IntegrityError.__name__)
-    assert "duplicate key value violates unique constraint" in found["last_error"]
-    assert "4111" * 4 not in found["last_error"] + caplog.text
+    assert row["last_error"].startswith(IntegrityError.__name__)
+    assert "duplicate key value violates unique constraint" in row["last_error"]
+    assert "4111" * 4 not in row["last_error"] + caplog.text
     assert "card_pkey" in caplog.text  # the traceback is there
 
 
 @sync_and_async
-def test_a_result_is_kept_where_the_handler_opted_in(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    found = run_one(engine, make_queue, kind, lambda claim: {"sum": [1, None]}, options={"keep_result": True})
+def test_keep_result_stores_return_value(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+    row = run_one(engine, make_queue, kind, lambda claim: {"sum": [1, None]}, options={"keep_result": True})
 
-    assert found["result"] == {"sum": [1, None]}
+    assert row["result"] == {"sum": [1, None]}
 
 
 @sync_and_async
 @pytest.mark.parametrize(
     "result", [object(), float("nan"), "\x00", {1, 2}, b"bytes"], ids=lambda value: type(value).__name__
 )
-def test_a_result_that_can_not_be_stored_leaves_the_job_done_and_an_error_in_the_log(
+def test_unserializable_result_is_logged_and_job_is_done(
     engine: Engine, make_queue: MakeQueue, kind: str, result: object, caplog: pytest.LogCaptureFixture
 ) -> None:
-    found = run_one(engine, make_queue, kind, lambda claim: result, options={"keep_result": True})
+    row = run_one(engine, make_queue, kind, lambda claim: result, options={"keep_result": True})
 
-    assert (found["state"], found["result"]) == ("done", None)
+    assert (row["state"], row["result"]) == ("done", None)
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert "its result could not be stored: PayloadError: the result " in record.message
 
 
-def test_a_coroutine_that_a_plain_handler_returns_is_a_failure_not_a_success(
+def test_sync_handler_returning_coroutine_fails(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
     async def forgotten() -> None: ...
 
-    found = run_one(engine, make_queue, "sync", lambda claim: forgotten())
+    row = run_one(engine, make_queue, "sync", lambda claim: forgotten())
 
-    assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "TypeError")
+    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "TypeError")
 
 
 @pytest.mark.slow
-def test_a_result_that_only_the_server_refuses_spoils_nothing_else(engine: Engine, make_queue: MakeQueue) -> None:
+def test_result_rejected_by_server_does_not_affect_batch(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", n) for n in range(20)))
     queue = make_queue(engine, workers=20)
-    together = threading.Barrier(20)
+    barrier = threading.Barrier(20)
 
     def handle(claim: brooq.Claim) -> object:
-        together.wait(WAIT_TIMEOUT)
+        barrier.wait(WAIT_TIMEOUT)
         return 10**200_000 if claim.payload == 7 else claim.payload
 
     limit = sys.get_int_max_str_digits()
@@ -364,23 +364,23 @@ def test_a_result_that_only_the_server_refuses_spoils_nothing_else(engine: Engin
     assert {attempts for *_, attempts in rows} == {1}
 
 
-def test_an_outcome_that_a_trigger_refuses_holds_up_no_other(engine: Engine, make_queue: MakeQueue) -> None:
+def test_outcome_rejected_by_trigger_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     with engine.begin() as connection:
-        connection.execute(text(REFUSE_DONE))
-    refused, other = add_jobs(engine, brooq.Job("refused"), brooq.Job("t"))
+        connection.execute(text(REJECT_DONE))
+    rejected, other = add_jobs(engine, brooq.Job("rejected"), brooq.Job("t"))
     queue = make_queue(engine, workers=1, max_attempts=1)
-    for topic in ("refused", "t"):
+    for topic in ("rejected", "t"):
         queue.register(topic, lambda claim: None)
 
     queue.start()
 
     eventually(all_settled(engine), timeout=5)
     assert job_row(engine, other)["state"] == "done"
-    found = job_row(engine, refused)
-    assert (found["state"], found["last_error"].partition(":")[0]) == ("dead", "RuntimeError")
+    row = job_row(engine, rejected)
+    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "RuntimeError")
 
 
-def test_a_payload_that_can_not_be_decoded_is_that_attempts_failure_alone(
+def test_undecodable_payload_fails_only_its_job(
     engine: Engine, make_queue: MakeQueue
 ) -> None:
     with engine.begin() as connection:
@@ -402,7 +402,7 @@ def test_a_payload_that_can_not_be_decoded_is_that_attempts_failure_alone(
 @pytest.mark.parametrize(
     ("base", "cap", "low", "high"), [("5s", "60s", 30, 60), ("365d", "365d", 15_768_000, 31_536_000)]
 )
-def test_no_number_of_attempts_breaks_the_backoff(
+def test_backoff_does_not_overflow(
     engine: Engine, make_queue: MakeQueue, base: str, cap: str, low: int, high: int
 ) -> None:
     numbers = [15, 46, 63, 64, 309, 1023, 1024, 5000, 999_998, 999_999]
@@ -416,14 +416,14 @@ def test_no_number_of_attempts_breaks_the_backoff(
 
     eventually(lambda: all(job_row(engine, job_id)["state"] in ("failed", "dead") for job_id in ids))
     rows = [job_row(engine, job_id) for job_id in ids]
-    assert [found["attempts"] for found in rows] == [number + 1 for number in numbers]
-    assert [found["state"] for found in rows] == ["failed"] * 9 + ["dead"]
-    waits = [(found["available_at"] - found["updated_at"]).total_seconds() for found in rows[:9]]
-    assert low <= min(waits)
-    assert max(waits) <= high
+    assert [row["attempts"] for row in rows] == [number + 1 for number in numbers]
+    assert [row["state"] for row in rows] == ["failed"] * 9 + ["dead"]
+    delays = [(row["available_at"] - row["updated_at"]).total_seconds() for row in rows[:9]]
+    assert low <= min(delays)
+    assert max(delays) <= high
 
 
-def test_requeues_bring_a_job_no_closer_to_death(engine: Engine, make_queue: MakeQueue) -> None:
+def test_requeues_do_not_count_towards_max_attempts(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET attempts = 7, requeues = 7"))
@@ -433,12 +433,12 @@ def test_requeues_bring_a_job_no_closer_to_death(engine: Engine, make_queue: Mak
     queue.start()
 
     eventually(all_settled(engine))
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 9, 7)
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 9, 7)
 
 
 @sync_and_async
-def test_each_job_has_a_context_of_its_own_made_from_the_hosts(
+def test_each_job_gets_a_copy_of_the_context(
     engine: Engine, make_queue: MakeQueue, kind: str
 ) -> None:
     variable = contextvars.ContextVar("variable", default="unset")

@@ -1,4 +1,4 @@
-"""A transactional handler and the connection it was lent: its own job's row changed in it, and its server frozen."""
+"""x"""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
 from tests.support.waiting import eventually, job_row
 
-DEEDS: dict[str, Callable[[Session, brooq.Claim], object]] = {
+OWN_ROW_CHANGES: dict[str, Callable[[Session, brooq.Claim], object]] = {
     "cancel": lambda session, claim: brooq.cancel(session, claim.id),
     "delete": lambda session, claim: session.execute(text("DELETE FROM job WHERE id = :id"), {"id": claim.id}),
     "done": lambda session, claim: session.execute(
@@ -25,8 +25,8 @@ DEEDS: dict[str, Callable[[Session, brooq.Claim], object]] = {
 }
 
 
-@pytest.mark.parametrize("name", DEEDS)
-def test_a_handler_that_changes_its_own_row_is_rolled_back_and_told_what_to_do_instead(
+@pytest.mark.parametrize("name", OWN_ROW_CHANGES)
+def test_handler_modifying_own_row_is_rolled_back(
     engine: Engine, make_queue: MakeQueue, name: str
 ) -> None:
     create_probe_table(engine)
@@ -36,22 +36,22 @@ def test_a_handler_that_changes_its_own_row_is_rolled_back_and_told_what_to_do_i
     @queue.handler("t", transactional=True)
     def handle(claim: brooq.Claim, session: Session) -> None:
         session.execute(text("INSERT INTO probe (n) VALUES (1)"))
-        DEEDS[name](session, claim)
+        OWN_ROW_CHANGES[name](session, claim)
 
     queue.start()
 
     eventually(all_settled(engine))
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"], found["requeues"]) == ("dead", 2, 0)
-    assert "raise brooq.CancelJob" in found["last_error"]
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 2, 0)
+    assert "raise brooq.CancelJob" in row["last_error"]
     assert count_rows(engine) == 0
 
 
 @pytest.mark.slow
-def test_a_server_that_freezes_while_it_settles_is_left_behind(
+def test_frozen_backend_during_settle_is_abandoned(
     postgres_server: LocalPostgres, make_queue: MakeQueue
 ) -> None:
-    # A server of its own: of another one, the number could be that of any process here.
+    # Use a local server: the backend PID of a remote one could be any process on this machine.
     migrate(postgres_server.url())
     engine, worker_engine = (create_engine(postgres_server.url()) for _ in range(2))
     (job_id,) = add_jobs(engine, brooq.Job("t"))
@@ -67,9 +67,9 @@ def test_a_server_that_freezes_while_it_settles_is_left_behind(
     queue.start()
     try:
         eventually(all_settled(engine))
-        found = job_row(engine, job_id)
-        assert (found["state"], found["attempts"]) == ("done", 2)
-        assert found["last_error"].startswith("OperationalError")
+        row = job_row(engine, job_id)
+        assert (row["state"], row["attempts"]) == ("done", 2)
+        assert row["last_error"].startswith("OperationalError")
     finally:
         for process in frozen:
             os.kill(process, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""What becomes of an attempt by the way in which its handler ended: pure decisions, without a database."""
+"""The retry policy and the formatting of errors. No database is needed."""
 
 from __future__ import annotations
 
@@ -32,40 +32,40 @@ fractions = st.floats(min_value=0, max_value=1, exclude_max=True)
 
 
 @given(numbers, durations, durations, fractions)
-def test_backoff_stays_within_its_bounds_for_any_attempt(
+def test_backoff_stays_within_bounds(
     attempt: int, one: timedelta, other: timedelta, fraction: float
 ) -> None:
     base, cap = sorted((one, other))
 
-    pause = retry.backoff(attempt, base, cap, rng=lambda: fraction)
+    delay = retry.backoff(attempt, base, cap, rng=lambda: fraction)
 
     full = min(base.total_seconds() * 2.0 ** min(attempt - 1, 1000), cap.total_seconds())
-    assert full / 2 - 1e-6 <= pause.total_seconds() <= full + 1e-6
+    assert full / 2 - 1e-6 <= delay.total_seconds() <= full + 1e-6
 
 
-def test_backoff_doubles_until_the_cap() -> None:
-    pauses = [retry.backoff(n, timedelta(seconds=1), timedelta(seconds=5), rng=lambda: 0.0) for n in range(1, 6)]
+def test_backoff_doubles_until_cap() -> None:
+    delays = [retry.backoff(n, timedelta(seconds=1), timedelta(seconds=5), rng=lambda: 0.0) for n in range(1, 6)]
 
-    assert [pause.total_seconds() for pause in pauses] == [0.5, 1.0, 2.0, 2.5, 2.5]
+    assert [delay.total_seconds() for delay in delays] == [0.5, 1.0, 2.0, 2.5, 2.5]
 
 
 @pytest.mark.parametrize(("fraction", "seconds"), [(0.0, 2.0), (0.25, 2.5), (0.75, 3.5)])
-def test_the_jitter_is_spread_over_the_upper_half_of_the_pause(fraction: float, seconds: float) -> None:
-    pause = retry.backoff(1, timedelta(seconds=4), timedelta(minutes=1), rng=lambda: fraction)
+def test_jitter_covers_upper_half_of_delay(fraction: float, seconds: float) -> None:
+    delay = retry.backoff(1, timedelta(seconds=4), timedelta(minutes=1), rng=lambda: fraction)
 
-    assert pause == timedelta(seconds=seconds)
+    assert delay == timedelta(seconds=seconds)
 
 
 def test_backoff_is_jittered() -> None:
-    pauses = {retry.backoff(1, timedelta(seconds=5), timedelta(seconds=60)) for _ in range(200)}
+    delays = {retry.backoff(1, timedelta(seconds=5), timedelta(seconds=60)) for _ in range(200)}
 
-    assert len(pauses) > 100
-    assert min(pauses) >= timedelta(seconds=2.5)
-    assert max(pauses) <= timedelta(seconds=5)
+    assert len(delays) > 100
+    assert min(delays) >= timedelta(seconds=2.5)
+    assert max(delays) <= timedelta(seconds=5)
 
 
 @given(numbers, st.integers(min_value=0, max_value=100), st.integers(min_value=1, max_value=1000))
-def test_a_failure_is_final_exactly_when_attempts_without_requeues_reach_the_limit(
+def test_job_is_dead_when_failures_reach_max_attempts(
     attempts: int, requeues: int, limit: int
 ) -> None:
     outcome = retry.decide(attempts, requeues, options(max_attempts=limit), ValueError("no"))
@@ -76,7 +76,7 @@ def test_a_failure_is_final_exactly_when_attempts_without_requeues_reach_the_lim
 
 
 @given(numbers)
-def test_a_preserved_attempt_never_kills(attempts: int) -> None:
+def test_preserved_attempt_is_never_dead(attempts: int) -> None:
     outcome = retry.decide(attempts, 0, options(max_attempts=1), brooq.PreserveAttempt("later"))
 
     assert outcome is not None
@@ -84,7 +84,7 @@ def test_a_preserved_attempt_never_kills(attempts: int) -> None:
 
 
 @pytest.mark.parametrize(("attempts", "requeues", "full"), [(1, 0, 1), (3, 0, 4), (3, 2, 1), (5, 2, 4), (9, 0, 60)])
-def test_a_preserved_attempt_waits_as_a_failure_does_without_what_a_lease_ended(
+def test_preserved_attempt_backoff_ignores_requeues(
     attempts: int, requeues: int, full: int
 ) -> None:
     outcome = retry.decide(attempts, requeues, options(), brooq.PreserveAttempt("the shop is closed"))
@@ -94,13 +94,13 @@ def test_a_preserved_attempt_waits_as_a_failure_does_without_what_a_lease_ended(
     assert outcome.error == "PreserveAttempt: the shop is closed"
 
 
-def test_a_canceled_job_says_why() -> None:
+def test_cancel_job_records_reason() -> None:
     outcome = retry.decide(1, 0, options(), brooq.CancelJob("the order was withdrawn"))
 
     assert outcome == Outcome(Event.CANCELED, error="CancelJob: the order was withdrawn")
 
 
-def test_retry_later_is_clamped_and_dies_on_the_last_attempt() -> None:
+def test_retry_later_is_capped_and_dead_on_last_attempt() -> None:
     signal = brooq.RetryLater(timedelta(hours=1))
 
     first, last = retry.decide(1, 0, options(), signal), retry.decide(3, 0, options(), signal)
@@ -126,7 +126,7 @@ def test_signals_are_found_through_causes_and_groups(wrap: object) -> None:
     assert brooq.delay_of(wrap(brooq.RetryLater(timedelta(seconds=3)))) == timedelta(seconds=3)
 
 
-def test_an_exception_that_causes_itself_is_read_once() -> None:
+def test_cyclic_exception_chain_terminates() -> None:
     error = ValueError("round")
     error.__cause__ = error
 
@@ -141,59 +141,59 @@ def test_an_exception_that_causes_itself_is_read_once() -> None:
         (brooq.Shutdown("s"), Event.REQUEUED),
     ],
 )
-def test_a_cause_decides_when_the_handler_ends_with_it(cause: brooq.Interruption, event: Event) -> None:
+def test_interruption_cause_decides_outcome(cause: brooq.Interruption, event: Event) -> None:
     for error in (cause, asyncio.CancelledError()):
         outcome = retry.decide(1, 0, options(), error, cause)
         assert outcome is not None
         assert outcome.event is event
 
 
-def test_a_shutdown_gives_the_charge_back_and_records_no_error() -> None:
+def test_shutdown_refunds_attempt_without_error() -> None:
     cause = brooq.Shutdown("s")
 
     assert retry.decide(1, 0, options(), cause, cause) == Outcome(Event.REQUEUED, refund=True)
 
 
-def test_a_group_obeys_only_if_all_of_it_does() -> None:
+def test_group_is_interruption_only_if_all_members_are() -> None:
     cause = brooq.Shutdown("s")
-    obedient = BaseExceptionGroup("all", [cause, asyncio.CancelledError()])
+    interruptions = BaseExceptionGroup("all", [cause, asyncio.CancelledError()])
     mixed = BaseExceptionGroup("some", [cause, ValueError("own")])
 
-    obeyed, failed = retry.decide(1, 0, options(), obedient, cause), retry.decide(1, 0, options(), mixed, cause)
+    requeued, failed = retry.decide(1, 0, options(), interruptions, cause), retry.decide(1, 0, options(), mixed, cause)
 
-    assert obeyed is not None
-    assert obeyed.event is Event.REQUEUED
+    assert requeued is not None
+    assert requeued.event is Event.REQUEUED
     assert failed is not None
     assert failed.event is Event.FAILED
 
 
-def test_a_lost_lease_writes_nothing() -> None:
+def test_lost_lease_has_no_outcome() -> None:
     cause = brooq.LeaseLost("gone")
 
     assert retry.decide(1, 0, options(), cause, cause) is None
 
 
-def test_another_exception_after_an_interruption_is_an_ordinary_failure() -> None:
+def test_other_exception_after_interruption_is_failure() -> None:
     outcome = retry.decide(1, 0, options(), ValueError("own"), brooq.Shutdown("s"))
 
     assert outcome is not None
     assert (outcome.event, outcome.error) == (Event.FAILED, "ValueError: own")
 
 
-def test_an_own_cancellation_is_an_ordinary_failure() -> None:
+def test_cancellation_without_cause_is_failure() -> None:
     outcome = retry.decide(1, 0, options(), asyncio.CancelledError())
 
     assert outcome is not None
     assert (outcome.event, outcome.error) == (Event.FAILED, "CancelledError")
 
 
-class Hostile(Exception):
+class StrRaises(Exception):
     def __str__(self) -> str:
-        raise RuntimeError("no text for you")
+        raise RuntimeError("broken __str__")
 
 
-def test_a_failure_text_can_always_be_stored() -> None:
-    assert format_error(Hostile()) == "Hostile: (its __str__ raised RuntimeError)"
+def test_formatted_error_is_storable() -> None:
+    assert format_error(StrRaises()) == "Hostile: (its __str__ raised RuntimeError)"
     assert len(format_error(ValueError("x" * 10_000))) == MAX_ERROR_LENGTH
     assert format_error(ValueError("a\x00b")) == "ValueError: a\N{REPLACEMENT CHARACTER}b"
     format_error(ValueError("\ud800")).encode()
@@ -214,12 +214,12 @@ class Diagnosed(Exception):
         (PendingRollbackError("rolled back. Original exception was: (4111)"), "PendingRollbackError: rolled back."),
     ],
 )
-def test_of_a_database_error_no_value_is_kept(error: Exception, text: str) -> None:
+def test_formatted_database_error_omits_values(error: Exception, text: str) -> None:
     assert format_error(error) == text
 
 
 @given(st.text(st.characters()))
-def test_any_message_becomes_storable(text: str) -> None:
+def test_sanitized_text_is_storable(text: str) -> None:
     stored = sanitize_text(text)
 
     stored.encode()
@@ -228,16 +228,16 @@ def test_any_message_becomes_storable(text: str) -> None:
 
 
 @given(numbers, st.integers(min_value=0, max_value=100))
-def test_an_invalid_payload_is_the_last_failure_only_where_the_handler_says_so(attempts: int, requeues: int) -> None:
+def test_invalid_payload_is_dead_only_with_on_invalid(attempts: int, requeues: int) -> None:
     error = brooq.InvalidPayload("number: missing", "total: missing")
     limit = 2**31
 
     retried = retry.decide(attempts, requeues, options(max_attempts=limit), error)
-    ended = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), error)
+    dead = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), error)
 
     assert error.problems == ("number: missing", "total: missing")
-    assert (retried.event, ended.event) == (Event.FAILED, Event.DEAD)  # type: ignore[union-attr]
-    assert ended.error == "InvalidPayload: number: missing; total: missing"  # type: ignore[union-attr]
+    assert (retried.event, dead.event) == (Event.FAILED, Event.DEAD)  # type: ignore[union-attr]
+    assert dead.error == "InvalidPayload: number: missing; total: missing"  # type: ignore[union-attr]
     other = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), ValueError("no"))
     assert other is not None
     assert other.event is Event.FAILED
@@ -246,7 +246,7 @@ def test_an_invalid_payload_is_the_last_failure_only_where_the_handler_says_so(a
 @pytest.mark.parametrize(
     "signal", [brooq.CancelJob(), brooq.PreserveAttempt(), brooq.RetryLater(timedelta(0))], ids=repr
 )
-def test_a_signal_goes_before_an_invalid_payload(signal: brooq.Signal) -> None:
+def test_signal_takes_precedence_over_invalid_payload(signal: brooq.Signal) -> None:
     error = brooq.InvalidPayload("number: missing")
     error.__cause__ = signal
 
@@ -256,7 +256,7 @@ def test_a_signal_goes_before_an_invalid_payload(signal: brooq.Signal) -> None:
     assert outcome.event is not Event.DEAD
 
 
-def test_a_delay_may_be_text_with_a_unit() -> None:
+def test_retry_later_accepts_duration_string() -> None:
     assert brooq.RetryLater("1m30s").delay == timedelta(seconds=90)
 
 
@@ -267,7 +267,7 @@ def test_a_delay_may_be_text_with_a_unit() -> None:
         (None, "delay must be a timedelta or a string such as '30s', got None"),
     ],
 )
-def test_a_delay_that_is_neither_text_nor_timedelta_is_refused(delay: Any, error: str) -> None:
+def test_retry_later_rejects_wrong_type(delay: Any, error: str) -> None:
     with pytest.raises(TypeError) as caught:
         brooq.RetryLater(delay)
 
@@ -275,7 +275,7 @@ def test_a_delay_that_is_neither_text_nor_timedelta_is_refused(delay: Any, error
 
 
 @pytest.mark.parametrize(
-    ("delay", "fault"),
+    ("delay", "message"),
     [
         (timedelta(seconds=-1), "-1s is negative"),
         ("5", "'5' has no unit"),
@@ -283,14 +283,14 @@ def test_a_delay_that_is_neither_text_nor_timedelta_is_refused(delay: Any, error
         ("-1s", "'-1s' is negative"),
     ],
 )
-def test_a_delay_that_is_no_duration_is_refused(delay: timedelta | str, fault: str) -> None:
-    with pytest.raises(ValueError, match=fault):
+def test_retry_later_rejects_invalid_duration(delay: timedelta | str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         brooq.RetryLater(delay)
 
 
-def test_a_type_that_two_layers_share_is_named_once() -> None:
-    drivers = type("OperationalError", (Exception,), {})
-    refused = OperationalError("SELECT 1", {}, drivers("connection refused\nis it running?"))
+def test_wrapped_error_type_is_not_repeated() -> None:
+    driver_error = type("OperationalError", (Exception,), {})
+    error = OperationalError("SELECT 1", {}, driver_error("connection refused\nis it running?"))
 
-    assert format_error(refused) == "OperationalError: connection refused"
-    assert format_error(OperationalError("SELECT 1", {}, drivers())) == "OperationalError"
+    assert format_error(error) == "OperationalError: connection refused"
+    assert format_error(OperationalError("SELECT 1", {}, driver_error())) == "OperationalError"

@@ -1,4 +1,4 @@
-"""Transactional handlers: what they wrote and what became of their job are both there, or neither is."""
+"""A transactional handler's writes and its job's outcome are committed atomically."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from tests.support.sync_async import IDLE, LEVELS, MakeHarness, QueueHarness, only_async, only_sync, write_effect
-from tests.support.transaction_cases import CASES, SECRET, TAKEN, Case, Deed, Note
+from tests.support.transaction_cases import CASES, SECRET, TAKEN, Case, Action, Note
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 
 def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
-    """Run *cases* one after the other, an innocent job between any two, and return what came of each."""
+    """Run *cases* in order, each followed by an unrelated job, and return their results."""
     with harness.engine.begin() as connection:
         connection.execute(text("INSERT INTO note VALUES (:n)"), {"n": TAKEN})
     numbers = {name: n for n, name in enumerate(cases)}
     for name, n in numbers.items():
 
-        def handle(claim: brooq.Claim, session: Session, n: int = n, deed: Deed = cases[name].deed) -> None:
+        def handle(claim: brooq.Claim, session: Session, n: int = n, action: Action = cases[name].action) -> None:
             write_effect(session, n)
-            deed(session)
+            action(session)
 
         harness.transactional(f"case.{n}", handle)
-    harness.transactional("innocent", lambda claim, session: write_effect(session, claim.payload))
-    harness.add(*(job for n in numbers.values() for job in (brooq.Job(f"case.{n}"), brooq.Job("innocent", 500 + n))))
+    harness.transactional("unrelated", lambda claim, session: write_effect(session, claim.payload))
+    harness.add(*(job for n in numbers.values() for job in (brooq.Job(f"case.{n}"), brooq.Job("unrelated", 500 + n))))
     harness.start()
-    # A hundred and forty jobs, one after the other: on a busy machine that is a matter of a minute.
-    eventually(lambda: not harness.scalar("SELECT count(*) FROM job WHERE topic = 'innocent' AND state <> 'done'"))
+    # About 140 sequential jobs, which can take a minute on a busy machine.
+    eventually(lambda: not harness.scalar("SELECT count(*) FROM job WHERE topic = 'unrelated' AND state <> 'done'"))
     notes = set(harness.notes())
     assert {500 + n for n in numbers.values()} <= notes
-    found = {}
+    results = {}
     for name, n in numbers.items():
         (job,) = harness.jobs(f"case.{n}")
         harness.wait_for_state(job.id, "done", "failed", "canceled")
@@ -45,8 +45,8 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
         error = job.last_error or ""
         if SECRET not in error:
             error = error[: len(cases[name].error)]
-        found[name] = (job.state, error, n in notes, harness.outcomes(f"case.{n}"))
-    return found
+        results[name] = (job.state, error, n in notes, harness.outcomes(f"case.{n}"))
+    return results
 
 
 def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
@@ -58,7 +58,7 @@ def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", LEVELS)
-def test_whatever_a_handler_does_effect_and_outcome_are_both_there_or_neither_and_the_next_job_is_unharmed(
+def test_writes_and_outcome_are_atomic(
     make_harness: MakeHarness, level: str | None
 ) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
@@ -71,43 +71,43 @@ def test_whatever_a_handler_does_effect_and_outcome_are_both_there_or_neither_an
 
 @only_async
 @pytest.mark.parametrize("swallowed", [False, True])
-def test_an_async_session_refuses_to_end_its_transaction_as_well(make_harness: MakeHarness, *, swallowed: bool) -> None:
+def test_async_session_cannot_end_transaction(make_harness: MakeHarness, *, swallowed: bool) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
-    deeds: dict[str, Callable[[AsyncSession], Any]] = {
+    actions: dict[str, Callable[[AsyncSession], Any]] = {
         "commit": lambda session: session.commit(),
         "rollback": lambda session: session.rollback(),
         "close": lambda session: session.close(),
         "context": lambda session: session.__aexit__(None, None, None),
         "transaction": lambda session: session.get_transaction().commit(),  # type: ignore[union-attr]
-        "connection": _connection_committed,
+        "connection": commit_connection,
     }
 
     @harness.queue.handler("t", transactional=True)
     async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
         await session.execute(text("INSERT INTO note VALUES (1)"))
         with contextlib.suppress(*([Exception] if swallowed else [])):
-            await deeds[claim.payload](session)
+            await actions[claim.payload](session)
 
-    ids = harness.add(*(brooq.Job("t", name) for name in deeds))
+    ids = harness.add(*(brooq.Job("t", name) for name in actions))
     harness.start()
 
     for job_id in ids:
         assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("TransactionMisused")
     assert harness.notes() == []
-    assert harness.outcomes("t") == {"failed": len(deeds)}
+    assert harness.outcomes("t") == {"failed": len(actions)}
 
 
-async def _connection_committed(session: AsyncSession) -> None:
+async def commit_connection(session: AsyncSession) -> None:
     await (await session.connection()).commit()
 
 
-def test_no_transaction_is_open_before_the_handler_begins_to_write(make_harness: MakeHarness) -> None:
+def test_no_transaction_is_open_before_first_statement(make_harness: MakeHarness) -> None:
     harness = make_harness()
-    running, go_on = threading.Event(), threading.Event()
+    running, resume = threading.Event(), threading.Event()
 
     def handle(_: brooq.Claim, session: Session) -> None:
         running.set()
-        harness.wait(go_on)
+        harness.wait(resume)
         write_effect(session, 1)
 
     harness.transactional("t", handle)
@@ -115,21 +115,21 @@ def test_no_transaction_is_open_before_the_handler_begins_to_write(make_harness:
     harness.start()
 
     assert running.wait(WAIT_TIMEOUT)
-    eventually(lambda: harness.scalar(IDLE) == 0)  # the engine's own transactions are short
-    go_on.set()
+    eventually(lambda: harness.scalar(IDLE) == 0)  # the worker's own transactions are short
+    resume.set()
     harness.wait_for_state(job_id, "done")
 
 
-def test_the_fence_is_the_last_statement_before_the_commit(make_harness: MakeHarness) -> None:
+def test_fence_is_last_statement_before_commit(make_harness: MakeHarness) -> None:
     harness = make_harness(level="AUTOCOMMIT")
     last: dict[Any, str] = {}
-    at_the_end: list[str] = []
+    before_commit: list[str] = []
     event.listen(
         harness.sync_engine,
         "before_cursor_execute",
         lambda connection, _cursor, statement, *_: last.__setitem__(connection, statement),
     )
-    event.listen(harness.sync_engine, "commit", lambda connection: at_the_end.append(last.get(connection, "")))
+    event.listen(harness.sync_engine, "commit", lambda connection: before_commit.append(last.get(connection, "")))
 
     def handle(claim: brooq.Claim, session: Session) -> None:
         session.begin_nested()
@@ -143,11 +143,11 @@ def test_the_fence_is_the_last_statement_before_the_commit(make_harness: MakeHar
     harness.wait_for_state(job_id, "done")
     assert harness.notes() == [1]
     assert [len(harness.jobs(topic)) for topic in ("added", "chained")] == [1, 2]
-    (ours,) = [statement for statement in at_the_end if "INSERT INTO note" in statement or "outcome" in statement]
-    assert "UPDATE job SET" in ours
+    (fence,) = [statement for statement in before_commit if "INSERT INTO note" in statement or "outcome" in statement]
+    assert "UPDATE job SET" in fence
 
 
-def test_a_slot_that_a_transactional_handler_frees_is_filled_at_once(make_harness: MakeHarness) -> None:
+def test_freed_slot_is_filled_without_polling(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, poll_interval="10m")
     harness.transactional("t", lambda claim, session: write_effect(session, claim.payload))
     harness.add(*(brooq.Job("t", n) for n in range(20)))
@@ -157,15 +157,15 @@ def test_a_slot_that_a_transactional_handler_frees_is_filled_at_once(make_harnes
     eventually(lambda: harness.notes() == list(range(20)))
 
 
-# -- what it enqueues
+
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_jobs_that_a_handler_adds_exist_if_its_job_is_done(make_harness: MakeHarness, level: str | None) -> None:
+def test_added_jobs_are_committed_only_on_success(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(workers=1, level=level, max_attempts=1)
 
     def handle(claim: brooq.Claim, session: Session) -> None:
-        first, second = brooq.Job("sync", claim.payload), brooq.Job("keyed", claim.payload, idempotency_key="k")
+        first, second = brooq.Job("unkeyed", claim.payload), brooq.Job("keyed", claim.payload, idempotency_key="k")
         session.add_all([first, second])
         session.add(again := brooq.Job("keyed", "again", idempotency_key="k"))
         session.flush()
@@ -178,11 +178,11 @@ def test_jobs_that_a_handler_adds_exist_if_its_job_is_done(make_harness: MakeHar
     harness.start()
 
     assert [harness.wait_for_state(job_id, "done", "dead")["state"] for job_id in ids] == ["dead", "done", "done"]
-    assert [job.payload for job in harness.jobs("sync")] == ["first", "second"]
+    assert [job.payload for job in harness.jobs("unkeyed")] == ["first", "second"]
     assert [job.payload for job in harness.jobs("keyed")] == ["first"]
 
 
-def test_what_a_handler_enqueues_is_run_at_once(make_harness: MakeHarness) -> None:
+def test_added_jobs_run_without_polling(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, poll_interval="10m")
     harness.transactional("t", lambda _, session: session.add(brooq.Job("next")))
     harness.transactional("next", lambda _, session: write_effect(session, 1))
@@ -194,14 +194,14 @@ def test_what_a_handler_enqueues_is_run_at_once(make_harness: MakeHarness) -> No
 
 
 @only_sync
-def test_the_consumers_own_sessions_are_lent(make_harness: MakeHarness) -> None:
-    factory = sessionmaker(autobegin=False, info={"whose": "the consumer's"})
+def test_custom_session_factory_is_used(make_harness: MakeHarness) -> None:
+    factory = sessionmaker(autobegin=False, info={"owner": "application"})
     harness = make_harness(queue_options={"session_factory": factory})
     factory.configure(bind=harness.queue_engine)
     seen: list[str] = []
 
     def handle(_: brooq.Claim, session: Session) -> None:
-        seen.append(session.info["whose"])
+        seen.append(session.info["owner"])
         write_effect(session, 1)
 
     harness.transactional("t", handle)
@@ -209,4 +209,4 @@ def test_the_consumers_own_sessions_are_lent(make_harness: MakeHarness) -> None:
     harness.start()
 
     harness.wait_for_state(job_id, "done")
-    assert (seen, harness.notes()) == (["the consumer's"], [1])
+    assert (seen, harness.notes()) == (["application"], [1])

@@ -1,4 +1,4 @@
-"""What happens to a job while its transactional handler runs: canceled, held, taken away or interrupted."""
+"""Jobs that are canceled, locked, reclaimed or interrupted while their transactional handler runs."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from tests.support.sync_async import IDLE, MakeHarness, QueueHarness, only_async
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
-class Meanwhile:
-    """One transactional job whose handler has had its effect, and now waits for the test."""
+class PausedJob:
+    """A transactional job whose handler has written a row and is waiting for the test."""
 
     def __init__(self, harness: QueueHarness, **options: Any) -> None:
         self.harness = harness
-        self.running, self.go_on, self.over = threading.Event(), threading.Event(), threading.Event()
+        self.running, self.resume, self.finished = threading.Event(), threading.Event(), threading.Event()
         harness.transactional("t", self._handle, **options)
-        harness.transactional("innocent", lambda _, session: write_effect(session, 2))
+        harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
         harness.start()  # before the handler may block the loop
         (self.job_id,) = harness.add(brooq.Job("t"))
         assert self.running.wait(WAIT_TIMEOUT)
@@ -37,151 +37,151 @@ class Meanwhile:
         claim.chain(brooq.Job("follow-up"))
         self.running.set()
         try:
-            self.go_on.wait(WAIT_TIMEOUT)  # deaf to any interruption, in a loop as well
+            self.resume.wait(WAIT_TIMEOUT)  # ignores interruptions, even in an event loop
             session.execute(text("SELECT 1"))
         finally:
-            self.over.set()
+            self.finished.set()
 
-    def returns(self) -> None:
+    def finish(self) -> None:
         """Let the handler return."""
-        self.go_on.set()
-        assert self.over.wait(WAIT_TIMEOUT)
+        self.resume.set()
+        assert self.finished.wait(WAIT_TIMEOUT)
 
-    def leaves_nothing(self, labels: dict[str, int]) -> None:
-        """Check that it had no effect but the one label, and that the next job is run."""
-        self.returns()
-        (other,) = self.harness.add(brooq.Job("innocent"))
-        self.harness.wait_for_state(other, "done")  # in the only slot, which the first one has left
+    def assert_rolled_back(self, outcomes: dict[str, int]) -> None:
+        """Finish the handler, then check that nothing was committed and that the next job runs."""
+        self.finish()
+        (other,) = self.harness.add(brooq.Job("unrelated"))
+        self.harness.wait_for_state(other, "done")  # proves that the only slot was freed
         assert self.harness.notes() == [2]
-        assert self.harness.outcomes("t") == labels
+        assert self.harness.outcomes("t") == outcomes
         assert self.harness.jobs("follow-up") == []
 
 
-def test_nothing_of_a_canceled_job_commits(make_harness: MakeHarness) -> None:
-    meanwhile = Meanwhile(harness := make_harness(workers=1))
+def test_canceled_job_is_rolled_back(make_harness: MakeHarness) -> None:
+    paused = PausedJob(harness := make_harness(workers=1))
     with Session(harness.engine) as session, session.begin():
-        assert brooq.cancel(session, meanwhile.job_id)
-    before = job_row(harness.engine, meanwhile.job_id)
+        assert brooq.cancel(session, paused.job_id)
+    before = job_row(harness.engine, paused.job_id)
 
-    meanwhile.leaves_nothing({"lost": 1})
+    paused.assert_rolled_back({"lost": 1})
 
-    assert job_row(harness.engine, meanwhile.job_id) == before
+    assert job_row(harness.engine, paused.job_id) == before
     assert before["state"] == "canceled"
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_cancel_that_is_not_committed_yet_is_waited_for(make_harness: MakeHarness, *, committed: bool) -> None:
-    meanwhile = Meanwhile(harness := make_harness(workers=1))
+def test_settle_waits_for_uncommitted_cancel(make_harness: MakeHarness, *, committed: bool) -> None:
+    paused = PausedJob(harness := make_harness(workers=1))
     with Session(harness.engine) as session:
-        assert brooq.cancel(session, meanwhile.job_id)
-        meanwhile.returns()
-        # It has tried, and asked why it could not.
+        assert brooq.cancel(session, paused.job_id)
+        paused.finish()
+        # The worker has found the row locked.
         eventually(lambda: harness.scalar(IDLE + " AND query LIKE '%pg_locks%'"))
         session.commit() if committed else session.rollback()
 
     if committed:
-        meanwhile.leaves_nothing({"lost": 1})
+        paused.assert_rolled_back({"lost": 1})
     else:
-        harness.wait_for_state(meanwhile.job_id, "done")
+        harness.wait_for_state(paused.job_id, "done")
         assert (harness.notes(), harness.outcomes("t")) == ([1], {"done": 1})
         assert len(harness.jobs("follow-up")) == 1
 
 
 @pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
-def test_a_row_that_a_consumer_has_locked_is_waited_for_without_an_error(
+def test_settle_waits_for_locked_row(
     make_harness: MakeHarness, level: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    meanwhile = Meanwhile(harness := make_harness(workers=1, level=level))
+    paused = PausedJob(harness := make_harness(workers=1, level=level))
     with harness.engine.begin() as connection:
-        connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": meanwhile.job_id})
-        meanwhile.returns()
-        await_statements(harness.sync_engine, "pg_locks")  # it asks again and again, and waits for no lock
-        assert job_row(harness.engine, meanwhile.job_id)["state"] == "processing"
-        assert harness.scalar(LOCKED_OUT) == 0
+        connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": paused.job_id})
+        paused.finish()
+        await_statements(harness.sync_engine, "pg_locks")  # it polls instead of waiting for the lock
+        assert job_row(harness.engine, paused.job_id)["state"] == "processing"
+        assert harness.scalar(LOCK_WAITERS) == 0
 
-    found = harness.wait_for_state(meanwhile.job_id, "done")
-    assert (found["attempts"], harness.notes(), harness.outcomes("t")) == (1, [1], {"done": 1})
+    row = harness.wait_for_state(paused.job_id, "done")
+    assert (row["attempts"], harness.notes(), harness.outcomes("t")) == (1, [1], {"done": 1})
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-LOCKED_OUT = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+LOCK_WAITERS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_consumer_who_holds_the_row_and_wants_what_the_handler_wrote_is_let_through(
+def test_deadlock_with_lock_holder_rolls_back_handler(
     make_harness: MakeHarness, *, committed: bool
 ) -> None:
-    meanwhile = Meanwhile(harness := make_harness(workers=1, backoff_base="1h", backoff_max="1h"))
+    paused = PausedJob(harness := make_harness(workers=1, backoff_base="1h", backoff_max="1h"))
     with ThreadPoolExecutor(1) as pool, Session(harness.engine) as session:
-        assert brooq.cancel(session, meanwhile.job_id)
-        wanting = pool.submit(write_effect, session, 1)
-        eventually(lambda: harness.scalar(LOCKED_OUT) == 1)
-        meanwhile.returns()
-        wanting.result(WAIT_TIMEOUT)
+        assert brooq.cancel(session, paused.job_id)
+        blocked_write = pool.submit(write_effect, session, 1)
+        eventually(lambda: harness.scalar(LOCK_WAITERS) == 1)
+        paused.finish()
+        blocked_write.result(WAIT_TIMEOUT)
         session.commit() if committed else session.rollback()
 
-    found = harness.wait_for_state(meanwhile.job_id, "canceled" if committed else "failed")
+    row = harness.wait_for_state(paused.job_id, "canceled" if committed else "failed")
     assert harness.outcomes("t") == ({"lost": 1} if committed else {"failed": 1})
-    assert (found["last_error"] or "").startswith("" if committed else "LockConflict")
+    assert (row["last_error"] or "").startswith("" if committed else "LockConflict")
     assert harness.notes() == ([1] if committed else [])
     assert harness.jobs("follow-up") == []
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
 
 
 @pytest.mark.slow
-def test_a_row_that_is_held_beyond_the_lease_is_what_the_failure_names(
+def test_row_locked_beyond_lease_fails_attempt(
     make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = {"lease": SHORT_LEASE, "reaper_period": "1h", "backoff_base": "1h", "backoff_max": "1h"}
-    meanwhile = Meanwhile(harness := make_harness(workers=1, **settings))
+    paused = PausedJob(harness := make_harness(workers=1, **settings))
     with Session(harness.engine) as session:
-        assert brooq.cancel(session, meanwhile.job_id)
-        meanwhile.returns()
+        assert brooq.cancel(session, paused.job_id)
+        paused.finish()
         eventually(lambda: "until its lease expired" in caplog.text)
         session.rollback()
 
-    found = harness.wait_for_state(meanwhile.job_id, "failed")
-    assert "was locked by another transaction until its lease expired" in found["last_error"]
+    row = harness.wait_for_state(paused.job_id, "failed")
+    assert "was locked by another transaction until its lease expired" in row["last_error"]
     assert harness.notes() == []
 
 
-@pytest.mark.parametrize("taken", ["locked_by = 'somebody else'", "claimed_at = clock_timestamp()"])
-def test_nothing_of_a_job_that_another_claim_has_taken_commits(make_harness: MakeHarness, taken: str) -> None:
-    meanwhile = Meanwhile(harness := make_harness(workers=1))
+@pytest.mark.parametrize("taken", ["locked_by = 'another worker'", "claimed_at = clock_timestamp()"])
+def test_reclaimed_job_is_rolled_back(make_harness: MakeHarness, taken: str) -> None:
+    paused = PausedJob(harness := make_harness(workers=1))
     with harness.engine.begin() as connection:
         connection.execute(text(f"UPDATE job SET {taken}"))
-    before = job_row(harness.engine, meanwhile.job_id)
+    before = job_row(harness.engine, paused.job_id)
 
-    meanwhile.leaves_nothing({"lost": 1})
+    paused.assert_rolled_back({"lost": 1})
 
-    assert job_row(harness.engine, meanwhile.job_id) == before
+    assert job_row(harness.engine, paused.job_id) == before
     assert before["state"] == "processing"
 
 
-def test_nothing_of_a_job_whose_lease_was_lost_commits(make_harness: MakeHarness) -> None:
-    meanwhile = Meanwhile(harness := make_harness(workers=1, lease=SHORT_LEASE))
+def test_lost_lease_is_rolled_back(make_harness: MakeHarness) -> None:
+    paused = PausedJob(harness := make_harness(workers=1, lease=SHORT_LEASE))
     with harness.engine.begin() as connection:
-        connection.execute(text("UPDATE job SET locked_by = 'somebody else', locked_until = now() + interval '1h'"))
+        connection.execute(text("UPDATE job SET locked_by = 'another worker', locked_until = now() + interval '1h'"))
     eventually(harness.settled)  # its heartbeat has noticed
 
-    meanwhile.leaves_nothing({"lost": 1})
+    paused.assert_rolled_back({"lost": 1})
 
 
 @pytest.mark.slow
-def test_nothing_of_a_job_that_went_on_to_its_max_execution_timeout_commits(make_harness: MakeHarness) -> None:
+def test_max_execution_timeout_is_rolled_back(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
-    meanwhile = Meanwhile(harness, attempt_timeout="2s", max_execution_timeout="2500ms")
-    found = harness.wait_for_state(meanwhile.job_id, "failed")
-    assert found["last_error"].startswith("MaxExecutionExceeded")
+    paused = PausedJob(harness, attempt_timeout="2s", max_execution_timeout="2500ms")
+    row = harness.wait_for_state(paused.job_id, "failed")
+    assert row["last_error"].startswith("MaxExecutionExceeded")
 
-    meanwhile.leaves_nothing({"failed": 1})
+    paused.assert_rolled_back({"failed": 1})
 
-    assert job_row(harness.engine, meanwhile.job_id) == found
+    assert job_row(harness.engine, paused.job_id) == row
 
 
 @only_async
-def test_a_statement_that_an_interruption_breaks_off_leaves_nothing_behind(make_harness: MakeHarness) -> None:
+def test_interrupted_statement_is_rolled_back(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
 
     @harness.queue.handler("t", transactional=True, attempt_timeout="200ms")
@@ -189,8 +189,8 @@ def test_a_statement_that_an_interruption_breaks_off_leaves_nothing_behind(make_
         await session.execute(text("INSERT INTO note VALUES (1)"))
         await session.execute(text("SELECT pg_sleep(30)"))
 
-    harness.transactional("innocent", lambda _, session: write_effect(session, 2))
-    job_id, other = harness.add(brooq.Job("t"), brooq.Job("innocent"))
+    harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
+    job_id, other = harness.add(brooq.Job("t"), brooq.Job("unrelated"))
     harness.start()
 
     assert harness.wait_for_state(job_id, "failed")["last_error"].startswith("AttemptTimeout")
@@ -198,14 +198,14 @@ def test_a_statement_that_an_interruption_breaks_off_leaves_nothing_behind(make_
     assert harness.notes() == [2]
     assert harness.outcomes("t") == {"failed": 1}
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
-    eventually(lambda: harness.scalar(ASLEEP) == 0)
+    eventually(lambda: harness.scalar(SLEEPING_BACKENDS) == 0)
 
 
-ASLEEP = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+SLEEPING_BACKENDS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
 
 @only_sync
-def test_a_raising_interruption_rolls_back_what_the_handler_wrote(make_harness: MakeHarness) -> None:
+def test_interrupt_raise_is_rolled_back(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
 
     def handle(claim: brooq.Claim, session: Session) -> None:

@@ -1,4 +1,4 @@
-"""Transactional handlers whose connection or commit fails: the effect is there once, and so is the outcome."""
+"""Transactional handlers take effect exactly once, even if their connection or commit fails."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.support.sync_async import LEVELS, MakeHarness, only_async, write_effe
 from tests.support.waiting import eventually, job_row
 
 
-def end_backend(connection: Connection) -> None:
-    """End the server's side of *connection*, and wait until it has noticed."""
+def terminate_backend(connection: Connection) -> None:
+    """Terminate the backend of *connection* and wait until it has exited."""
     pid = connection.connection.driver_connection.info.backend_pid  # type: ignore[union-attr]
     with contextlib.closing(psycopg.connect(_conninfo(connection), autocommit=True)) as other:
         other.execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
@@ -38,12 +38,12 @@ def _conninfo(connection: Connection) -> str:
 
 
 class AtFirstCommit:
-    """Does something to the first connection on *engine* that commits after it has written an outcome."""
+    """Calls *action* with the first connection that commits a handler's writes."""
 
-    def __init__(self, engine: Engine, act: Callable[[Connection], object]) -> None:
+    def __init__(self, engine: Engine, action: Callable[[Connection], object]) -> None:
         self._writers: set[Connection] = set()
-        self._act = act
-        self.acted = 0
+        self._action = action
+        self.calls = 0
         event.listen(engine, "before_cursor_execute", self._on_statement)
         event.listen(engine, "commit", self._on_commit)
 
@@ -52,38 +52,38 @@ class AtFirstCommit:
             self._writers.add(connection)
 
     def _on_commit(self, connection: Connection) -> None:
-        if connection in self._writers and not self.acted:
-            self.acted += 1
-            self._act(connection)
+        if connection in self._writers and not self.calls:
+            self.calls += 1
+            self._action(connection)
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_a_commit_that_fails_is_a_failed_attempt_and_the_effect_is_there_once(
+def test_failed_commit_is_retried_and_writes_once(
     make_harness: MakeHarness, level: str | None
 ) -> None:
     harness = make_harness(workers=1, level=level)
-    commits = AtFirstCommit(harness.sync_engine, end_backend)
+    commits = AtFirstCommit(harness.sync_engine, terminate_backend)
     harness.transactional("t", lambda _, session: write_effect(session, 1))
     (job_id,) = harness.add(brooq.Job("t"))
 
     harness.start()
 
-    found = harness.wait_for_state(job_id, "done", "dead")
-    assert (found["state"], found["attempts"], commits.acted) == ("done", 2, 1)
-    assert found["last_error"].startswith("OperationalError")
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (row["state"], row["attempts"], commits.calls) == ("done", 2, 1)
+    assert row["last_error"].startswith("OperationalError")
     assert (harness.notes(), harness.outcomes("t")) == ([1], {"failed": 1, "done": 1})
 
 
 @pytest.mark.parametrize("outage", [False, True])
-def test_a_commit_whose_answer_is_lost_is_found_out_about(make_harness: MakeHarness, *, outage: bool) -> None:
+def test_lost_commit_response_is_resolved(make_harness: MakeHarness, *, outage: bool) -> None:
     harness = make_harness(workers=1)
 
     def commit_and_lose(connection: Connection) -> None:
         connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
         if outage:
             with harness.engine.begin() as other:
-                other.execute(text(END_PUMPS))
-        raise OperationalError("COMMIT", {}, ConnectionError("no answer"))
+                other.execute(text(TERMINATE_DISPATCHERS))
+        raise OperationalError("COMMIT", {}, ConnectionError("no response"))
 
     commits = AtFirstCommit(harness.sync_engine, commit_and_lose)
     harness.transactional("t", lambda _, session: write_effect(session, 1))
@@ -91,13 +91,13 @@ def test_a_commit_whose_answer_is_lost_is_found_out_about(make_harness: MakeHarn
 
     harness.start()
 
-    found = harness.wait_for_state(job_id, "done", "dead")
-    assert (harness.notes(), harness.outcomes("t"), commits.acted) == ([1], {"done": 1}, 1)
-    assert (found["state"], found["attempts"]) == ("done", 1)
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (harness.notes(), harness.outcomes("t"), commits.calls) == ([1], {"done": 1}, 1)
+    assert (row["state"], row["attempts"]) == ("done", 1)
 
 
 @only_async
-def test_a_task_that_is_canceled_during_the_commit_has_succeeded(
+def test_cancellation_during_commit_still_succeeds(
     make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness = make_harness(workers=1)
@@ -113,29 +113,29 @@ def test_a_task_that_is_canceled_during_the_commit_has_succeeded(
 
     harness.start()
 
-    found = harness.wait_for_state(job_id, "done", "dead")
+    row = harness.wait_for_state(job_id, "done", "dead")
     eventually(lambda: harness.outcomes("t") == {"done": 1})
-    assert (found["state"], found["attempts"], harness.notes(), commits.acted) == ("done", 1, [1], 1)
+    assert (row["state"], row["attempts"], harness.notes(), commits.calls) == ("done", 1, [1], 1)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-END_PUMPS = (
+TERMINATE_DISPATCHERS = (
     "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
     " WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%picked%'"
 )
 
 
-def test_what_a_handler_raises_counts_although_its_connection_is_dead(make_harness: MakeHarness) -> None:
+def test_handler_exception_is_recorded_despite_dead_connection(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1)
 
     def handle(claim: brooq.Claim, session: Session) -> None:
         write_effect(session, 1)
-        end_backend(session.connection())
+        terminate_backend(session.connection())
         raise brooq.CancelJob("not any more")
 
     harness.transactional("t", handle)
-    harness.transactional("innocent", lambda _, session: write_effect(session, 2))
-    job_id, other = harness.add(brooq.Job("t"), brooq.Job("innocent"))
+    harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
+    job_id, other = harness.add(brooq.Job("t"), brooq.Job("unrelated"))
     harness.start()
 
     assert harness.wait_for_state(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
@@ -147,30 +147,30 @@ drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncp
 
 
 @contextlib.contextmanager
-def silenced(
-    engine: Engine, make_queue: MakeQueue, driver: str, end: Callable[[Session], object], **changes: Any
+def unresponsive_server(
+    engine: Engine, make_queue: MakeQueue, driver: str, body: Callable[[Session], object], **changes: Any
 ) -> Iterator[UUID]:
-    """Run a job whose transactional handler calls *end* when the server has fallen silent, and yield its id."""
+    """Run a transactional handler that calls *body* after the server stops responding. Yield the job's ID."""
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     with muted(engine.url) as (url, silent):
         port = int(str(url.query["port"]))
-        address = url.set(drivername=f"postgresql+{driver}", host="127.0.0.1", port=port, query={})
+        proxy_url = url.set(drivername=f"postgresql+{driver}", host="127.0.0.1", port=port, query={})
 
-        def plain(claim: brooq.Claim, session: Session) -> None:
+        def sync_handler(claim: brooq.Claim, session: Session) -> None:
             session.connection()
             silent.set()
-            end(session)
+            body(session)
 
-        async def coroutine(claim: brooq.Claim, session: AsyncSession) -> None:
-            await session.run_sync(partial(plain, claim))
+        async def async_handler(claim: brooq.Claim, session: AsyncSession) -> None:
+            await session.run_sync(partial(sync_handler, claim))
 
         options: dict[str, Any] = {"worker_engine": engine}
         if driver == "psycopg":
-            options["session_factory"] = sessionmaker(create_engine(address, poolclass=NullPool))
-        theirs = engine if driver == "psycopg" else create_async_engine(address, poolclass=NullPool)
+            options["session_factory"] = sessionmaker(create_engine(proxy_url, poolclass=NullPool))
+        queue_engine = engine if driver == "psycopg" else create_async_engine(proxy_url, poolclass=NullPool)
         settings = {"workers": 1, "max_attempts": 1, "lease": SHORT_LEASE, "reaper_period": "1m"}
-        queue = make_queue(theirs, options=options, **(settings | changes))
-        queue.register("t", plain if driver == "psycopg" else coroutine, brooq.HandlerOptions(transactional=True))
+        queue = make_queue(queue_engine, options=options, **(settings | changes))
+        queue.register("t", sync_handler if driver == "psycopg" else async_handler, brooq.HandlerOptions(transactional=True))
         queue.start()
         yield job_id
         queue.close()
@@ -178,70 +178,70 @@ def silenced(
 
 @pytest.mark.slow
 @drivers
-def test_a_silent_server_does_not_keep_an_attempt_that_is_settled(
+def test_unresponsive_server_does_not_block_settling(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, driver: str
 ) -> None:
-    with silenced(engine, make_queue, driver, lambda _: None):
+    with unresponsive_server(engine, make_queue, driver, lambda _: None):
         eventually(lambda: "attempt 1 raised" in caplog.text)
     assert "attempt_timeout" not in caplog.text  # the handler had returned
 
 
 @drivers
-def test_a_silent_server_does_not_change_what_a_handler_has_raised(
+def test_unresponsive_server_does_not_mask_handler_exception(
     engine: Engine, make_queue: MakeQueue, driver: str
 ) -> None:
-    def end(_: Session) -> None:
+    def body(_: Session) -> None:
         raise brooq.CancelJob("not any more")
 
-    with silenced(engine, make_queue, driver, end) as job_id:
+    with unresponsive_server(engine, make_queue, driver, body) as job_id:
         eventually(all_settled(engine))
     assert job_row(engine, job_id)["last_error"] == "CancelJob: not any more"
 
 
 @drivers
-def test_a_silent_server_does_not_keep_the_slot_of_a_handler_that_waits_for_it(
+def test_unresponsive_server_does_not_hold_slot(
     engine: Engine, make_queue: MakeQueue, driver: str
 ) -> None:
-    ended = threading.Event()
+    finished = threading.Event()
 
-    def end(session: Session) -> None:
+    def body(session: Session) -> None:
         try:
             session.execute(text("SELECT 1"))
         finally:
-            ended.set()
+            finished.set()
 
     # Long enough to connect and begin: a handler that never began has nothing to wait for.
     limits = {"attempt_timeout": "2s", "max_execution_timeout": "2500ms", "watchdog_grace": "300ms"}
-    with silenced(engine, make_queue, driver, end, **limits) as job_id:
+    with unresponsive_server(engine, make_queue, driver, body, **limits) as job_id:
         eventually(all_settled(engine))
-        eventually(ended.is_set)
+        eventually(finished.is_set)
     assert job_row(engine, job_id)["last_error"].startswith("MaxExecutionExceeded: ")
 
 
-def test_a_connection_is_not_broken_once_it_is_somebody_elses(
+def test_connection_is_not_aborted_after_returning_to_pool(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pool = create_engine(engine.url, pool_size=1, max_overflow=0)
-    begun, taken, broken = threading.Event(), threading.Event(), threading.Event()
+    started, taken, broken = threading.Event(), threading.Event(), threading.Event()
 
-    def break_late(loan: GuardedSession) -> None:
-        begun.set()
+    def delayed_abort(guarded: GuardedSession) -> None:
+        started.set()
         taken.wait(0.5)
-        abort(loan)
+        abort(guarded)
         broken.set()
 
     def handle(claim: brooq.Claim, session: Session) -> None:
-        begun.wait(10.0)  # ignores its interruption, and returns in the moment in which it is cut off
+        started.wait(10.0)  # ignores its interruption and returns just as its connection is aborted
 
     abort = GuardedSession.abort
-    monkeypatch.setattr(GuardedSession, "abort", break_late)
+    monkeypatch.setattr(GuardedSession, "abort", delayed_abort)
     limits: dict[str, Any] = {"attempt_timeout": "50ms", "max_execution_timeout": "100ms", "watchdog_grace": "50ms"}
     queue = make_queue(engine, options={"session_factory": sessionmaker(pool)}, workers=1, max_attempts=1, **limits)
     queue.register("t", handle, brooq.HandlerOptions(transactional=True))
     add_jobs(engine, brooq.Job("t"))
 
     queue.start()
-    assert begun.wait(10.0)
+    assert started.wait(10.0)
     with pool.connect() as connection:
         taken.set()
         assert broken.wait(10.0)
