@@ -1,7 +1,6 @@
-"""Draws the dashboard in ``monitoring/dashboard.json`` with made-up curves, as the picture that the docs show of it.
+"""Renders ``monitoring/dashboard.json`` as an SVG preview with seeded random data.
 
-It is a drawing, not a screenshot: which panels there are, where they are and what they are called comes from the
-dashboard; the curves come from a random generator with a fixed seed. ``python docs/dashboard.py`` writes it anew.
+Run ``python docs/dashboard.py`` after changing the dashboard.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from html import escape
 from pathlib import Path
 from typing import Any, Final
 
-FOLDER: Final = Path(__file__).parent / "monitoring"
-COLUMN: Final = 40
-ROW: Final = 20
+DIRECTORY: Final = Path(__file__).parent / "monitoring"
+COLUMN_WIDTH: Final = 40
+ROW_HEIGHT: Final = 20
 GAP: Final = 3
-COLOURS: Final = ("#73bf69", "#f2cc0c", "#5794f2", "#ff9830", "#b877d9")
+COLORS: Final = ("#73bf69", "#f2cc0c", "#5794f2", "#ff9830", "#b877d9")
 VALUES: Final = {"Oldest ready job": "2.1 s", "Waiting": "38", "Died in the last hour": "0", "Busy slots": "62 %"}
 LEGENDS: Final = {
     "{{topic}}": ["email.send", "invoice.print", "ledger.post"],
@@ -27,11 +26,11 @@ LEGENDS: Final = {
 }
 
 
-def drawn(dashboard: dict[str, Any]) -> str:
-    """Return the picture as SVG."""
+def render(dashboard: dict[str, Any]) -> str:
+    """Return the dashboard as SVG."""
     panels = dashboard["panels"]
-    height = max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in panels) * ROW
-    width = 24 * COLUMN
+    height = max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in panels) * ROW_HEIGHT
+    width = 24 * COLUMN_WIDTH
     body = "\n".join(line for panel in panels for line in _panel(panel))
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif"'
@@ -40,9 +39,9 @@ def drawn(dashboard: dict[str, Any]) -> str:
 
 
 def _panel(panel: dict[str, Any]) -> Iterator[str]:
-    place = panel["gridPos"]
-    x, y = place["x"] * COLUMN + GAP, place["y"] * ROW + GAP
-    width, height = place["w"] * COLUMN - 2 * GAP, place["h"] * ROW - 2 * GAP
+    grid = panel["gridPos"]
+    x, y = grid["x"] * COLUMN_WIDTH + GAP, grid["y"] * ROW_HEIGHT + GAP
+    width, height = grid["w"] * COLUMN_WIDTH - 2 * GAP, grid["h"] * ROW_HEIGHT - 2 * GAP
     title = escape(panel["title"])
     if panel["type"] == "stat":
         yield f'<rect x="{x}" y="{y}" width="{width}" height="{height}" rx="2" fill="#2f6b3a"/>'
@@ -59,24 +58,24 @@ def _panel(panel: dict[str, Any]) -> Iterator[str]:
     legends = [
         name for target in panel["targets"] for name in LEGENDS.get(target["legendFormat"], [target["legendFormat"]])
     ]
-    at = x + 8
+    legend_x = x + 8
     for number, name in enumerate(legends):
-        colour = COLOURS[number % len(COLOURS)]
-        chance = random.Random(f"{title} {name}")  # noqa: S311 - of a picture
-        yield _curve(chance, x + 8, y + 26, width - 16, height - 52, colour)
-        yield f'<rect x="{at}" y="{y + height - 15}" width="8" height="3" fill="{colour}"/>'
-        yield f'<text x="{at + 12}" y="{y + height - 9}" fill="#ccccdc" font-size="10">{escape(name)}</text>'
-        at += 24 + 6 * len(name)
+        color = COLORS[number % len(COLORS)]
+        rng = random.Random(f"{title} {name}")  # noqa: S311 - sample data
+        yield _curve(rng, x + 8, y + 26, width - 16, height - 52, color)
+        yield f'<rect x="{legend_x}" y="{y + height - 15}" width="8" height="3" fill="{color}"/>'
+        yield f'<text x="{legend_x + 12}" y="{y + height - 9}" fill="#ccccdc" font-size="10">{escape(name)}</text>'
+        legend_x += 24 + 6 * len(name)
 
 
-def _curve(chance: random.Random, x: float, y: float, width: float, height: float, colour: str) -> str:
-    level, points = chance.uniform(0.3, 0.7), []
+def _curve(rng: random.Random, x: float, y: float, width: float, height: float, color: str) -> str:
+    level, points = rng.uniform(0.3, 0.7), []
     for step in range(61):
-        level = min(max(level + chance.uniform(-0.08, 0.08), 0.05), 0.95)
+        level = min(max(level + rng.uniform(-0.08, 0.08), 0.05), 0.95)
         points.append(f"{x + width * step / 60:.1f},{y + height * (1 - level):.1f}")
-    return f'<polyline points="{" ".join(points)}" fill="none" stroke="{colour}" stroke-width="1.5"/>'
+    return f'<polyline points="{" ".join(points)}" fill="none" stroke="{color}" stroke-width="1.5"/>'
 
 
 if __name__ == "__main__":
-    source = json.loads((FOLDER / "dashboard.json").read_text())
-    (FOLDER / "dashboard.svg").write_text(drawn(source))
+    source = json.loads((DIRECTORY / "dashboard.json").read_text())
+    (DIRECTORY / "dashboard.svg").write_text(render(source))

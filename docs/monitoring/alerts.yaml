@@ -1,5 +1,5 @@
-# Alerts for sqlalchemy-brooq, to be loaded by Prometheus (rule_files). The thresholds are a beginning: what is late, and
-# what is many, your own jobs decide.
+# Alerts for sqlalchemy-brooq, to be loaded by Prometheus (rule_files). The thresholds are a starting point;
+# tune them for your workload.
 groups:
   - name: sqlalchemy-brooq
     rules:
@@ -62,7 +62,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: All slots of all workers have been occupied for a quarter of an hour.
+          summary: All slots of all workers have been occupied for 15 minutes.
           description: There are too many jobs for the workers, or handlers have become slower.
 
       - alert: BrooqUnhealthy
@@ -72,7 +72,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The worker at {{ $labels.instance }} is not healthy.'
-          description: Its /healthz names the failed loop and says whether the database is the reason.
+          description: Its /healthz names the failing service and says whether the database is the reason.
 
       - alert: BrooqEventsDropped
         expr: sum by (event) (increase(brooq_events_dropped_total[15m])) > 0

@@ -250,8 +250,13 @@ class DispatcherGroup:
         self.orphans.search_now()
 
     def abandon(self, attempts: Collection[Attempt]) -> None:
-        """Stop tracking attempts that are still running. Their jobs stay claimed until their leases expire."""
-        self.orphans.exempt += [attempt.claim for attempt in attempts]
+        """Stop tracking attempts without settling them. Their jobs stay claimed until their leases expire."""
+        claims = [attempt.claim for attempt in attempts]
+        if claims:
+            with self._lock:
+                # Forget leases that have certainly expired, so that the list stays bounded.
+                live = [claim for claim in self.orphans.exempt if claim.lease.until >= claims[0].claimed_at]
+                self.orphans.exempt = live + claims
         self.tracker.remove(attempts)
 
     def is_finished(self) -> bool:
@@ -268,7 +273,7 @@ class OrphanRecovery:
 
     def __init__(self, lease: float) -> None:
         self.exempt: list[Claim] = []
-        """Untracked claims that must not be released, because their handlers are still running."""
+        """Untracked claims that were abandoned on purpose and must not be released."""
         self._lease = lease
         self._deadline = 0.0
         self._next_search = 0.0

@@ -181,7 +181,9 @@ class QueueHarness:
         eventually(self.settled)
         (family,) = self.registry.restricted_registry(["brooq_settle_total"]).collect()
         counts = [sample for sample in family.samples if sample.name == "brooq_settle_total"]
-        return {item.labels["outcome"]: int(item.value) for item in counts if item.labels["topic"] == topic and item.value}
+        return {
+            item.labels["outcome"]: int(item.value) for item in counts if item.labels["topic"] == topic and item.value
+        }
 
     def notes(self) -> list[int]:
         """Return the committed values of `write_effect`."""

@@ -126,9 +126,13 @@ CASES: dict[str, Case] = {
     "SQL error in a savepoint left open": Case(in_open_savepoint(divide_by_zero), "failed", "InternalError: current"),
     "flush failed": Case(insert_duplicate, "failed", "IntegrityError: duplicate key value violates unique"),
     "flush failed, swallowed": Case(swallowing(insert_duplicate), "failed", "TransactionMisused: a flush failed"),
-    "flush failed, swallowed, then a write": Case(then_write(swallowing(insert_duplicate)), "failed", "PendingRollback"),
+    "flush failed, swallowed, then a write": Case(
+        then_write(swallowing(insert_duplicate)), "failed", "PendingRollback"
+    ),
     "flush failed in a savepoint": Case(in_savepoint(insert_duplicate), "done"),
-    "flush failed in a savepoint left open": Case(in_open_savepoint(insert_duplicate), "failed", "TransactionMisused: a"),
+    "flush failed in a savepoint left open": Case(
+        in_open_savepoint(insert_duplicate), "failed", "TransactionMisused: a"
+    ),
     "a savepoint left open": Case(in_open_savepoint(lambda session: session.add(Note(n=2000))), "done"),
     "a savepoint of the connection left open": Case(lambda session: session.connection().begin_nested(), "done"),
     "session.begin()": Case(lambda session: session.begin(), "failed", "InvalidRequestError: A trans"),
@@ -141,9 +145,11 @@ CASES: dict[str, Case] = {
 }
 for _name, (_target, _methods) in TARGETS.items():
     for _method in _methods:
-        CASES[f"{_name}.{_verb}()"] = Case(call_method(_target, _method), "failed", "TransactionMisused")
-        CASES[f"{_name}.{_verb}(), swallowed"] = Case(swallowing(call_method(_target, _method)), "failed", "TransactionMisused")
-        CASES[f"{_name}.{_verb}(), swallowed, then a write"] = Case(
+        CASES[f"{_name}.{_method}()"] = Case(call_method(_target, _method), "failed", "TransactionMisused")
+        CASES[f"{_name}.{_method}(), swallowed"] = Case(
+            swallowing(call_method(_target, _method)), "failed", "TransactionMisused"
+        )
+        CASES[f"{_name}.{_method}(), swallowed, then a write"] = Case(
             then_write(swallowing(call_method(_target, _method))), "failed"
         )
 for _sql in SQL:

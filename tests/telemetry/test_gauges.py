@@ -47,9 +47,7 @@ def test_topic_without_rows_disappears(registry: CollectorRegistry, make_cache: 
     assert values(registry, "brooq_ready_oldest_age_seconds") == {("here",): 2}
 
 
-def test_unsampled_series_are_omitted(
-    registry: CollectorRegistry, make_cache: Callable[[], SampleCache]
-) -> None:
+def test_unsampled_series_are_omitted(registry: CollectorRegistry, make_cache: Callable[[], SampleCache]) -> None:
     make_cache().put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
 
     assert values(registry, "brooq_jobs") == {("t", "pending"): 1, ("t", "processing"): 0, ("t", "failed"): 0}
@@ -80,7 +78,9 @@ def test_cleared_cache_reports_nothing(registry: CollectorRegistry, make_cache: 
     assert values(registry, "brooq_ready_oldest_age_seconds") == {}
 
 
-def test_queues_on_different_databases_are_combined(registry: CollectorRegistry, make_cache: Callable[[], SampleCache]) -> None:
+def test_queues_on_different_databases_are_combined(
+    registry: CollectorRegistry, make_cache: Callable[[], SampleCache]
+) -> None:
     one, other = make_cache(), make_cache()
     one.put(SampleKind.ACTIVE_COUNTS, counted("db1", shared={"pending": 1}, mine={"failed": 2}))
     other.put(SampleKind.ACTIVE_COUNTS, counted("db2", shared={"pending": 4}, yours={"processing": 5}))

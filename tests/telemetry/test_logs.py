@@ -95,7 +95,9 @@ def enqueue(engine: Engine, *topics: str) -> dict[str, brooq.Job]:
     return jobs
 
 
-def run_worker(directory: Path, engine: Engine, log_format: str, *topics: str) -> tuple[list[str], dict[str, brooq.Job]]:
+def run_worker(
+    directory: Path, engine: Engine, log_format: str, *topics: str
+) -> tuple[list[str], dict[str, brooq.Job]]:
     """Run one job per topic at debug level. Return the log lines and the jobs."""
     jobs = enqueue(engine, *topics)
     arguments = ("shop:queue", "--log-level", "debug", "--log-format", log_format)
@@ -155,7 +157,7 @@ def test_text_format_names_job_once(shop: Path, engine: Engine) -> None:
 def test_log_format_option_overrides_application_config(shop: Path, engine: Engine) -> None:
     source = (shop / "shop.py").read_text()
     (shop / "shop.py").write_text(
-        f"import logging\nlogging.basicConfig(format='mine: %(message)s', level=20)\n{program}"
+        f"import logging\nlogging.basicConfig(format='mine: %(message)s', level=20)\n{source}"
     )
 
     lines, _ = run_worker(shop, engine, "json", "ok")
@@ -163,9 +165,7 @@ def test_log_format_option_overrides_application_config(shop: Path, engine: Engi
     assert "working" in [json.loads(line)["message"] for line in lines]
 
 
-def test_filter_adds_job_fields_to_application_records(
-    engine: Engine, make_queue: MakeQueue, engine_kind: str
-) -> None:
+def test_filter_adds_job_fields_to_application_records(engine: Engine, make_queue: MakeQueue, engine_kind: str) -> None:
     records: list[logging.LogRecord] = []
 
     class ListHandler(logging.Handler):

@@ -81,9 +81,7 @@ def test_binds_before_start(fake_queue: FakeQueue) -> None:
     ("host", "shown"),
     [("127.0.0.1", "127.0.0.1:"), ("::1", "[::1]:")],
 )
-def test_busy_port_error_names_address_and_setting(
-    fake_queue: FakeQueue, host: str, shown: str
-) -> None:
+def test_busy_port_error_names_address_and_setting(fake_queue: FakeQueue, host: str, shown: str) -> None:
     first = HealthServer(service_app(fake_queue), host, 0)
     port = first.address[1]
     with contextlib.closing(first), pytest.raises(ServiceError) as excinfo:

@@ -180,9 +180,7 @@ def until_interrupted(harness: QueueHarness, claim: brooq.Claim) -> None:
     claim.check()
 
 
-def test_span_covers_around(
-    make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any
-) -> None:
+def test_span_covers_around(make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any) -> None:
     seen: list[int] = []
 
     @contextmanager

@@ -157,9 +157,7 @@ def test_baggage_is_not_stored(engine: Engine, caller: Caller) -> None:
     assert meta(engine, job_id) == {"traceparent": caller.traceparent}
 
 
-def test_duplicate_keeps_original_span(
-    engine: Engine, provider: TracerProvider, caller: Caller
-) -> None:
+def test_duplicate_keeps_original_span(engine: Engine, provider: TracerProvider, caller: Caller) -> None:
     for span in (caller, Caller(provider)):
         with engine.begin() as connection, span:
             job_id = brooq.enqueue(connection, Job("t", idempotency_key="k")).id

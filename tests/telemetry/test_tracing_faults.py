@@ -34,42 +34,38 @@ from tests.support.spans import SPAN, TRACE, TRACEPARENT, attempts, insert, link
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually
 
+INVALID_META = [
+    "1",
+    "[]",
+    "null",
+    "{}",
+    '{"traceparent": 1}',
+    '{"traceparent": null}',
+    '{"traceparent": ["00"]}',
+    '{"traceparent": "00-zz-zz-01"}',
+    f'{{"traceparent": "00-{"0" * 32}-{SPAN}-01"}}',
+    json.dumps({"traceparent": "0" * 100_000, "tracestate": "=" * 10_000}),
+    f'{{"traceparent": {"9" * 5_000}}}',
+    "[" * 6_000 + "]" * 6_000,
+]
 
-@pytest.mark.parametrize(
-    "stored",
-    [
-        "1",
-        "[]",
-        "null",
-        "{}",
-        '{"traceparent": 1}',
-        '{"traceparent": null}',
-        '{"traceparent": ["00"]}',
-        '{"traceparent": "00-zz-zz-01"}',
-        f'{{"traceparent": "00-{"0" * 32}-{SPAN}-01"}}',
-        json.dumps({"traceparent": "0" * 100_000, "tracestate": "=" * 10_000}),
-        f'{{"traceparent": {"9" * 5_000}}}',
-        "[" * 6_000 + "]" * 6_000,
-    ],
-    ids=range(12),
-)
+
 def test_invalid_meta_creates_no_link(
     engine: Engine,
     make_queue: MakeQueue,
     exporter: InMemorySpanExporter,
     provider: Any,
     caplog: pytest.LogCaptureFixture,
-    stored: str,
 ) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
-    insert(engine, "t", stored)
+    for meta in INVALID_META:
+        insert(engine, "t", meta)
     queue.start()
     eventually(all_settled(engine))
     queue.close()
 
-    (span,) = attempts(exporter)
-    assert links(span) == []
+    assert [links(span) for span in attempts(exporter)] == [[]] * len(INVALID_META)
     assert [line for line in caplog.records if line.levelno >= logging.WARNING and "brooq" in line.name] == []
 
 
@@ -133,9 +129,7 @@ def test_tracer_error_is_logged_once_and_jobs_succeed(
     ]
 
 
-def test_unsampled_attempt_runs_normally(
-    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter
-) -> None:
+def test_unsampled_attempt_runs_normally(engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter) -> None:
     provider = TracerProvider(sampler=ALWAYS_OFF, shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     brooq.tracing.enable(provider)

@@ -42,16 +42,16 @@ def register(harness: QueueHarness) -> None:
     for n, way in enumerate(WAYS.values()):
         way.register(harness, topic_of(n), n)
     for n, case in enumerate(CASES.values()):
-        harness.transactional(f"case.{n}", _handler(case.deed, 10_000 + n))
+        harness.transactional(f"case.{n}", _handler(case.action, 10_000 + n))
     harness.ordinary("chained", lambda claim: None)
     harness.ordinary("abandoned", lambda claim: claim.requeues, keep_result=True)
     harness.ordinary("poisonous", lambda claim: None, max_requeues=1)
 
 
-def _handler(deed: Callable[[Session], Any], n: int) -> Callable[[brooq.Claim, Session], None]:
+def _handler(action: Callable[[Session], Any], n: int) -> Callable[[brooq.Claim, Session], None]:
     def handle(claim: brooq.Claim, session: Session) -> None:
         write_effect(session, n)
-        deed(session)
+        action(session)
 
     return handle
 

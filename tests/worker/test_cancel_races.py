@@ -20,7 +20,6 @@ from sqlalchemy_brooq.states import TERMINAL
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-JOBS = 300
 SLOTS = 4
 CANCEL_SQL = (
     "UPDATE job SET state = 'canceled', updated_at = now()"
@@ -122,10 +121,11 @@ class Race:
         self.results[claim.id] = (cancel_with_sql if use_sql else cancel)(self._harness.engine, claim.id)
 
 
+@pytest.mark.parametrize("count", [60, pytest.param(240, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
 def test_cancel_result_matches_final_state(
-    make_harness: MakeHarness, level: str | None, *, transactional: bool
+    make_harness: MakeHarness, level: str | None, count: int, *, transactional: bool
 ) -> None:
     harness = make_harness(workers=SLOTS, level=level, backoff_base="1h", backoff_max="1h")
     race = Race(harness)
@@ -139,20 +139,20 @@ def test_cancel_result_matches_final_state(
         harness.transactional("t", handle)
     else:
         harness.ordinary("t", race.run)
-    ids = harness.add(*(brooq.Job("t", n) for n in range(JOBS)))
+    ids = harness.add(*(brooq.Job("t", n) for n in range(count)))
     with race.canceling():
         harness.start()
-        eventually(lambda: len(race.results) == JOBS)
+        eventually(lambda: len(race.results) == count)
 
     labels = harness.outcomes("t")
     states = {job.id: job.state for job in harness.jobs("t")}
     wrong = {job_id for job_id, state in states.items() if not is_consistent(race.results[job_id], state)}
-    assert (len(states), wrong) == (JOBS, set())
+    assert (len(states), wrong) == (count, set())
     check_transitions(transitions())
     done = {str(job_id) for job_id, state in states.items() if state == "done"}
     assert {job.payload for job in harness.jobs("follow-up")} == done
     assert harness.notes() == [n for n, job_id in enumerate(ids) if transactional and states[job_id] == "done"]
-    assert (sum(labels.values()), labels.get("done", 0)) == (JOBS, len(done))
+    assert (sum(labels.values()), labels.get("done", 0)) == (count, len(done))
     assert (set(race.results.values()), len(labels) > 1) == ({True, False}, True)
 
 

@@ -14,10 +14,16 @@ import pytest
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, isolation_levels, register, run_one
+from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import eventually, job_row
+
+LOCK_WAIT = (
+    "SELECT extract(epoch FROM max(clock_timestamp() - waitstart))::float FROM pg_locks "
+    f"WHERE NOT granted AND {IN_CURRENT_DATABASE}"
+)
+WAIT_STARTS = f"SELECT waitstart FROM pg_locks WHERE NOT granted AND waitstart IS NOT NULL AND {IN_CURRENT_DATABASE}"
 
 
 @isolation_levels
@@ -95,9 +101,7 @@ def test_invalid_chained_job_fails_attempt_and_rolls_back(
 
 @isolation_levels
 @ordinary_and_transactional
-def test_chained_duplicate_is_ignored(
-    make_harness: MakeHarness, level: str | None, *, transactional: bool
-) -> None:
+def test_chained_duplicate_is_ignored(make_harness: MakeHarness, level: str | None, *, transactional: bool) -> None:
     harness = make_harness(level=level, **SINGLE_ATTEMPT)
     harness.add(brooq.Job("next", "existing", idempotency_key="a"))
     jobs: list[brooq.Job] = []
@@ -128,9 +132,7 @@ def test_persistent_chained_job_is_unchanged(make_harness: MakeHarness) -> None:
 
 
 @ordinary_and_transactional
-def test_same_object_chained_repeatedly_is_one_job(
-    make_harness: MakeHarness, *, transactional: bool
-) -> None:
+def test_same_object_chained_repeatedly_is_one_job(make_harness: MakeHarness, *, transactional: bool) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
     shared = brooq.Job("next")
 
@@ -168,12 +170,6 @@ def longest_lock_wait(harness: QueueHarness) -> Any:
         watcher.join()
 
 
-LOCK_WAIT = (
-    "SELECT extract(epoch FROM max(clock_timestamp() - waitstart))::float FROM pg_locks "
-    f"WHERE NOT granted AND {IN_CURRENT_DATABASE}"
-)
-
-
 @ordinary_and_transactional
 @pytest.mark.parametrize("committed", [False, True])
 def test_contended_key_is_retried_with_short_lock_waits(
@@ -201,13 +197,8 @@ def test_contended_key_is_retried_with_short_lock_waits(
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
 
 
-WAIT_STARTS = f"SELECT waitstart FROM pg_locks WHERE NOT granted AND waitstart IS NOT NULL AND {IN_CURRENT_DATABASE}"
-
-
 @ordinary_and_transactional
-def test_canceled_job_discards_chain_and_callbacks(
-    make_harness: MakeHarness, *, transactional: bool
-) -> None:
+def test_canceled_job_discards_chain_and_callbacks(make_harness: MakeHarness, *, transactional: bool) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
     called: list[Any] = []
 

@@ -65,9 +65,7 @@ def backends(engine: Engine) -> dict[int, set[int]]:
     return result
 
 
-def test_queue_created_before_fork_works_in_child(
-    make_queue: MakeQueue, engine: Engine, engine_kind: str
-) -> None:
+def test_queue_created_before_fork_works_in_child(make_queue: MakeQueue, engine: Engine, engine_kind: str) -> None:
     queue = make_queue(engine)
     queue.handler("t", keep_result=True)(lambda _: [os.getpid(), 0])
     enqueue(engine, 20)  # it has a connection in its pool from now on
@@ -113,9 +111,7 @@ def test_child_does_not_use_pooled_connection_of_parent(make_queue: MakeQueue, e
     assert pooled not in set.union(*result.values())
 
 
-def test_async_engine_pool_is_not_shared(
-    make_queue: MakeQueue, async_engine_url: URL
-) -> None:
+def test_async_engine_pool_is_not_shared(make_queue: MakeQueue, async_engine_url: URL) -> None:
     async_engine = create_async_engine(async_engine_url)
     queue = make_queue(async_engine)
     inherited = queue.worker_engine()

@@ -21,7 +21,7 @@ from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleKind
 from sqlalchemy_brooq.worker.health import MonitoredQueue, service_app
 from sqlalchemy_brooq.worker.service import LoopHealth
-from tests.support.health import HEALTHY, HEALTHY_SERVICE, Response, FakeQueue
+from tests.support.health import HEALTHY, HEALTHY_SERVICE, FakeQueue, Response
 
 TOKEN = "s3cr3t-tökén"  # noqa: S105 - a secret to look for
 
@@ -201,9 +201,7 @@ def test_error_returns_500_and_is_logged_without_values(
     assert "4111111111111111" not in caplog.text
 
 
-def test_failing_collector_returns_500(
-    fake_queue: FakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_failing_collector_returns_500(fake_queue: FakeQueue, caplog: pytest.LogCaptureFixture) -> None:
     class Broken:
         def collect(self) -> Iterable[Any]:
             raise RuntimeError("no metrics today")

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, isolation_levels, register, run_one
+from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
 from tests.support.sync_async import MakeHarness, only_async, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -61,9 +61,7 @@ def test_callbacks_run_in_order_in_settling_transaction(
 
 @only_async
 @ordinary_and_transactional
-def test_late_callback_is_called_or_rejected(
-    make_harness: MakeHarness, *, transactional: bool
-) -> None:
+def test_late_callback_is_called_or_rejected(make_harness: MakeHarness, *, transactional: bool) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
     added: list[int] = []
     called: list[int] = []
@@ -234,9 +232,7 @@ def test_async_handler_with_sync_engine_runs_callback_in_thread(
 
 
 @ordinary_and_transactional
-def test_sync_async_callback_mismatch_fails_attempt(
-    make_harness: MakeHarness, *, transactional: bool
-) -> None:
+def test_sync_async_callback_mismatch_fails_attempt(make_harness: MakeHarness, *, transactional: bool) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
 
     async def coroutine(_: Any) -> None:
@@ -278,9 +274,7 @@ def test_callbacks_run_inside_around(make_harness: MakeHarness) -> None:
     assert seen == [True]
 
 
-def test_around_error_after_commit_is_only_logged(
-    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_around_error_after_commit_is_only_logged(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
     @contextmanager
     def around() -> Any:
         yield

@@ -32,9 +32,7 @@ fractions = st.floats(min_value=0, max_value=1, exclude_max=True)
 
 
 @given(numbers, durations, durations, fractions)
-def test_backoff_stays_within_bounds(
-    attempt: int, one: timedelta, other: timedelta, fraction: float
-) -> None:
+def test_backoff_stays_within_bounds(attempt: int, one: timedelta, other: timedelta, fraction: float) -> None:
     base, cap = sorted((one, other))
 
     delay = retry.backoff(attempt, base, cap, rng=lambda: fraction)
@@ -65,9 +63,7 @@ def test_backoff_is_jittered() -> None:
 
 
 @given(numbers, st.integers(min_value=0, max_value=100), st.integers(min_value=1, max_value=1000))
-def test_job_is_dead_when_failures_reach_max_attempts(
-    attempts: int, requeues: int, limit: int
-) -> None:
+def test_job_is_dead_when_failures_reach_max_attempts(attempts: int, requeues: int, limit: int) -> None:
     outcome = retry.decide(attempts, requeues, options(max_attempts=limit), ValueError("no"))
 
     assert outcome is not None
@@ -84,9 +80,7 @@ def test_preserved_attempt_is_never_dead(attempts: int) -> None:
 
 
 @pytest.mark.parametrize(("attempts", "requeues", "full"), [(1, 0, 1), (3, 0, 4), (3, 2, 1), (5, 2, 4), (9, 0, 60)])
-def test_preserved_attempt_backoff_ignores_requeues(
-    attempts: int, requeues: int, full: int
-) -> None:
+def test_preserved_attempt_backoff_ignores_requeues(attempts: int, requeues: int, full: int) -> None:
     outcome = retry.decide(attempts, requeues, options(), brooq.PreserveAttempt("the shop is closed"))
 
     assert outcome is not None

@@ -21,9 +21,7 @@ pytestmark = pytest.mark.usefixtures("engine_kind")
 
 
 @sync_and_async
-def test_attempt_timeout_interrupts_and_fails(
-    engine: Engine, make_queue: MakeQueue, kind: str
-) -> None:
+def test_attempt_timeout_interrupts_and_fails(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     handler = BlockingHandler()
     queue = make_queue(engine, attempt_timeout="200ms", max_attempts=1)
@@ -57,9 +55,7 @@ def test_own_timeout_error_is_ordinary_failure(engine: Engine, make_queue: MakeQ
     assert job_row(engine, job_id)["last_error"].startswith("TimeoutError")
 
 
-def test_async_handler_suppressing_cancellation_succeeds(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_async_handler_suppressing_cancellation_succeeds(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, attempt_timeout="100ms")
 
@@ -77,9 +73,7 @@ def test_async_handler_suppressing_cancellation_succeeds(
     assert (row["state"], row["attempts"]) == ("done", 1)
 
 
-def test_caught_asyncio_timeout_does_not_affect_job(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_caught_asyncio_timeout_does_not_affect_job(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine)
 

@@ -21,8 +21,11 @@ END = b"\r\n\r\n"
 
 
 @pytest.fixture
-def server(caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]) -> Iterator[HealthServer]:
+def server(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
+) -> Iterator[HealthServer]:
     """A server with a token. Checks afterwards that it still responds and has logged no errors."""
+    monkeypatch.setattr("sqlalchemy_brooq.telemetry.server._SHUTDOWN_POLL_INTERVAL", 0.005)
     caplog.set_level(logging.DEBUG)
     with HealthServer(service_app(FakeQueue(Config(api_token=TOKEN))), "127.0.0.1", 0) as server:
         yield server
@@ -56,16 +59,16 @@ def raw_request(path: bytes = b"/healthz", *lines: bytes, method: bytes = b"GET"
 
 
 REQUESTS: dict[str, tuple[bytes, int | None]] = {
-    "a huge header": (raw_request(b"/healthz", b"X: " + b"a" * 70_000), 431),
+    "huge header": (raw_request(b"/healthz", b"X: " + b"a" * 70_000), 431),
     "many headers": (raw_request(b"/healthz", *(b"X%d: 1" % n for n in range(200))), 431),
-    "a huge path": (raw_request(b"/" + b"a" * 70_000), 414),
-    "a long path": (raw_request(b"/" + b"a" * 60_000), 401),
+    "huge path": (raw_request(b"/" + b"a" * 70_000), 414),
+    "long path": (raw_request(b"/" + b"a" * 60_000), 401),
     "two slashes": (raw_request(b"//healthz"), 200),
     "absolute URL": (raw_request(b"http://x/healthz"), 401),
     "parent directory": (raw_request(b"/healthz/../metrics"), 401),
     "escapes": (raw_request(b"/%00%ff%2e%2e%"), 401),
-    "an escaped letter": (raw_request(b"/%68ealthz"), 200),
-    "a query": (raw_request(b"/healthz?a=%ff&b"), 200),
+    "escaped letter": (raw_request(b"/%68ealthz"), 200),
+    "query": (raw_request(b"/healthz?a=%ff&b"), 200),
     "no path": (raw_request(b"*", method=b"OPTIONS"), 401),
     "OPTIONS": (raw_request(method=b"OPTIONS"), 405),
     "TRACE": (raw_request(method=b"TRACE"), 405),
@@ -80,30 +83,33 @@ REQUESTS: dict[str, tuple[bytes, int | None]] = {
     "four words": (b"GET /healthz now HTTP/1.1" + END, 400),
     "no length": (raw_request(b"/healthz", b"Content-Length:"), 200),
     "non-numeric length": (raw_request(b"/healthz", b"Content-Length: ten"), 200),
-    "a negative length": (raw_request(b"/healthz", b"Content-Length: -1", method=b"POST"), 405),
-    "a length and no body": (raw_request(b"/healthz", b"Content-Length: 99999999999999999999"), 200),
+    "negative length": (raw_request(b"/healthz", b"Content-Length: -1", method=b"POST"), 405),
+    "length and no body": (raw_request(b"/healthz", b"Content-Length: 99999999999999999999"), 200),
     "two lengths": (raw_request(b"/healthz", b"Content-Length: 1", b"Content-Length: 2"), 200),
     "chunks": (raw_request(b"/healthz", b"Transfer-Encoding: chunked", method=b"POST") + b"zz\r\n", 405),
-    "a header without a colon": (raw_request(b"/healthz", b"what"), 200),
-    "a header without a name": (raw_request(b"/healthz", b": x"), 200),
-    "a folded header": (raw_request(b"/healthz", b"X: a\r\n b"), 200),
+    "header without a colon": (raw_request(b"/healthz", b"what"), 200),
+    "header without a name": (raw_request(b"/healthz", b": x"), 200),
+    "folded header": (raw_request(b"/healthz", b"X: a\r\n b"), 200),
     "bare newlines": (b"GET /healthz HTTP/1.1\nHost: x\n\n", 200),
-    "a NUL": (raw_request(b"/healthz", b"X: \x00"), 200),
-    "the right token": (raw_request(b"/jobs", BEARER), 404),
+    "NUL": (raw_request(b"/healthz", b"X: \x00"), 200),
+    "right token": (raw_request(b"/jobs", BEARER), 404),
     "no token": (raw_request(b"/jobs", b"Authorization:"), 401),
     "non-ASCII token": (raw_request(b"/jobs", "Authorization: Bearer sécret€".encode()), 401),
     "binary token": (raw_request(b"/jobs", b"Authorization: Bearer \xff\xfe\x80"), 401),
     "two tokens, the right one first": (raw_request(b"/jobs", BEARER, b"Authorization: Bearer x"), 401),
     "two tokens, the right one last": (raw_request(b"/jobs", b"Authorization: Bearer x", BEARER), 401),
-    "the right token twice": (raw_request(b"/jobs", BEARER, BEARER), 401),
+    "right token twice": (raw_request(b"/jobs", BEARER, BEARER), 401),
     "token with suffix": (raw_request(b"/jobs", BEARER + b"x"), 401),
-    "a folded token": (raw_request(b"/jobs", b"Authorization: Bearer\r\n " + TOKEN.encode()), None),
+    "folded token": (raw_request(b"/jobs", b"Authorization: Bearer\r\n " + TOKEN.encode()), None),
     "underscore in header name": (raw_request(b"/jobs", b"Authorization_: x"), 401),
     "invalid Accept": (
         raw_request(b"/metrics", b"Accept: application/openmetrics-text; version=\xff;escaping=,;q=x"),
         200,
     ),
-    "Accept with another version": (raw_request(b"/metrics", b"Accept: application/openmetrics-text;version=9.x.1"), 200),
+    "Accept with another version": (
+        raw_request(b"/metrics", b"Accept: application/openmetrics-text;version=9.x.1"),
+        200,
+    ),
     "Accept with a version and invalid escaping": (
         raw_request(b"/metrics", b"Accept: application/openmetrics-text;version=1.0.0;escaping=\xff"),
         200,
@@ -111,9 +117,9 @@ REQUESTS: dict[str, tuple[bytes, int | None]] = {
     "Accept with no version": (raw_request(b"/metrics", b"Accept: text/plain; version=; escaping=what"), 200),
     "invalid Accept-Encoding": (raw_request(b"/metrics", b"Accept-Encoding: gzip;q=0, \xff, gzip"), 200),
     "names that don't exist": (raw_request(b"/metrics?name[]=nothing&name[]=%ff&;;=&"), 200),
-    "an Expect": (raw_request(b"/healthz", b"Expect: 100-continue"), 200),
-    "an Upgrade": (raw_request(b"/healthz", b"Connection: Upgrade", b"Upgrade: h2c"), 200),
-    "a colon in the host": (raw_request(b"/healthz", b"Host: :::"), 200),
+    "Expect": (raw_request(b"/healthz", b"Expect: 100-continue"), 200),
+    "Upgrade": (raw_request(b"/healthz", b"Connection: Upgrade", b"Upgrade: h2c"), 200),
+    "colon in the host": (raw_request(b"/healthz", b"Host: :::"), 200),
 }
 
 

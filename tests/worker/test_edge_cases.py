@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker import planner
+from sqlalchemy_brooq.worker import dispatcher, planner
 from tests.support.handlers import register, sync_and_async
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -178,18 +178,16 @@ def test_stop_from_another_thread_ends_run(engine: Engine, make_queue: MakeQueue
     assert queue.health() is None
 
 
-@pytest.mark.slow
 def test_permanently_rejected_outcome_is_abandoned(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(dispatcher, "MAX_REJECTIONS", 2)
     (rejected, accepted) = add_jobs(engine, brooq.Job("rejected"), brooq.Job("accepted"))
     with engine.begin() as connection:
         connection.execute(
-            text(
-                "ALTER TABLE job ADD CONSTRAINT no_end CHECK (topic <> 'rejected' OR state IN ('pending', 'processing'))"
-            )
+            text("ALTER TABLE job ADD CHECK (topic <> 'rejected' OR state IN ('pending', 'processing'))")
         )
-    queue = make_queue(engine)
+    queue = make_queue(engine, workers=1)
     for topic in ("rejected", "accepted"):
         queue.register(topic, lambda claim: None)
     queue.start()
@@ -197,6 +195,8 @@ def test_permanently_rejected_outcome_is_abandoned(
     eventually(lambda: job_row(engine, accepted)["state"] == "done")
     eventually(lambda: (h := queue.health()) is not None and h.leases == 0)
     eventually(lambda: "giving up and letting the lease expire" in caplog.text)
+    queue.stop()  # runs the orphan search that the rejected statement has scheduled
+
     assert job_row(engine, rejected)["state"] == "processing"
 
 

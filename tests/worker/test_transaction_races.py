@@ -19,6 +19,11 @@ from tests.support.recording import await_statements
 from tests.support.sync_async import IDLE, MakeHarness, QueueHarness, only_async, only_sync, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+LOCK_WAITERS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+SLEEPING_BACKENDS = (
+    "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+)
+
 
 class PausedJob:
     """A transactional job whose handler has written a row and is waiting for the test."""
@@ -105,13 +110,8 @@ def test_settle_waits_for_locked_row(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-LOCK_WAITERS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
-
-
 @pytest.mark.parametrize("committed", [False, True])
-def test_deadlock_with_lock_holder_rolls_back_handler(
-    make_harness: MakeHarness, *, committed: bool
-) -> None:
+def test_deadlock_with_lock_holder_rolls_back_handler(make_harness: MakeHarness, *, committed: bool) -> None:
     paused = PausedJob(harness := make_harness(workers=1, backoff_base="1h", backoff_max="1h"))
     with ThreadPoolExecutor(1) as pool, Session(harness.engine) as session:
         assert brooq.cancel(session, paused.job_id)
@@ -130,9 +130,7 @@ def test_deadlock_with_lock_holder_rolls_back_handler(
 
 
 @pytest.mark.slow
-def test_row_locked_beyond_lease_fails_attempt(
-    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_row_locked_beyond_lease_fails_attempt(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
     settings = {"lease": SHORT_LEASE, "reaper_period": "1h", "backoff_base": "1h", "backoff_max": "1h"}
     paused = PausedJob(harness := make_harness(workers=1, **settings))
     with Session(harness.engine) as session:
@@ -199,9 +197,6 @@ def test_interrupted_statement_is_rolled_back(make_harness: MakeHarness) -> None
     assert harness.outcomes("t") == {"failed": 1}
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(SLEEPING_BACKENDS) == 0)
-
-
-SLEEPING_BACKENDS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
 
 @only_sync

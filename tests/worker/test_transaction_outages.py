@@ -1,10 +1,12 @@
-"""Transactional handlers take effect exactly once, even if their connection or commit fails."""
+"""x"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import os
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -19,11 +21,21 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker.transaction import GuardedSession
+from tests.support.local_postgres import LocalPostgres
 from tests.support.proxies import muted
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
 from tests.support.sync_async import LEVELS, MakeHarness, only_async, write_effect
 from tests.support.waiting import eventually, job_row
+
+TERMINATE_DISPATCHERS = (
+    "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+    " WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%picked%'"
+)
+drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncpg"])
+
+# Transactional handlers take effect exactly once, even if their connection or commit fails.
 
 
 def terminate_backend(connection: Connection) -> None:
@@ -58,9 +70,7 @@ class AtFirstCommit:
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_failed_commit_is_retried_and_writes_once(
-    make_harness: MakeHarness, level: str | None
-) -> None:
+def test_failed_commit_is_retried_and_writes_once(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(workers=1, level=level)
     commits = AtFirstCommit(harness.sync_engine, terminate_backend)
     harness.transactional("t", lambda _, session: write_effect(session, 1))
@@ -97,9 +107,7 @@ def test_lost_commit_response_is_resolved(make_harness: MakeHarness, *, outage: 
 
 
 @only_async
-def test_cancellation_during_commit_still_succeeds(
-    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_cancellation_during_commit_still_succeeds(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
     harness = make_harness(workers=1)
     tasks: list[asyncio.Task[Any]] = []
 
@@ -119,12 +127,6 @@ def test_cancellation_during_commit_still_succeeds(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-TERMINATE_DISPATCHERS = (
-    "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
-    " WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%picked%'"
-)
-
-
 def test_handler_exception_is_recorded_despite_dead_connection(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1)
 
@@ -141,9 +143,6 @@ def test_handler_exception_is_recorded_despite_dead_connection(make_harness: Mak
     assert harness.wait_for_state(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
     harness.wait_for_state(other, "done")
     assert harness.notes() == [2]
-
-
-drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncpg"])
 
 
 @contextlib.contextmanager
@@ -170,7 +169,9 @@ def unresponsive_server(
         queue_engine = engine if driver == "psycopg" else create_async_engine(proxy_url, poolclass=NullPool)
         settings = {"workers": 1, "max_attempts": 1, "lease": SHORT_LEASE, "reaper_period": "1m"}
         queue = make_queue(queue_engine, options=options, **(settings | changes))
-        queue.register("t", sync_handler if driver == "psycopg" else async_handler, brooq.HandlerOptions(transactional=True))
+        queue.register(
+            "t", sync_handler if driver == "psycopg" else async_handler, brooq.HandlerOptions(transactional=True)
+        )
         queue.start()
         yield job_id
         queue.close()
@@ -199,9 +200,7 @@ def test_unresponsive_server_does_not_mask_handler_exception(
 
 
 @drivers
-def test_unresponsive_server_does_not_hold_slot(
-    engine: Engine, make_queue: MakeQueue, driver: str
-) -> None:
+def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     finished = threading.Event()
 
     def body(session: Session) -> None:
@@ -248,3 +247,32 @@ def test_connection_is_not_aborted_after_returning_to_pool(
         assert connection.scalar(text("SELECT 1")) == 1
     queue.close()
     pool.dispose()
+
+
+@pytest.mark.slow
+def test_frozen_backend_during_settle_is_abandoned(postgres_server: LocalPostgres, make_queue: MakeQueue) -> None:
+    # Use a local server: the backend PID of a remote one could be any process on this machine.
+    migrate(postgres_server.url())
+    engine, worker_engine = (create_engine(postgres_server.url()) for _ in range(2))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    frozen: list[int] = []
+    queue = make_queue(worker_engine, lease="2s", max_attempts=5)
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        if not frozen:
+            frozen.append(session.execute(text("SELECT pg_backend_pid()")).scalar_one())
+            os.kill(frozen[0], signal.SIGSTOP)
+
+    queue.start()
+    try:
+        eventually(all_settled(engine))
+        row = job_row(engine, job_id)
+        assert (row["state"], row["attempts"]) == ("done", 2)
+        assert row["last_error"].startswith("OperationalError")
+    finally:
+        for process in frozen:
+            os.kill(process, signal.SIGCONT)
+        queue.close()
+        worker_engine.dispose()
+        engine.dispose()

@@ -79,9 +79,7 @@ def test_return_marks_job_done(engine: Engine, make_queue: MakeQueue, kind: str)
 
 
 @sync_and_async
-def test_failure_is_retried_until_max_attempts(
-    engine: Engine, make_queue: MakeQueue, kind: str
-) -> None:
+def test_failure_is_retried_until_max_attempts(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     row = run_one(engine, make_queue, kind, raising(ValueError("no luck")))
 
     assert (row["state"], row["attempts"], row["last_error"]) == ("dead", 3, "ValueError: no luck")
@@ -280,9 +278,7 @@ def test_blocking_error_message_hits_max_execution_timeout(engine: Engine, make_
     assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "MaxExecutionExceeded")
 
 
-def test_oversized_result_is_dropped(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_oversized_result_is_dropped(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
     row = run_one(engine, make_queue, "sync", lambda claim: "x" * 2**24, options={"keep_result": True})
 
     assert (row["state"], row["result"]) == ("done", None)
@@ -329,9 +325,7 @@ def test_unserializable_result_is_logged_and_job_is_done(
     assert "its result could not be stored: PayloadError: the result " in record.message
 
 
-def test_sync_handler_returning_coroutine_fails(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_sync_handler_returning_coroutine_fails(engine: Engine, make_queue: MakeQueue) -> None:
     async def forgotten() -> None: ...
 
     row = run_one(engine, make_queue, "sync", lambda claim: forgotten())
@@ -380,9 +374,7 @@ def test_outcome_rejected_by_trigger_does_not_block_other_jobs(engine: Engine, m
     assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "RuntimeError")
 
 
-def test_undecodable_payload_fails_only_its_job(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_undecodable_payload_fails_only_its_job(engine: Engine, make_queue: MakeQueue) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', CAST(repeat('9', 5000) AS jsonb))"))
     (good,) = add_jobs(engine, brooq.Job("t"))
@@ -438,9 +430,7 @@ def test_requeues_do_not_count_towards_max_attempts(engine: Engine, make_queue: 
 
 
 @sync_and_async
-def test_each_job_gets_a_copy_of_the_context(
-    engine: Engine, make_queue: MakeQueue, kind: str
-) -> None:
+def test_each_job_gets_a_copy_of_the_context(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     variable = contextvars.ContextVar("variable", default="unset")
     add_jobs(engine, *(brooq.Job("t", n) for n in range(5)))
     seen: list[str] = []

@@ -246,9 +246,7 @@ def test_no_thread_is_started_without_callbacks(engine: Engine, make_queue: Make
         assert "brooq-hooks" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_unobserved_events_are_not_created(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unobserved_events_are_not_created(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     def fail(*_: object) -> None:
         raise AssertionError("an event was created")
 

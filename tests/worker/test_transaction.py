@@ -8,14 +8,23 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from sqlalchemy import event, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
 from tests.support.sync_async import IDLE, LEVELS, MakeHarness, QueueHarness, only_async, only_sync, write_effect
-from tests.support.transaction_cases import CASES, SECRET, TAKEN, Case, Action, Note
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.transaction_cases import CASES, SECRET, TAKEN, Action, Case, Note
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+OWN_ROW_CHANGES: dict[str, Callable[[Session, brooq.Claim], object]] = {
+    "cancel": lambda session, claim: brooq.cancel(session, claim.id),
+    "delete": lambda session, claim: session.execute(text("DELETE FROM job WHERE id = :id"), {"id": claim.id}),
+    "done": lambda session, claim: session.execute(
+        text("UPDATE job SET state = 'done' WHERE id = :id"), {"id": claim.id}
+    ),
+}
 
 
 def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
@@ -58,9 +67,7 @@ def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", LEVELS)
-def test_writes_and_outcome_are_atomic(
-    make_harness: MakeHarness, level: str | None
-) -> None:
+def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
 
     assert run(harness, CASES) == expected(CASES)
@@ -157,9 +164,6 @@ def test_freed_slot_is_filled_without_polling(make_harness: MakeHarness) -> None
     eventually(lambda: harness.notes() == list(range(20)))
 
 
-
-
-
 @pytest.mark.parametrize("level", LEVELS)
 def test_added_jobs_are_committed_only_on_success(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(workers=1, level=level, max_attempts=1)
@@ -210,3 +214,23 @@ def test_custom_session_factory_is_used(make_harness: MakeHarness) -> None:
 
     harness.wait_for_state(job_id, "done")
     assert (seen, harness.notes()) == (["application"], [1])
+
+
+@pytest.mark.parametrize("name", OWN_ROW_CHANGES)
+def test_handler_modifying_own_row_is_rolled_back(engine: Engine, make_queue: MakeQueue, name: str) -> None:
+    create_probe_table(engine)
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, max_attempts=2)
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        session.execute(text("INSERT INTO probe (n) VALUES (1)"))
+        OWN_ROW_CHANGES[name](session, claim)
+
+    queue.start()
+
+    eventually(all_settled(engine))
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 2, 0)
+    assert "raise brooq.CancelJob" in row["last_error"]
+    assert count_rows(engine) == 0
