@@ -42,7 +42,7 @@ nitpicky = True
 nitpick_ignore_regex = [
     # What type checkers read, and people don't need a page for: the signature says the rest.
     ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|decorating\.\w+|queue\.Function|service\.Served)"),
-    ("py:class", r"sqlalchemy_brooq\.(migrations\.revising\.Op|testing\.crashing\.Outside)"),
+    ("py:class", r"sqlalchemy_brooq\.(migrations\.revising\.Op|testing\.idempotency\.Outside)"),
     ("py:class", r"sqlalchemy_brooq\.worker\.signals\.StopSignals"),
     # The names of events, which are texts for everybody else.
     ("py:class", r"(sqlalchemy_brooq\.vocabulary\.)?Event"),

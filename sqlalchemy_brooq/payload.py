@@ -16,7 +16,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
-from functools import cache
+from functools import cache, partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
 
@@ -237,22 +237,31 @@ def _dump(value: Any) -> Any:
     if _is_sqlmodel_table(cls):
         raise PayloadError(f"{cls.__name__} is a table model: enqueue its primary key instead")
     if is_dataclass(value) and not _is_pydantic(cls):
-        value = {field.name: _dump(getattr(value, field.name)) for field in fields(value) if field.init}
+        return {field.name: _dump_field(getattr(value, field.name)) for field in fields(value) if field.init}
     try:
         if _is_struct(cls):
             return sys.modules["msgspec"].to_builtins(value, str_keys=True)
-        return _any_adapter().dump_python(value, mode="json", by_alias=True, round_trip=True, warnings=False)
+        return _pydantic_dumper()(value)
     except (TypeError, ValueError) as error:
         reason = type(error).__name__  # its message, like pydantic's warnings, may quote a value
     raise PayloadError(f"{cls.__name__} cannot be converted to JSON: {reason}")
 
 
+def _dump_field(value: Any) -> Any:
+    value = _dump(value)
+    try:
+        return _pydantic_dumper()(value)
+    except (TypeError, ValueError):
+        return value  # the engine's serializer may support it
+
+
 @cache
-def _any_adapter() -> Any:
+def _pydantic_dumper() -> Callable[[Any], Any]:
     import pydantic
 
     # NaN is kept so that it is rejected; by default it would silently become null.
-    return pydantic.TypeAdapter(Any, config={"ser_json_inf_nan": "constants"})
+    adapter: Any = pydantic.TypeAdapter(Any, config={"ser_json_inf_nan": "constants"})
+    return partial(adapter.dump_python, mode="json", by_alias=True, round_trip=True, warnings=False)
 
 
 # Converting JSON to models

@@ -1,8 +1,6 @@
-"""Tools for an application's tests: they run jobs in the test's own transaction, check what was enqueued, let time
-pass, and simulate faults.
+"""Test helpers: run jobs in the test's transaction, check what was enqueued, advance time and simulate faults.
 
-Such a test needs no worker, no sleep and no cleanup. Nothing here imports pytest; the fixtures are in the pytest
-plugin.
+Tests need no worker, no sleep and no cleanup. This package does not import pytest; the fixtures are in the plugin.
 """
 
 from __future__ import annotations
@@ -15,6 +13,7 @@ from sqlalchemy_brooq.testing.assertions import (
     assert_not_enqueued,
     enqueued,
 )
+from sqlalchemy_brooq.testing.connection import arolled_back, rolled_back
 from sqlalchemy_brooq.testing.faults import Fault, crash_after_commit, crash_before_settle, interrupt, lose_lease
 from sqlalchemy_brooq.testing.idempotency import (
     CrashPlace,
@@ -23,9 +22,8 @@ from sqlalchemy_brooq.testing.idempotency import (
     acrash_everywhere,
     crash_everywhere,
 )
-from sqlalchemy_brooq.testing.records import AttemptRecord
-from sqlalchemy_brooq.testing.routing import arolled_back, rolled_back
 from sqlalchemy_brooq.testing.runner import aadvance, adrain, advance, arun_job, drain, run_job
+from sqlalchemy_brooq.testing.worker import AttemptRecord
 
 __all__ = [
     "AttemptRecord",

@@ -1,4 +1,4 @@
-"""Functions that return and check what was enqueued."""
+"""Inspection of enqueued jobs, and assertions about them."""
 
 from __future__ import annotations
 
@@ -7,34 +7,40 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from unittest.mock import ANY
 
-from sqlalchemy import select
+from sqlalchemy import Connection, select
+from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import payload as payloads
-from sqlalchemy_brooq.errors import PayloadError
 from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.payload import copy_payload
+from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.testing.place import Place, arun, place_of
+from sqlalchemy_brooq.util import pluralize
 
-SHOWN: Final = 20
-"""The maximum number of jobs in a message."""
-WIDTH: Final = 200
-"""The maximum number of characters shown of a payload."""
+_MAX_LISTED: Final = 20
+_MAX_VALUE_LENGTH: Final = 200
 
 
 def enqueued(session: SessionLike, topic: str | None = None) -> list[Job]:
-    """Return the jobs, in any state, that the transaction of *session* sees, in the order in which they were
-    enqueued.
+    """Return the jobs that the transaction of *session* sees, in any state, oldest first.
 
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``. A session is flushed first.
         topic: Return only the jobs of this topic.
     """
-    return _enqueued(place_of("enqueued", session), topic)
+    target = api.resolve_session("enqueued", session)
+    if isinstance(target, Connection):
+        with Session(target, join_transaction_mode="rollback_only") as temporary:
+            return enqueued(temporary, topic)
+    target.flush()
+    query = select(Job).order_by(Job.created_at, Job.id)
+    if topic is not None:
+        query = query.where(Job.topic == topic)
+    return list(target.scalars(query, execution_options={"populate_existing": True}))
 
 
 async def aenqueued(session: AsyncSessionLike, topic: str | None = None) -> list[Job]:
     """Like `enqueued`, for an async session."""
-    return await arun("aenqueued", session, lambda place: _enqueued(place, topic))
+    return await api.run_sync("aenqueued", session, lambda target: enqueued(target, topic))
 
 
 def assert_enqueued(
@@ -47,7 +53,7 @@ def assert_enqueued(
     Args:
         session: As for `enqueued`.
         topic: The job's topic.
-        payload: The job's payload. ``unittest.mock.ANY`` matches any value, also within the payload.
+        payload: The job's payload. ``unittest.mock.ANY`` matches any value, also inside the payload.
         key: The job's idempotency key; ``None`` if it must not have one.
         count: The exact number of such jobs. By default, at least one.
 
@@ -56,7 +62,7 @@ def assert_enqueued(
         ValueError: *count* is less than 1. To check that there is none, use `assert_not_enqueued`.
     """
     __tracebackhide__ = True
-    return _Wanted(topic, payload, key).among(enqueued(session), count)
+    return _assert_present(enqueued(session), topic, payload, key, count)
 
 
 async def aassert_enqueued(
@@ -64,13 +70,13 @@ async def aassert_enqueued(
 ) -> Job:
     """Like `assert_enqueued`, for an async session."""
     __tracebackhide__ = True
-    return _Wanted(topic, payload, key).among(await aenqueued(session), count)
+    return _assert_present(await aenqueued(session), topic, payload, key, count)
 
 
 def assert_not_enqueued(session: SessionLike, topic: str, payload: Any = ANY, key: str | None = ANY) -> None:
     """Check that no such job was enqueued. The arguments are as for `assert_enqueued`."""
     __tracebackhide__ = True
-    _Wanted(topic, payload, key).not_among(enqueued(session))
+    _assert_absent(enqueued(session), topic, payload, key)
 
 
 async def aassert_not_enqueued(
@@ -78,79 +84,46 @@ async def aassert_not_enqueued(
 ) -> None:
     """Like `assert_not_enqueued`, for an async session."""
     __tracebackhide__ = True
-    _Wanted(topic, payload, key).not_among(await aenqueued(session))
+    _assert_absent(await aenqueued(session), topic, payload, key)
 
 
-def _enqueued(place: Place, topic: str | None) -> list[Job]:
-    query = select(Job).order_by(Job.created_at, Job.id)
-    if topic is not None:
-        query = query.where(Job.topic == topic)
-    with place.session() as session:
-        return list(session.scalars(query, execution_options={"populate_existing": True}))
+def _assert_present(jobs: list[Job], topic: str, payload: Any, key: str | None, count: int | None) -> Job:
+    __tracebackhide__ = True
+    if count is not None and count < 1:
+        raise ValueError(f"count must be at least 1, got {count}: use assert_not_enqueued() to check for none")
+    matches = _find_matches(jobs, topic, payload, key)
+    if matches and count in {None, len(matches)}:
+        return matches[0]
+    expected = pluralize(count, "job") if count else "a job"
+    lines = [f"expected {expected} with {_describe(topic, payload, key)}, found {len(matches)}"]
+    lines.append("enqueued jobs:" if jobs else "no jobs were enqueued")
+    lines += _format_jobs(sorted(jobs, key=lambda job: job.topic != topic))
+    raise AssertionError("\n".join(lines))
 
 
-class _Wanted:
-    """The properties that a job should have."""
-
-    def __init__(self, topic: str, payload: Any, key: str | None) -> None:
-        self._topic = topic
-        self._payload = payload if payload is ANY else _as_stored(payload)
-        self._key = key
-
-    def among(self, jobs: Sequence[Job], count: int | None) -> Job:
-        """Return the first of *jobs* that has them."""
-        __tracebackhide__ = True
-        if count is not None and count < 1:
-            raise ValueError(f"count is {count}: 1 or more, or use assert_not_enqueued() for none")
-        found = [job for job in jobs if self._is(job)]
-        if not found:
-            raise AssertionError("\n".join([f"no job was enqueued of {self}", *_instead(self._topic, jobs)]))
-        if count not in {None, len(found)}:
-            text = f"{len(found)}, not {count}, jobs were enqueued of {self}"
-            raise AssertionError("\n".join([text, *_instead(self._topic, jobs)]))
-        return found[0]
-
-    def not_among(self, jobs: Sequence[Job]) -> None:
-        """Raise ``AssertionError`` if one of *jobs* has them."""
-        __tracebackhide__ = True
-        found = [job for job in jobs if self._is(job)]
-        if found:
-            raise AssertionError("\n".join([f"there is a job of {self}", *_lines(found)]))
-
-    def _is(self, job: Job) -> bool:
-        return bool(job.topic == self._topic and self._payload == job.payload and self._key == job.idempotency_key)
-
-    def __str__(self) -> str:
-        payload = f" with payload {self._payload!r}" if self._payload is not ANY else ""
-        key = f" with key {self._key!r}" if self._key is not ANY else ""
-        return f"topic {self._topic!r}{payload}{key}"
+def _assert_absent(jobs: list[Job], topic: str, payload: Any, key: str | None) -> None:
+    __tracebackhide__ = True
+    if matches := _find_matches(jobs, topic, payload, key):
+        heading = f"expected no job with {_describe(topic, payload, key)}, found {len(matches)}"
+        raise AssertionError("\n".join([heading, *_format_jobs(matches)]))
 
 
-def _as_stored(payload: Any) -> Any:
-    """Return *payload* as it would be read from a job. If JSON can't represent it, for example because of ``ANY``,
-    return it unchanged.
-    """
-    try:
-        return payloads.copy_payload(payload)
-    except PayloadError:
-        return payload
+def _find_matches(jobs: list[Job], topic: str, payload: Any, key: str | None) -> list[Job]:
+    payload = copy_payload(payload)  # compare it in its stored form
+    return [job for job in jobs if (topic, payload, key) == (job.topic, job.payload, job.idempotency_key)]
 
 
-def _instead(topic: str, jobs: Sequence[Job]) -> Iterator[str]:
-    """Yield lines with the jobs that were enqueued, starting with those of the same topic."""
-    if not jobs:
-        yield "nothing was enqueued at all"
-        return
-    yield "enqueued were:"
-    yield from _lines(sorted(jobs, key=lambda job: job.topic != topic))
+def _describe(topic: str, payload: Any, key: str | None) -> str:
+    criteria = {"topic": topic, "payload": payload, "key": key}
+    return ", ".join(f"{name} {value!r}" for name, value in criteria.items() if value is not ANY)
 
 
-def _lines(jobs: Sequence[Job]) -> Iterator[str]:
+def _format_jobs(jobs: Sequence[Job]) -> Iterator[str]:
     short = reprlib.Repr()
-    short.maxstring = short.maxother = WIDTH
-    short.maxdict = short.maxlist = SHOWN
-    for job in jobs[:SHOWN]:
+    short.maxstring = short.maxother = _MAX_VALUE_LENGTH
+    short.maxdict = short.maxlist = _MAX_LISTED
+    for job in jobs[:_MAX_LISTED]:
         key = f"  key {job.idempotency_key!r}" if job.idempotency_key is not None else ""
         yield f"  {job.topic}  {short.repr(job.payload)}{key}  {job.state}"
-    if len(jobs) > SHOWN:
-        yield f"  and {len(jobs) - SHOWN} more"
+    if len(jobs) > _MAX_LISTED:
+        yield f"  and {len(jobs) - _MAX_LISTED} more"

@@ -1,114 +1,270 @@
-"""One database connection that several users share in a test, as if each had its own.
+"""Runs a whole test in one transaction, by routing the application's engines to a single connection.
 
-The transaction of each user is a savepoint in the test's transaction. This happens on the level of the DBAPI, so
-SQLAlchemy and the library work as in production.
+Each connection that an engine hands out is a virtual one, whose transactions are savepoints in the test's transaction.
+This happens at the DBAPI level, so SQLAlchemy and the library behave as in production.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import logging
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any, Final
+from unittest.mock import patch
+
+from sqlalchemy import Connection, Dialect, Engine, NullPool, event
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
 
+_PSYCOPG_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
+"""These count as one driver, because a sync psycopg connection can also serve an async engine."""
+_READ_ONLY_STATEMENT: Final = re.compile(r"\s*(?:SELECT|SHOW|VALUES|TABLE)\b(?!.*\bINTO\b)", re.IGNORECASE | re.DOTALL)
+"""A heuristic: a function called by such a statement could still write."""
+_NESTING_HINT: Final = "in a test, concurrent transactions are nested savepoints on one connection"
+_DISCARDED_MESSAGE: Final = f"this transaction was rolled back together with an earlier one: {_NESTING_HINT}"
+_ABORTED_MESSAGE: Final = "current transaction is aborted, commands ignored until end of transaction block"
+
+AnyEngine = Engine | AsyncEngine
+
 log = logging.getLogger("sqlalchemy_brooq.testing")
+_savepoint_numbers: Final = itertools.count(1)
 
-_numbers: Final = itertools.count(1)
-"""For the names of savepoints. Each name is used only once in a process."""
 
-UNDONE: Final = (
-    "a transaction was rolled back, and with it what others have committed since it began: in a test all share one"
-    " connection, and their transactions are savepoints, each within those that were begun before it"
-)
-GONE: Final = (
-    "this transaction is gone: one that began before it was rolled back; in a test all share one connection, and their"
-    " transactions are savepoints, each within those that were begun before it"
-)
-FAILED: Final = "current transaction is aborted, commands ignored until end of transaction block"
-"""PostgreSQL's own message."""
-READ: Final = re.compile(r"\s*(?:SELECT|SHOW|VALUES|TABLE)\b(?!.*\bINTO\b)", re.IGNORECASE | re.DOTALL)
-"""Matches statements that usually write nothing, although a function in them might."""
-AUTOCOMMIT: Final = (0, "autocommit", "AUTOCOMMIT")
-"""The isolation levels with which drivers turn autocommit on."""
+@contextlib.contextmanager
+def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
+    """Yield a session in a transaction that is rolled back at the end, along with all of the application's writes.
+
+    Until then, every connection from the queue's engine takes part in that transaction, whether it is used by a
+    request, a fixture or a handler. These connections see each other's commits, which stay invisible to others.
+
+    Args:
+        queue: The application's queue. If it has an ``AsyncEngine`` with a driver other than psycopg, use
+            `arolled_back`.
+        engines: Other engines that the application uses for the same database.
+    """
+    engine = get_engine(queue)
+    source = engine if isinstance(engine, Engine) else queue.worker_engine()
+    with source.connect() as connection:
+        connection.execution_options(isolation_level="READ COMMITTED")
+        if isinstance(engine, AsyncEngine):
+            connection.detach()  # it would otherwise stay open in a pool that nobody disposes of
+        shared, routes = route_engines([engine, *engines], connection)
+        # Discard the writes before the session closes, so that its rollback has nothing to warn about.
+        with routes, Session(sync_engine(engine)) as session, shared.discard_writes():
+            yield session
+
+
+@contextlib.asynccontextmanager
+async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[AsyncSession]:
+    """Like `rolled_back`, for ``async def`` tests and a queue with an ``AsyncEngine`` of any driver."""
+    engine = get_engine(queue)
+    if not isinstance(engine, AsyncEngine):
+        raise TypeError("arolled_back() requires a queue with an AsyncEngine: use rolled_back() for an Engine")
+    async with engine.connect() as connection:
+        await connection.execution_options(isolation_level="READ COMMITTED")
+        shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
+        with routes:
+            async with AsyncSession(engine, expire_on_commit=False) as session:
+                savepoint = await connection.run_sync(lambda _: shared.savepoint())
+                try:
+                    yield session
+                finally:
+                    await connection.run_sync(lambda _: shared.rollback(savepoint, quietly=True))
+    await engine.dispose()  # the next test may have another event loop, in which these connections don't work
+
+
+def get_engine(queue: Queue) -> Engine | AsyncEngine:
+    """Return the application's engine, or raise `TypeError` if *queue* is not a `Queue`."""
+    if not isinstance(queue, Queue):
+        raise TypeError(f"queue must be a Queue, got {type(queue).__name__}")
+    return queue.database.engine
+
+
+def sync_engine(engine: AnyEngine) -> Engine:
+    """Return *engine*, or the sync engine inside an async one."""
+    return engine.sync_engine if isinstance(engine, AsyncEngine) else engine
+
+
+def route_engines(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedConnection, ExitStack]:
+    """Make *engines* use the test's *connection* until the returned stack is closed.
+
+    Raises:
+        TypeError: An engine has a different driver, or the connection is in autocommit mode.
+    """
+    shared = _share_connection(connection)
+    with ExitStack() as stack:
+        for engine in map(sync_engine, engines):
+            if isinstance(engine.pool, _SharedPool) and engine.pool.shared is shared:
+                continue
+            _check_driver(engine, connection)
+            _initialize_dialect(engine, connection)
+            _disable_two_phase(engine.dialect, stack)
+            stack.enter_context(before_execute(engine, _track_statement))
+            stack.callback(setattr, engine, "pool", engine.pool)
+            engine.pool = _SharedPool(shared, engine)
+        return shared, stack.pop_all()
+
+
+@contextlib.contextmanager
+def before_execute(engine: Engine, callback: Callable[[Connection, str, Any], None]) -> Iterator[None]:
+    """Call *callback* with the connection, SQL string and statement object before each statement of *engine*."""
+
+    def listener(connection: Connection, _cursor: Any, sql: str, _parameters: Any, context: Any, _many: bool) -> None:
+        callback(connection, sql, getattr(context, "invoked_statement", None))
+
+    event.listen(engine, "before_cursor_execute", listener)
+    try:
+        yield
+    finally:
+        event.remove(engine, "before_cursor_execute", listener)
+
+
+def _share_connection(connection: Connection) -> SharedConnection:
+    driver = connection.connection.dbapi_connection
+    if isinstance(driver, _VirtualConnection):
+        driver.begin()  # the test's transaction must enclose those of the handlers, because it outlives them
+        return driver.shared
+    if getattr(driver, "autocommit", False):
+        raise TypeError(
+            "the test's session is in autocommit mode and cannot be rolled back: bind it to"
+            ' engine.execution_options(isolation_level="READ COMMITTED")'
+        )
+    return SharedConnection(driver)
+
+
+def _check_driver(engine: Engine, connection: Connection) -> None:
+    actual, required = connection.dialect, engine.dialect
+    if actual.is_async and not required.is_async:
+        raise TypeError(f"an async session cannot serve the sync {engine!r}: write a sync test with a Session")
+    if actual.driver != required.driver and not {actual.driver, required.driver} <= _PSYCOPG_DRIVERS:
+        fix = "an async test with an AsyncSession" if required.is_async else f"a session on {required.driver}"
+        raise TypeError(f"the session uses {actual.driver}, but {engine!r} uses {required.driver}: use {fix}")
+
+
+def _initialize_dialect(engine: Engine, connection: Connection) -> None:
+    """Load the server's version and settings, which an engine normally does on its first connection."""
+    if getattr(engine.dialect, "server_version_info", None) is not None:
+        return
+    if engine.dialect.is_async and not connection.dialect.is_async:
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            runner.run(_connect_once(AsyncEngine(engine)))
+    else:
+        engine.dialect.initialize(Connection(engine, connection=connection.connection))
+
+
+async def _connect_once(engine: AsyncEngine) -> None:
+    async with engine.connect():
+        pass
+    await engine.dispose()  # a pooled connection would outlive its event loop
+
+
+def _disable_two_phase(dialect: Dialect, stack: ExitStack) -> None:
+    """Turn two-phase transactions into ordinary ones until *stack* is closed: a savepoint cannot be prepared."""
+    methods: dict[str, Callable[..., None]] = {
+        "do_begin_twophase": lambda connection, _xid: dialect.do_begin(connection.connection),
+        "do_prepare_twophase": lambda _connection, _xid: None,
+        "do_commit_twophase": lambda connection, *_, **__: dialect.do_commit(connection.connection),
+        "do_rollback_twophase": lambda connection, *_, **__: dialect.do_rollback(connection.connection),
+    }
+    for name, method in methods.items():
+        stack.enter_context(patch.object(dialect, name, method))
+
+
+def _track_statement(connection: Connection, sql: str, _statement: Any) -> None:
+    driver = connection.connection.dbapi_connection
+    if isinstance(driver, _VirtualConnection):
+        driver.track(sql)
 
 
 class WorkerCrashed(BaseException):
-    """Simulates the end of a worker's process. It is always caught within this package."""
+    """Simulates the death of the worker process. It never leaves this package."""
 
 
-class Savepoint:
-    """A savepoint in the test's transaction."""
-
-    __slots__ = ("has_others", "is_abandoned", "is_failed", "is_gone", "is_over", "name")
-
-    def __init__(self) -> None:
-        self.name = f"brooq_{next(_numbers)}"
-        self.is_over = False
-        """Committed. The savepoint stays until all later ones have ended."""
-        self.is_abandoned = False
-        """To be rolled back at the next opportunity: its user has gone without ending it."""
-        self.is_gone = False
-        """Rolled back, by its user or together with an earlier one."""
-        self.is_failed = False
-        """Rolled back before its user did so, which is all that the user can do after an error."""
-        self.has_others = False
-        """Whether other users have committed within it."""
+@dataclass(eq=False)
+class _Savepoint:
+    name: str
+    committed: bool = False
+    """A committed savepoint is released only when all later ones have finished."""
+    abandoned: bool = False
+    """Its connection was terminated, so it is rolled back at the next opportunity."""
+    discarded: bool = False
+    """Rolled back, directly or together with an earlier savepoint."""
+    aborted: bool = False
+    """Rolled back after an error, before its connection asked for that."""
+    has_inner_commits: bool = False
 
 
 class SharedConnection:
     """The connection of a test, and the open savepoints in its transaction.
 
     Args:
-        driver: The connection of the DBAPI.
+        driver: The DBAPI connection.
     """
 
     def __init__(self, driver: Any) -> None:
         self.driver = driver
-        self.is_cut = False
-        """Whether statements are refused, because a worker has crashed."""
-        self.committed: Callable[[], None] = lambda: None
+        self.crashed = False
+        """Whether statements are rejected because the worker has crashed."""
+        self.after_commit: Callable[[], None] = lambda: None
         """Called after each commit."""
-        self._stack: list[Savepoint] = []
-        self._turn = threading.RLock()
-        """Held while the stack is changed on both sides: the application may have threads."""
+        self._stack: list[_Savepoint] = []
+        self._lock = threading.RLock()
+        """Keeps the stack in step with the server when the application uses threads."""
 
-    def savepoint(self) -> Savepoint:
+    def savepoint(self) -> _Savepoint:
         """Create a savepoint.
 
-        After an error, PostgreSQL refuses this until the failed transaction is rolled back. Its user can only roll it
-        back anyway, so that is done here, and the others can continue.
+        After an error, PostgreSQL rejects this until the aborted transaction is rolled back. Its owner could do nothing
+        else anyway, so it is rolled back here and the other connections can continue.
         """
-        with self._turn:
-            self._clear()
-            savepoint = Savepoint()
+        with self._lock:
+            for abandoned in [each for each in self._stack if each.abandoned]:
+                self.rollback(abandoned)
+            savepoint = _Savepoint(f"brooq_{next(_savepoint_numbers)}")
             while True:
                 try:
-                    self._run(f"SAVEPOINT {savepoint.name}")
+                    self._execute(f"SAVEPOINT {savepoint.name}")
                 except Exception:
                     if not self._stack:
                         raise
                     failed = self._stack[-1]
-                    self.roll_back(failed)
-                    failed.is_failed = True
+                    self.rollback(failed)
+                    failed.aborted = True
                 else:
                     self._stack.append(savepoint)
                     return savepoint
 
-    def renewed(self, savepoint: Savepoint) -> Savepoint:
-        """Return a savepoint that starts after what others have committed, if possible. Nothing was written in
-        *savepoint* yet.
-        """
-        with self._turn:
-            if not savepoint.has_others or self._stack[-1] is not savepoint:
+    def renew(self, savepoint: _Savepoint) -> _Savepoint:
+        """Replace a *savepoint* that has no writes yet, so that rolling it back spares what others have committed."""
+        with self._lock:
+            if not savepoint.has_inner_commits or self._stack[-1] is not savepoint:
                 return savepoint
             self.commit(savepoint)
             return self.savepoint()
+
+    @contextlib.contextmanager
+    def discard_writes(self) -> Iterator[None]:
+        """Undo everything that is written in the block, including commits."""
+        savepoint = self.savepoint()
+        try:
+            yield
+        finally:
+            self.rollback(savepoint, quietly=True)
+
+    def crash(self) -> None:
+        """Simulate a worker crash: abort the attempt and reject its further statements."""
+        self.crashed = True
+        raise WorkerCrashed
 
     def depth(self) -> int:
         """Return the number of open savepoints."""
@@ -116,67 +272,53 @@ class SharedConnection:
 
     def unwind(self, depth: int) -> None:
         """Roll back all but the first *depth* savepoints, as a server does when a client disconnects."""
-        with self._turn:
+        with self._lock:
             for savepoint in self._stack[depth:]:
-                if not savepoint.is_over:
-                    self.roll_back(savepoint)
+                if not savepoint.committed:
+                    self.rollback(savepoint)
                     return
 
-    def commit(self, savepoint: Savepoint) -> None:
-        """Keep what was written since the savepoint. In a failed transaction this is a rollback, as with
-        PostgreSQL's COMMIT.
-        """
-        with self._turn:
-            if savepoint.is_failed:
+    def commit(self, savepoint: _Savepoint) -> None:
+        """Keep the writes since *savepoint*. As in PostgreSQL, committing an aborted transaction rolls it back."""
+        with self._lock:
+            if savepoint.aborted:
                 return
-            if savepoint.is_gone:
-                raise LifecycleError(GONE)
-            savepoint.is_over = True
-            over = list(itertools.takewhile(lambda one: one.is_over, reversed(self._stack)))
-            if not over:
+            if savepoint.discarded:
+                raise LifecycleError(_DISCARDED_MESSAGE)
+            savepoint.committed = True
+            releasable = list(itertools.takewhile(lambda each: each.committed, reversed(self._stack)))
+            if not releasable:
                 return
             try:
-                self._run(f"RELEASE SAVEPOINT {over[-1].name}")
-            except Exception:  # noqa: BLE001 - drivers have no root of errors in common; one that is gone fails again
-                self.roll_back(savepoint)
+                self._execute(f"RELEASE SAVEPOINT {releasable[-1].name}")
+            except Exception:  # noqa: BLE001 - drivers share no base class; a broken connection raises again
+                self.rollback(savepoint)
                 return
-            del self._stack[-len(over) :]
+            del self._stack[-len(releasable) :]
             if self._stack:
-                self._stack[-1].has_others = True
+                self._stack[-1].has_inner_commits = True
 
-    def roll_back(self, savepoint: Savepoint, *, quietly: bool = False) -> None:
-        """Undo what was written since the savepoint. Unless *quietly*, log a warning if this undoes the commits of
-        others.
-        """
-        with self._turn:
-            if savepoint.is_gone:
+    def rollback(self, savepoint: _Savepoint, *, quietly: bool = False) -> None:
+        """Undo the writes since *savepoint*. Unless *quietly*, warn if they include other connections' commits."""
+        with self._lock:
+            if savepoint.discarded:
                 return
-            place = self._stack.index(savepoint)
-            self._run(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
-            self._run(f"RELEASE SAVEPOINT {savepoint.name}")
-            for one in self._stack[place:]:
-                one.is_gone = True
-            if not quietly and any(one.has_others or one.is_over for one in self._stack[place:]):
-                log.warning(UNDONE)
-            del self._stack[place:]
+            index = self._stack.index(savepoint)
+            self._execute(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
+            self._execute(f"RELEASE SAVEPOINT {savepoint.name}")
+            for each in self._stack[index:]:
+                each.discarded = True
+            if not quietly and any(each.has_inner_commits or each.committed for each in self._stack[index:]):
+                log.warning("a rollback also undid the commits of other transactions: %s", _NESTING_HINT)
+            del self._stack[index:]
 
-    def end(self, savepoint: Savepoint) -> None:
-        """End a savepoint within which nothing was written."""
-        if not savepoint.is_gone:
-            self.commit(savepoint)
-
-    def _clear(self) -> None:
-        for savepoint in list(self._stack):
-            if savepoint.is_abandoned:
-                self.roll_back(savepoint)
-
-    def _run(self, sql: str) -> None:
-        # The driver's own cursor: a statement of SQLAlchemy's would be seen, and counted, as one of a session's.
+    def _execute(self, sql: str) -> None:
+        # Use a raw cursor, so that SQLAlchemy's event listeners do not see the statement.
         with contextlib.closing(self.driver.cursor()) as cursor:
             cursor.execute(sql)
 
 
-class ConnectionShare:
+class _VirtualConnection:
     """A DBAPI connection for a pool, whose transactions are savepoints on the shared connection.
 
     Like a driver's connection, it begins a transaction with the first statement. If it has only read, its rollback
@@ -184,18 +326,18 @@ class ConnectionShare:
     without effect: the test's transaction has its own.
     """
 
-    __slots__ = ("_cursors", "_has_written", "_savepoint", "autocommit", "shared")
+    __slots__ = ("_has_written", "_savepoint", "_untracked_cursors", "autocommit", "shared")
 
     def __init__(self, shared: SharedConnection) -> None:
         self.shared = shared
-        self._savepoint: Savepoint | None = None
+        self._savepoint: _Savepoint | None = None
         self._has_written = False
-        self._cursors = 0
+        self._untracked_cursors = 0
         self.autocommit = False
 
     def __getattr__(self, name: str) -> Any:
         driver = self.shared.driver
-        if name == DRIVER_CONNECTION:  # what an async dialect has wrapped; a plain driver's is wrapped in nothing
+        if name == DRIVER_CONNECTION:  # only async dialects wrap the driver's connection
             return getattr(driver, name, driver)
         return getattr(driver, name)
 
@@ -206,56 +348,57 @@ class ConnectionShare:
     def set_isolation_level(self, level: Any) -> None:
         """Turn autocommit on or off. Other levels have no effect."""
         if level is not None:  # otherwise `autocommit` was set before
-            self.autocommit = level in AUTOCOMMIT
+            self.autocommit = level in (0, "autocommit", "AUTOCOMMIT")  # as spelled by each driver
 
     def set_autocommit(self, value: bool) -> None:
         """Turn autocommit on or off."""
         self.autocommit = value
 
-    def cursor(self, *arguments: Any, **options: Any) -> Any:
-        """Return a cursor of the shared connection, within this share's transaction."""
-        self._check()
+    def cursor(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a cursor of the shared connection, within this connection's transaction."""
+        self._raise_if_crashed()
         if self.autocommit:
             self.commit()
         self.begin()
-        self._cursors += 1
-        return self.shared.driver.cursor(*arguments, **options)
+        self._untracked_cursors += 1
+        return self.shared.driver.cursor(*args, **kwargs)
 
     def begin(self) -> None:
         """Begin a transaction, unless there is one."""
-        gone = self._savepoint
-        if gone is not None and gone.is_gone and (gone.is_failed or not self._has_only_read):
-            raise LifecycleError(FAILED if gone.is_failed else GONE)
-        if gone is None or gone.is_gone:
+        current = self._savepoint
+        if current is not None and current.discarded and (current.aborted or not self._has_only_read):
+            raise LifecycleError(_ABORTED_MESSAGE if current.aborted else _DISCARDED_MESSAGE)
+        if current is None or current.discarded:
             self._savepoint = self.shared.savepoint()
-            self._has_written, self._cursors = False, 0
+            self._has_written, self._untracked_cursors = False, 0
 
-    def sending(self, statement: str) -> None:
-        """Note that *statement* is about to be sent with a cursor of this share."""
-        self._cursors -= 1
-        if self._has_written or READ.match(statement):
+    def track(self, statement: str) -> None:
+        """Note that *statement* is about to be executed on one of this connection's cursors."""
+        self._untracked_cursors -= 1
+        if self._has_written or _READ_ONLY_STATEMENT.match(statement):
             return
         self._has_written = True
         if self._savepoint is not None:
-            self._savepoint = self.shared.renewed(self._savepoint)
+            self._savepoint = self.shared.renew(self._savepoint)
 
     def commit(self) -> None:
         """Commit: release the savepoint."""
-        self._check()
+        self._raise_if_crashed()
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is not None:
             self.shared.commit(savepoint)
-            self.shared.committed()
+            self.shared.after_commit()
 
     def rollback(self) -> None:
         """Roll back."""
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is None:
             return
-        if self._has_only_read or (self.autocommit and not self.shared.is_cut):
-            self.shared.end(savepoint)
+        if self._has_only_read or (self.autocommit and not self.shared.crashed):
+            if not savepoint.discarded:
+                self.shared.commit(savepoint)
         else:
-            self.shared.roll_back(savepoint)
+            self.shared.rollback(savepoint)
 
     def close(self) -> None:
         """Roll back an open transaction. The shared connection stays open."""
@@ -265,13 +408,25 @@ class ConnectionShare:
         """Leave an open transaction to be rolled back later: this may be called when the connection can't be used."""
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is not None:
-            savepoint.is_abandoned = True
+            savepoint.abandoned = True
 
     @property
     def _has_only_read(self) -> bool:
         # A cursor that was not used through SQLAlchemy may have written anything.
-        return not self._has_written and self._cursors <= 0
+        return not self._has_written and self._untracked_cursors <= 0
 
-    def _check(self) -> None:
-        if self.shared.is_cut:
+    def _raise_if_crashed(self) -> None:
+        if self.shared.crashed:
             raise WorkerCrashed
+
+
+class _SharedPool(NullPool):
+    """A pool of virtual connections."""
+
+    def __init__(self, shared: SharedConnection, engine: Engine) -> None:
+        super().__init__(lambda: _VirtualConnection(shared), dialect=engine.dialect)
+        self.shared = shared
+
+    def recreate(self) -> _SharedPool:
+        """Return this pool: an engine that is disposed of during a test continues to use the test's connection."""
+        return self

@@ -1,40 +1,29 @@
-"""Simulated faults. Within one of these ``with`` blocks, a fault affects the first attempt at each job."""
+"""Simulated faults. Inside one of these ``with`` blocks, the fault affects the first attempt of each job."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from contextvars import ContextVar
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Engine, event
-
 from sqlalchemy_brooq.errors import AttemptTimeout, Interruption, Shutdown
-from sqlalchemy_brooq.testing.connection import WorkerCrashed
-from sqlalchemy_brooq.testing.worker import StandIn
+from sqlalchemy_brooq.testing.connection import before_execute
+from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
 from sqlalchemy_brooq.worker.leases import timeout_error
 from sqlalchemy_brooq.worker.store import SETTLE
 
-#: What can interrupt a handler by demand, in the words of the engine.
-CAUSES: Final[Mapping[type[Interruption], Callable[[Attempt], Interruption]]] = {
-    AttemptTimeout: lambda attempt: timeout_error(attempt.handler.options),
-    Shutdown: lambda _: Shutdown(SHUTDOWN_MESSAGE),
-}
-_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
-
-Strike = Callable[[StandIn, Attempt], AbstractContextManager[Any]]
-OnStatement = Callable[[str, Any], None]
-"""Called before each statement is sent, with its text and the object that SQLAlchemy executes."""
+_active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 
 
 class Fault:
-    """A fault that affects the first attempt at each job."""
+    """A fault that affects the first attempt of each job."""
 
-    def __init__(self, name: str, topic: str | None, strike: Strike) -> None:
+    def __init__(self, name: str, topic: str | None, strike: AttemptHook) -> None:
         self.name = name
         self.topic = topic
         """The only topic whose jobs are affected; ``None`` means all."""
@@ -42,42 +31,19 @@ class Fault:
         """The IDs of the jobs that were affected."""
         self._strike = strike
 
-    def strike(self, stand_in: StandIn, attempt: Attempt) -> AbstractContextManager[Any]:
+    def strike(self, worker: InlineWorker, attempt: Attempt) -> AbstractContextManager[Any]:
         """Return the context manager to enter around *attempt*."""
         claim = attempt.claim
         if claim.id in self.struck or self.topic not in {None, claim.topic}:
             return contextlib.nullcontext()
         self.struck.add(claim.id)
-        return self._strike(stand_in, attempt)
-
-
-@contextlib.contextmanager
-def active(stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
-    """Apply the active faults to *attempt*."""
-    with ExitStack() as stack:
-        for fault in _faults.get():
-            stack.enter_context(fault.strike(stand_in, attempt))
-        yield
-
-
-@contextlib.contextmanager
-def watched(engine: Engine, on_statement: OnStatement) -> Iterator[None]:
-    """Call *on_statement* before each statement that *engine* sends within the ``with`` block."""
-
-    def listener(_connection: Any, _cursor: Any, text: str, _parameters: Any, context: Any, _many: bool) -> None:
-        on_statement(text, getattr(context, "invoked_statement", None))
-
-    event.listen(engine, "before_cursor_execute", listener)
-    try:
-        yield
-    finally:
-        event.remove(engine, "before_cursor_execute", listener)
+        return self._strike(worker, attempt)
 
 
 def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractContextManager[Fault]:
     """Let the lease expire while the handler runs, so that the job becomes available again.
 
-    The handler runs to its end, as it would if it blocked its worker's heartbeat, but its outcome is not written.
+    The handler runs to completion, as it would if it blocked its worker's heartbeat, but its outcome is not written.
     `drain` then makes the next attempt.
 
     Args:
@@ -86,17 +52,17 @@ def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractConte
     """
 
     @contextlib.contextmanager
-    def strike(stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
-        stand_in.expire(attempt.claim.id)
+    def strike(worker: InlineWorker, attempt: Attempt) -> Iterator[None]:
+        worker.expire_lease(attempt.claim.id)
         if told:
-            stand_in.tracker.on_lease_lost(attempt)
+            worker.tracker.on_lease_lost(attempt)
         yield
 
-    return _demanded("lose_lease", topic, strike)
+    return _activate("lose_lease", topic, strike)
 
 
 def crash_before_settle(topic: str | None = None) -> AbstractContextManager[Fault]:
-    """Simulate a crash of the worker after the handler has ended, and before its outcome is written.
+    """Simulate a crash of the worker after the handler has finished, but before its outcome is written.
 
     What the handler has committed remains; a transaction that was to be committed together with the outcome doesn't.
     The job keeps its lease. To run it again, `advance` the time by more than ``queue.config.lease``, and call `drain`.
@@ -104,22 +70,11 @@ def crash_before_settle(topic: str | None = None) -> AbstractContextManager[Faul
     Args:
         topic: The only topic whose jobs are affected; all by default.
     """
-
-    @contextlib.contextmanager
-    def strike(stand_in: StandIn, _attempt: Attempt) -> Iterator[None]:
-        def on_statement(_text: str, statement: Any) -> None:
-            if statement is SETTLE:
-                crash(stand_in)
-
-        with watched(stand_in.engine, on_statement):
-            yield
-
-    return _demanded("crash_before_settle", topic, strike)
+    return _activate("crash_before_settle", topic, lambda worker, _: _before_settle(worker, worker.shared.crash))
 
 
 def crash_after_commit(topic: str | None = None) -> AbstractContextManager[Fault]:
-    """Simulate a crash of the worker directly after the commit of the outcome, before the worker gets the server's
-    answer.
+    """Simulate a worker crash after the outcome is committed, but before the server's response arrives.
 
     The outcome and all that the handler wrote are stored, and the job isn't run again.
 
@@ -128,24 +83,23 @@ def crash_after_commit(topic: str | None = None) -> AbstractContextManager[Fault
     """
 
     @contextlib.contextmanager
-    def strike(stand_in: StandIn, _attempt: Attempt) -> Iterator[None]:
-        def on_statement(_text: str, statement: Any) -> None:
-            if statement is SETTLE:
-                stand_in.shared.committed = lambda: crash(stand_in)
+    def strike(worker: InlineWorker, _attempt: Attempt) -> Iterator[None]:
+        def arm() -> None:
+            worker.shared.after_commit = worker.shared.crash
 
         try:
-            with watched(stand_in.engine, on_statement):
+            with _before_settle(worker, arm):
                 yield
         finally:
-            stand_in.shared.committed = lambda: None
+            worker.shared.after_commit = lambda: None
 
-    return _demanded("crash_after_commit", topic, strike)
+    return _activate("crash_after_commit", topic, strike)
 
 
 def interrupt(cause: type[Interruption], topic: str | None = None) -> AbstractContextManager[Fault]:
-    """Interrupt the handler from its beginning.
+    """Interrupt the handler as soon as it starts.
 
-    A plain function finds the cause in its claim; an ``async def`` function is canceled.
+    A sync handler finds the cause in its claim; an async handler is canceled.
 
     Args:
         cause: `AttemptTimeout` or `Shutdown`. For a lost lease, use `lose_lease`.
@@ -154,34 +108,39 @@ def interrupt(cause: type[Interruption], topic: str | None = None) -> AbstractCo
     Raises:
         TypeError: *cause* is something else.
     """
-    if cause not in CAUSES:
-        raise TypeError(
-            f"interrupt() takes AttemptTimeout or Shutdown, not {cause!r}; lose_lease(told=True) is another"
-        )
+    if cause not in (AttemptTimeout, Shutdown):
+        raise TypeError(f"cause must be AttemptTimeout or Shutdown, got {cause!r}; see also lose_lease(told=True)")
 
     @contextlib.contextmanager
-    def strike(_stand_in: StandIn, attempt: Attempt) -> Iterator[None]:
-        attempt.interrupt(CAUSES[cause](attempt))
+    def strike(_worker: InlineWorker, attempt: Attempt) -> Iterator[None]:
+        attempt.interrupt(Shutdown(SHUTDOWN_MESSAGE) if cause is Shutdown else timeout_error(attempt.handler.options))
         yield
 
-    return _demanded("interrupt", topic, strike)
-
-
-def crash(stand_in: StandIn) -> None:
-    """Block the connection and end the attempt."""
-    stand_in.shared.is_cut = True
-    raise WorkerCrashed
+    return _activate("interrupt", topic, strike)
 
 
 @contextlib.contextmanager
-def _demanded(name: str, topic: str | None, strike: Strike) -> Iterator[Fault]:
+def apply_faults(worker: InlineWorker, attempt: Attempt) -> Iterator[None]:
+    """Apply the active faults to *attempt*."""
+    with ExitStack() as stack:
+        for fault in _active_faults.get():
+            stack.enter_context(fault.strike(worker, attempt))
+        yield
+
+
+@contextlib.contextmanager
+def _activate(name: str, topic: str | None, strike: AttemptHook) -> Iterator[Fault]:
     """Activate a fault within the ``with`` block. If it affected no job, fail: the test would have proved nothing."""
     fault = Fault(name, topic, strike)
-    token = _faults.set((*_faults.get(), fault))
+    token = _active_faults.set((*_active_faults.get(), fault))
     try:
         yield fault
     finally:
-        _faults.reset(token)
+        _active_faults.reset(token)
     if not fault.struck:
-        whose = f"a job of {topic!r}" if topic is not None else "a job"
-        raise AssertionError(f"{name}() struck nothing: no attempt was made at {whose} within its block")
+        scope = "" if topic is None else f" with topic {topic!r}"
+        raise AssertionError(f"{name}() had no effect: no job{scope} ran inside its block")
+
+
+def _before_settle(worker: InlineWorker, action: Callable[[], None]) -> AbstractContextManager[None]:
+    return before_execute(worker.engine, lambda _connection, _sql, statement: action() if statement is SETTLE else None)

@@ -1,305 +1,56 @@
-"""Tests whether a handler is idempotent: it is crashed at each of its statements and run again, and the results
-compared.
-"""
+"""The idempotency check: crash a handler before each of its statements, retry it, and compare the results."""
 
 from __future__ import annotations
 
 import copy
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
 from inspect import unwrap
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
 from sqlalchemy import Connection, DateTime, Inspector, Uuid, inspect
+from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import JOB, Job
+from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.testing.faults import crash, watched
-from sqlalchemy_brooq.testing.place import Place, arun, place_of
-from sqlalchemy_brooq.testing.records import CRASHED, AttemptRecord
-from sqlalchemy_brooq.testing.routing import AnyEngine, taken_back
-from sqlalchemy_brooq.testing.runner import in_this_loop, plain_tasks, routed, run_one
-from sqlalchemy_brooq.testing.worker import RunTask, StandIn, Surroundings
+from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
+from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
+from sqlalchemy_brooq.testing.worker import CRASHED, InlineWorker
+from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.store import SETTLE
 
-# Compares the contents of the tables after two runs of a handler.
-#
-# Two runs that do the same may still differ in generated IDs and in timestamps of the test, so these are ignored. The
-# same applies to the columns of the job itself that a second attempt changes.
+# A crash before one of these statements would be no different from a crash before the next one.
+_SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout())
+_SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 
-
-WRITTEN: Final = statements.written_tables()
-CLOCK: Final = statements.clock()
-
-OF_ATTEMPTS: Final = frozenset(
+_ATTEMPT_COLUMNS: Final = frozenset(
     {"attempts", "requeues", "available_at", "claimed_at", "locked_by", "locked_until", "updated_at"}
 )
-"""The columns of a job that depend on the number of attempts."""
-NEW: Final = "(new)"
-NOW: Final = "(now)"
-WIDTH_CONTENTS: Final = 200
-"""The maximum number of characters shown of a value."""
-SLACK: Final = timedelta(seconds=1)
-"""The possible difference between the clocks of the server and the client."""
+"""The columns of the job itself that a retry changes."""
+_GENERATED_PLACEHOLDER: Final = "(new)"
+_TIMESTAMP_PLACEHOLDER: Final = "(now)"
+_MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
+_MAX_STATEMENT_LENGTH: Final = 100
+_MAX_VALUE_LENGTH: Final = 200
 
-Row = dict[str, Any]
-
-
-class Name(NamedTuple):
-    """The name of a table."""
-
-    schema: str
-    table: str
-
-
-Contents = Mapping[Name, list[Row]]
-
-
-@dataclass(frozen=True)
-class Shape:
-    """What is known about the columns of a table."""
-
-    key: tuple[str, ...]
-    generated: frozenset[str]
-    """The columns whose values are generated for a new row."""
-    references: Mapping[str, tuple[Name, str]]
-    moments: frozenset[str]
-
-
-@dataclass
-class Catalog:
-    """Reads tables and their columns."""
-
-    connection: Connection
-    _shapes: dict[Name, Shape] = field(default_factory=dict)
-
-    @cached_property
-    def _inspector(self) -> Inspector:
-        return inspect(self.connection)
-
-    def written(self) -> set[Name]:
-        """Return the tables to which the transaction has written, including writes that were rolled back."""
-        return {Name(*row) for row in self.connection.execute(WRITTEN)}
-
-    def read(self, names: Iterable[Name]) -> Contents:
-        """Return the contents of the tables."""
-        return {
-            name: [json.loads(text) for text in self.connection.scalars(statements.table_contents(*name))]
-            for name in names
-        }
-
-    def clock(self) -> tuple[datetime, datetime]:
-        """Return the start of the transaction and the present time."""
-        began, now = self.connection.execute(CLOCK).one()
-        return began, now
-
-    def shape(self, name: Name) -> Shape:
-        """Return what is known about the columns of a table."""
-        if name not in self._shapes:
-            self._shapes[name] = self._inspect(name)
-        return self._shapes[name]
-
-    def _inspect(self, name: Name) -> Shape:
-        schema, table = name
-        key = tuple(self._inspector.get_pk_constraint(table, schema)["constrained_columns"])
-        columns = self._inspector.get_columns(table, schema)
-        references = {
-            ours: (Name(foreign["referred_schema"] or schema, foreign["referred_table"]), theirs)
-            for foreign in self._inspector.get_foreign_keys(table, schema)
-            for ours, theirs in zip(foreign["constrained_columns"], foreign["referred_columns"], strict=True)
-        }
-        return Shape(
-            key,
-            frozenset(
-                column["name"] for column in columns if _is_generated(column, key) if column["name"] not in references
-            ),
-            references,
-            frozenset(column["name"] for column in columns if isinstance(column["type"], DateTime)),
-        )
-
-
-def _is_generated(column: Mapping[str, Any], key: Collection[str]) -> bool:
-    default = column.get("default") or ""
-    if column.get("identity") or "nextval(" in default:
-        return True
-    return column["name"] in key and (bool(default) or isinstance(column["type"], Uuid))
-
-
-class Comparison:
-    """Compares the contents of tables after two runs.
-
-    Args:
-        catalog: Describes the tables.
-        base: The contents before both runs.
-        job_id: The ID of the job as a string.
-        ignore: What may differ: ``table`` or ``table.column``.
-    """
-
-    def __init__(self, catalog: Catalog, base: Contents, job_id: str, ignore: Collection[str]) -> None:
-        self._catalog = catalog
-        self._base = base
-        self._job_id = job_id
-        self._ignore = frozenset(ignore)
-        self._began, self._now = catalog.clock()
-
-    def differences(self, expected: Contents, found: Contents) -> list[str]:
-        """Return a line for each difference between *found* and *expected*."""
-        names = sorted(name for name in self._base if name.table not in self._ignore)
-        wanted, there = self._canonical(expected), self._canonical(found)
-        return [line for name in names for line in _differences(name.table, wanted[name], there[name])]
-
-    def _canonical(self, contents: Contents) -> dict[Name, Counter[str]]:
-        """Return the rows of each table as text, without what may differ."""
-        complete = {name: contents.get(name, rows) for name, rows in self._base.items()}
-        new = {name: self._new(name, rows) for name, rows in complete.items()}
-        made_up = {
-            (name, column): {row[column] for row in new[name]}
-            for name in complete
-            for column in self._catalog.shape(name).generated
-        }
-        return {
-            name: Counter(
-                json.dumps(dict(self._cells(name, row, made_up)), sort_keys=True, ensure_ascii=False) for row in rows
-            )
-            for name, rows in complete.items()
-        }
-
-    def _new(self, name: Name, rows: list[Row]) -> list[Row]:
-        key = self._catalog.shape(name).key
-        before = {_values(row, key) for row in self._base[name]}
-        return [row for row in rows if not key or _values(row, key) not in before]
-
-    def _cells(self, name: Name, row: Row, made_up: Mapping[tuple[Name, str], set[Any]]) -> Iterator[tuple[str, Any]]:
-        shape = self._catalog.shape(name)
-        is_the_job = name.table == JOB.name and row.get("id") == self._job_id
-        for column, value in row.items():
-            if f"{name.table}.{column}" in self._ignore or (is_the_job and column in OF_ATTEMPTS):
-                continue
-            target = shape.references.get(column, (name, column))
-            if value != self._job_id and not isinstance(value, dict | list) and value in made_up.get(target, ()):
-                yield column, NEW
-            elif column in shape.moments and self._is_now(value):
-                yield column, NOW
-            else:
-                yield column, value
-
-    def _is_now(self, value: object) -> bool:
-        """Return whether *value* is a time during this test. Without a time zone, it may be in UTC or in local time."""
-        try:
-            moment = datetime.fromisoformat(str(value))
-        except ValueError:
-            return False
-        moments = [moment] if moment.tzinfo is not None else [moment.replace(tzinfo=UTC), moment.astimezone()]
-        return any(self._began - SLACK <= one <= self._now + SLACK for one in moments)
-
-
-def _values(row: Row, key: Iterable[str]) -> tuple[str, ...]:
-    return tuple(json.dumps(row[column]) for column in key)
-
-
-def _differences(table: str, wanted: Counter[str], there: Counter[str]) -> Iterator[str]:
-    more, less = list((there - wanted).elements()), list((wanted - there).elements())
-    if len(more) == len(less) == 1:
-        ours, theirs = json.loads(more[0]), json.loads(less[0])
-        for column in ours:
-            if ours[column] != theirs[column]:
-                yield f"{table}.{column} is {_shown(ours[column])}, not {_shown(theirs[column])}"
-        return
-    for row in more:
-        yield f"{table} has a row more: {_shown_row(row)}"
-    for row in less:
-        yield f"{table} has a row less: {_shown_row(row)}"
-
-
-def _shown_row(text: str) -> str:
-    row: Row = json.loads(text)
-    return ", ".join(f"{column} {_shown(value)}" for column, value in row.items() if value is not None)
-
-
-def _shown(value: object) -> str:
-    text = str(value) if value in (NEW, NOW) else repr(value)
-    return text if len(text) <= WIDTH_CONTENTS else f"{text[:WIDTH_CONTENTS]}…"
-
-
-UNCOUNTED: Final = (notify(), set_lock_timeout())
-"""Statements of the library that change nothing. The first of them isn't even sent each time."""
-SAVEPOINTS: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
-"""The beginnings of further statements that change nothing by themselves."""
-OUTCOME: Final = "(the write of the outcome)"
-NOT_REACHED: Final = "(a statement that was not sent this time)"
-WIDTH: Final = 100
-"""The maximum number of characters shown of a statement."""
-
-
-class Outside(Protocol):
-    """A record of what a handler does outside of the database: a list, dict or set."""
-
-    def clear(self) -> None:
-        """Remove all items."""
-
-
-class CrashPlace(NamedTuple):
-    """A statement before which the handler was crashed."""
-
-    statement: str
-    """The statement that was about to be sent."""
-    differences: tuple[str, ...]
-    """The differences to an undisturbed run, one line each."""
-
-
-@dataclass(frozen=True, slots=True)
-class CrashReport:
-    """The result of `crash_everywhere`. Convert it to a string for a readable report."""
-
-    topic: str
-    """The topic of the handler."""
-    places: tuple[CrashPlace, ...]
-    """All statements before which it was crashed, in their order."""
-
-    @property
-    def is_idempotent(self) -> bool:
-        """Whether the results were the same each time."""
-        return not any(place.differences for place in self.places)
-
-    def __str__(self) -> str:
-        return "\n".join(self._lines())
-
-    def _lines(self) -> Iterator[str]:
-        different = sum(bool(place.differences) for place in self.places)
-        what = f"{different} left something else behind" if different else "all left the same behind"
-        places = "1 place" if len(self.places) == 1 else f"{len(self.places)} places"
-        yield f"{self.topic}: crashed at {places}, and run again after each: {what}"
-        for number, place in enumerate(self.places, 1):
-            yield f"{number:4}. {'OTHERWISE' if place.differences else 'the same '}  before {place.statement}"
-            yield from (f"{'':17}{line}" for line in place.differences)
-
-
-class NotIdempotent(AssertionError):  # noqa: N818 - says what was found
-    """A handler that crashes and runs again doesn't have the same result as an undisturbed one.
-
-    Args:
-        report: The result of `crash_everywhere`.
-    """
-
-    report: CrashReport
-    """The statements before which it was crashed, and the differences."""
-
-    def __init__(self, report: CrashReport) -> None:
-        super().__init__(str(report))
-        self.report = report
+_TableName = tuple[str, str]
+"""Schema and table."""
+_Row = dict[str, Any]
+_Snapshot = Mapping[_TableName, list[_Row]]
 
 
 def crash_everywhere(
@@ -335,16 +86,17 @@ def crash_everywhere(
 
     Raises:
         NotIdempotent: A result differed. This is an ``AssertionError`` with a readable report.
-        AssertionError: The undisturbed run didn't end with the state ``done``.
+        AssertionError: The job does not succeed even without a crash.
         RegistrationError: *handler* is not the one that the queue has for the job's topic. Other errors are those of
             `run_job`.
     """
     __tracebackhide__ = True
-    with plain_tasks(queue) as run_task:
-        report = _crash_everywhere(
-            handler, place_of("crash_everywhere", session), queue, job, outside, ignore, engines, run_task
-        )
-    return _checked(report) if check else report
+    target = api.resolve_session("crash_everywhere", session)
+    with worker_factory(target, queue, engines, is_async=False) as make_worker:
+        report = _CrashTest(make_worker, ensure_enqueued(target, job), outside).run(queue, handler, ignore)
+    if check and not report.is_idempotent:
+        raise NotIdempotent(report)
+    return report
 
 
 async def acrash_everywhere(
@@ -360,158 +112,254 @@ async def acrash_everywhere(
 ) -> CrashReport:
     """Like `crash_everywhere`, for an async session."""
     __tracebackhide__ = True
-    report = await arun(
-        "acrash_everywhere",
-        session,
-        lambda place: _crash_everywhere(handler, place, queue, job, outside, ignore, engines, in_this_loop),
-    )
-    return _checked(report) if check else report
 
+    def run(target: Session | Connection) -> CrashReport:
+        with worker_factory(target, queue, engines, is_async=True) as make_worker:
+            return _CrashTest(make_worker, ensure_enqueued(target, job), outside).run(queue, handler, ignore)
 
-def _checked(report: CrashReport) -> CrashReport:
-    __tracebackhide__ = True
-    if not report.is_idempotent:
+    report = await api.run_sync("acrash_everywhere", session, run)
+    if check and not report.is_idempotent:
         raise NotIdempotent(report)
     return report
 
 
-def _crash_everywhere(
-    handler: Callable[..., Any],
-    place: Place,
-    queue: Queue,
-    job: Job | UUID | str,
-    outside: Outside | None,
-    ignore: Collection[str],
-    engines: Sequence[AnyEngine],
-    run_task: RunTask,
-) -> CrashReport:
-    with routed(place, queue, engines, run_task) as make:
-        trials = Trials(make, queue, place.stored(job), outside)
-        topic = trials.topic_of(handler)
-        return CrashReport(topic, tuple(trials.compared(ignore)))
+class Outside(Protocol):
+    """A record of what a handler does outside of the database: a list, dict or set."""
+
+    def clear(self) -> None:
+        """Remove all items."""
 
 
-class Left(NamedTuple):
-    """The result of a run."""
+class CrashPlace(NamedTuple):
+    """A statement before which the handler was crashed."""
 
-    contents: Contents
-    outside: Any
+    statement: str
+    """The statement that was about to be sent."""
+    differences: tuple[str, ...]
+    """The differences from a run without a crash, one line each."""
 
 
-class Trials:
-    """The runs of one job, each of which starts with the same data.
+@dataclass(frozen=True, slots=True)
+class CrashReport:
+    """The result of `crash_everywhere`. Convert it to a string for a readable report."""
+
+    topic: str
+    """The topic of the handler."""
+    places: tuple[CrashPlace, ...]
+    """All statements before which it was crashed, in order."""
+
+    @property
+    def is_idempotent(self) -> bool:
+        """Whether the results were the same each time."""
+        return not any(place.differences for place in self.places)
+
+    def __str__(self) -> str:
+        different = sum(bool(place.differences) for place in self.places)
+        lines = [f"{self.topic}: {different} of {pluralize(len(self.places), 'crash point')} changed the result"]
+        for number, place in enumerate(self.places, 1):
+            lines.append(f"{number:4}. {'DIFFERENT' if place.differences else 'same':9}  before {place.statement}")
+            lines += (f"{'':17}{line}" for line in place.differences)
+        return "\n".join(lines)
+
+
+class NotIdempotent(AssertionError):  # noqa: N818
+    """A handler produces a different result when it crashes and is retried.
 
     Args:
-        make: Creates the stand-in for a worker. Its argument is the context manager to enter around each attempt.
-        queue: The queue with the handler.
-        job_id: The ID of the job.
-        outside: A record of what the handler does outside of the database.
+        report: The result of `crash_everywhere`.
     """
 
-    def __init__(
-        self, make: Callable[[Surroundings], StandIn], queue: Queue, job_id: UUID, outside: Outside | None
-    ) -> None:
-        self._make = make
-        self._queue = queue
+    report: CrashReport
+    """The statements before which it was crashed, and the differences."""
+
+    def __init__(self, report: CrashReport) -> None:
+        super().__init__(str(report))
+        self.report = report
+
+
+class _RunResult(NamedTuple):
+    statements: list[str]
+    """The statements of the first attempt, including the one before which it crashed."""
+    tables: _Snapshot
+    outside: Outside | None
+
+
+class _CrashTest:
+    """Runs one job repeatedly, each time from the same initial data."""
+
+    def __init__(self, make_worker: WorkerFactory, job_id: UUID, outside: Outside | None) -> None:
+        self._make_worker = make_worker
         self._job_id = job_id
         self._outside = outside
-        self._tables = make(_undisturbed)
 
-    def topic_of(self, handler: Callable[..., Any]) -> str:
-        """Return the topic of the job, after checking that *handler* is the queue's handler for it."""
-        found = self._tables.find(self._job_id)
-        topic = found[1] if found is not None else ""
-        registered = self._queue.handler_registry.handlers.get(topic)
+    def run(self, queue: Queue, handler: Callable[..., Any], ignore: Collection[str]) -> CrashReport:
+        worker = self._make_worker(_no_fault)
+        _, topic = worker.find(self._job_id)
+        registered = queue.handler_registry.handlers.get(topic)
         if registered is None or unwrap(registered.function) != unwrap(handler):
-            has = f"{registered.function!r}" if registered is not None else "no handler"
-            raise RegistrationError(f"for the job's topic, {topic!r}, {self._queue!r} has {has}, not {handler!r}")
-        return topic
+            raise RegistrationError(f"{handler!r} is not the handler of topic {topic!r} in {queue!r}")
 
-    def compared(self, ignore: Collection[str]) -> Iterator[CrashPlace]:
-        """Crash the handler before one statement after the other, and yield the differences of each."""
-        number, undisturbed = self._undisturbed_run()
-        disturbed = [self._disturbed_run(place) for place in range(1, number + 1)]
-        with self._tables.transactions() as connection:
-            catalog = Catalog(connection)
-            base = catalog.read(catalog.written())
-            comparison = Comparison(catalog, base, str(self._job_id), ignore)
-            for statement, left in disturbed:
-                differences = comparison.differences(undisturbed.contents, left.contents)
-                if left.outside != undisturbed.outside:
-                    differences.append(f"outside is {left.outside!r}, not {undisturbed.outside!r}")
-                if statement != NOT_REACHED or differences:
-                    yield CrashPlace(statement, tuple(differences))
+        expected = self._run_once(crash_at=None)
+        results = [self._run_once(crash_at=index) for index in range(len(expected.statements))]
+        with short_transaction(worker.engine) as connection:
+            comparator = _SnapshotComparator(connection, str(self._job_id), ignore)
+        places = []
+        for index, result in enumerate(results):
+            differences = comparator.compare(expected.tables, result.tables)
+            if result.outside != expected.outside:
+                differences.append(f"outside is {result.outside!r}, not {expected.outside!r}")
+            if index < len(result.statements):
+                places.append(CrashPlace(result.statements[index], tuple(differences)))
+            elif differences:
+                places.append(CrashPlace("(a statement that this run did not reach)", tuple(differences)))
+        return CrashReport(topic, tuple(places))
 
-    def _undisturbed_run(self) -> tuple[int, Left]:
-        """Return the number of statements and the result of a run without a crash."""
-        crasher = Crasher(0)
-        with self._taken_back():
-            record = self._attempt(crasher.around)
-            if record.state is not JobState.DONE:
-                raise AssertionError(f"undisturbed, it doesn't end done: {record!r}\n{record.trace or ''}")
-            return crasher.count, self._left()
+    def _run_once(self, crash_at: int | None) -> _RunResult:
+        """Run the job, crash before the statement with index *crash_at*, retry, and roll everything back."""
+        executed: list[str] = []
 
-    def _disturbed_run(self, place: int) -> tuple[str, Left]:
-        """Crash a run before the statement number *place*. Return that statement and the result of the next run."""
-        crasher = Crasher(place)
-        with self._taken_back():
-            if self._attempt(crasher.around).outcome == CRASHED:
-                self._tables.expire(self._job_id)
-                self._attempt(_undisturbed)
-            return crasher.statement, self._left()
+        def on_statement(_connection: Connection, sql: str, statement: Any) -> None:
+            if statement in _SKIPPED_STATEMENTS or sql.startswith(_SKIPPED_PREFIXES):
+                return
+            line = "(writing the outcome)" if statement is SETTLE else " ".join(sql.split())
+            executed.append(_truncate(line, _MAX_STATEMENT_LENGTH))
+            if len(executed) - 1 == crash_at:
+                worker.shared.crash()
 
-    def _attempt(self, around: Surroundings) -> AttemptRecord:
-        return run_one(self._make(around), self._queue, self._job_id)
-
-    @contextmanager
-    def _taken_back(self) -> Iterator[None]:
         if self._outside is not None:
             self._outside.clear()
-        with taken_back(self._tables.shared):
-            yield
+        worker = self._make_worker(lambda worker, _attempt: before_execute(worker.engine, on_statement))
+        with worker.shared.discard_writes():
+            record = worker.run_job(self._job_id)
+            if crash_at is None and record.state is not JobState.DONE:
+                raise AssertionError(f"the job does not succeed even without a crash: {record!r}\n{record.trace or ''}")
+            if record.outcome == CRASHED:
+                successor = self._make_worker(_no_fault)
+                successor.expire_lease(self._job_id)
+                successor.run_job(self._job_id)
+            with short_transaction(worker.engine) as connection:
+                return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._outside))
 
-    def _left(self) -> Left:
-        with self._tables.transactions() as connection:
-            catalog = Catalog(connection)
-            names = catalog.written()
-            if JOB.name not in {name.table for name in names}:
-                raise RuntimeError("the server doesn't count what is written: set track_counts = on")
-            return Left(catalog.read(names), copy.deepcopy(self._outside))
+
+def _no_fault(_worker: InlineWorker, _attempt: Attempt) -> AbstractContextManager[None]:
+    return nullcontext()
 
 
-class Crasher:
-    """Counts the statements of an attempt, and crashes before one of them.
+def _take_snapshot(connection: Connection) -> _Snapshot:
+    """Read every table that the transaction has written to, even if the write was rolled back."""
+    names = connection.execute(statements.written_tables()).all()
+    if JOB.name not in {table for _, table in names}:
+        raise RuntimeError("cannot detect which tables were written: set track_counts = on in PostgreSQL")
+    return {
+        (schema, table): [json.loads(row) for row in connection.scalars(statements.table_contents(schema, table))]
+        for schema, table in names
+    }
 
-    Args:
-        place: The number of that statement, from 1; 0 means no crash.
+
+class _TableInfo:
+    """The reflected columns of a table, grouped by how they may differ between runs."""
+
+    def __init__(self, inspector: Inspector, schema: str, table: str) -> None:
+        columns = inspector.get_columns(table, schema)
+        self.primary_key = inspector.get_pk_constraint(table, schema)["constrained_columns"]
+        self.references = {
+            column: ((key["referred_schema"] or schema, key["referred_table"]), referred)
+            for key in inspector.get_foreign_keys(table, schema)
+            for column, referred in zip(key["constrained_columns"], key["referred_columns"], strict=True)
+        }
+        self.generated = {column["name"] for column in columns if self._is_generated(column)} - self.references.keys()
+        self.timestamps = {column["name"] for column in columns if isinstance(column["type"], DateTime)}
+
+    def identity(self, row: _Row) -> str:
+        return json.dumps([row[column] for column in self.primary_key])
+
+    def _is_generated(self, column: Mapping[str, Any]) -> bool:
+        default = column.get("default") or ""
+        if column.get("identity") or "nextval(" in default:
+            return True
+        return column["name"] in self.primary_key and (bool(default) or isinstance(column["type"], Uuid))
+
+
+class _SnapshotComparator:
+    """Compares snapshots, ignoring generated IDs, timestamps from during the test and the job's attempt columns.
+
+    Create it after all runs were rolled back, so that it reads the initial contents of every table that they wrote to.
     """
 
-    def __init__(self, place: int) -> None:
-        self.count = 0
-        self.statement = NOT_REACHED
-        self._place = place
+    def __init__(self, connection: Connection, job_id: str, ignore: Collection[str]) -> None:
+        self._job_id = job_id
+        self._ignore = frozenset(ignore)
+        self._initial = _take_snapshot(connection)
+        self._tables = {name: _TableInfo(inspect(connection), *name) for name in self._initial}
+        self._started, self._now = connection.execute(statements.clock()).one()
 
-    @contextmanager
-    def around(self, stand_in: StandIn, _attempt: Attempt) -> Iterator[None]:
-        """Count the statements within the ``with`` block."""
+    def compare(self, expected: _Snapshot, actual: _Snapshot) -> list[str]:
+        """Return a line for each difference."""
+        expected_rows, actual_rows = self._normalize(expected), self._normalize(actual)
+        differences: list[str] = []
+        for schema, table in sorted(self._tables):
+            if table not in self._ignore:
+                differences += _diff_rows(table, expected_rows[schema, table], actual_rows[schema, table])
+        return differences
 
-        def on_statement(text: str, statement: Any) -> None:
-            if statement in UNCOUNTED or text.startswith(SAVEPOINTS):
-                return
-            self.count += 1
-            if self.count == self._place:
-                self.statement = OUTCOME if statement is SETTLE else _shortened(text)
-                crash(stand_in)
+    def _normalize(self, snapshot: _Snapshot) -> dict[_TableName, Counter[str]]:
+        """Return the rows of each table as JSON, with placeholders for the values that may differ."""
+        snapshot = {**self._initial, **snapshot}
+        generated = {}
+        for name, table in self._tables.items():
+            existing = set(map(table.identity, self._initial[name])) if table.primary_key else set()
+            for column in table.generated:
+                generated[name, column] = {row[column] for row in snapshot[name] if table.identity(row) not in existing}
+        return {
+            name: Counter(self._normalize_row(name, row, generated) for row in snapshot[name]) for name in self._tables
+        }
 
-        with watched(stand_in.engine, on_statement):
-            yield
+    def _normalize_row(self, name: _TableName, row: _Row, generated: Mapping[tuple[_TableName, str], set[Any]]) -> str:
+        table = self._tables[name]
+        is_tested_job = name[1] == JOB.name and row.get("id") == self._job_id
+        values = {}
+        for column, value in row.items():
+            if f"{name[1]}.{column}" in self._ignore or (is_tested_job and column in _ATTEMPT_COLUMNS):
+                continue
+            source = table.references.get(column, (name, column))
+            if value != self._job_id and not isinstance(value, dict | list) and value in generated.get(source, ()):
+                values[column] = _GENERATED_PLACEHOLDER
+            elif column in table.timestamps and self._is_during_test(value):
+                values[column] = _TIMESTAMP_PLACEHOLDER
+            else:
+                values[column] = value
+        return json.dumps(values, sort_keys=True)
+
+    def _is_during_test(self, value: object) -> bool:
+        try:
+            timestamp = datetime.fromisoformat(str(value))
+        except ValueError:
+            return False
+        # A naive timestamp may be in UTC or in local time.
+        candidates = [timestamp] if timestamp.tzinfo else [timestamp.replace(tzinfo=UTC), timestamp.astimezone()]
+        return any(self._started - _MAX_CLOCK_SKEW <= each <= self._now + _MAX_CLOCK_SKEW for each in candidates)
 
 
-@contextmanager
-def _undisturbed(_stand_in: StandIn, _attempt: Attempt) -> Iterator[None]:
-    yield
+def _diff_rows(table: str, expected: Counter[str], actual: Counter[str]) -> Iterator[str]:
+    extra = [json.loads(row) for row in (actual - expected).elements()]
+    missing = [json.loads(row) for row in (expected - actual).elements()]
+    if len(extra) == len(missing) == 1:
+        for column, value in extra[0].items():
+            if value != missing[0][column]:
+                yield f"{table}.{column} is {_format_value(value)}, not {_format_value(missing[0][column])}"
+    else:
+        yield from (f"{table} has an extra row: {_format_row(row)}" for row in extra)
+        yield from (f"{table} is missing a row: {_format_row(row)}" for row in missing)
 
 
-def _shortened(text: str) -> str:
-    line = " ".join(text.split())
-    return line if len(line) <= WIDTH else f"{line[: WIDTH - 1]}…"
+def _format_row(row: _Row) -> str:
+    return ", ".join(f"{column} {_format_value(value)}" for column, value in row.items() if value is not None)
+
+
+def _format_value(value: object) -> str:
+    is_placeholder = value in (_GENERATED_PLACEHOLDER, _TIMESTAMP_PLACEHOLDER)
+    return str(value) if is_placeholder else _truncate(repr(value), _MAX_VALUE_LENGTH)
+
+
+def _truncate(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 1]}…"

@@ -1,104 +1,301 @@
-"""A stand-in for a queue's worker: it runs one job at a time, in the test's thread and on the test's connection.
+"""A worker that runs one job at a time, in the test's thread and on the test's connection.
 
-It consists of the worker's own parts (pump, executor and so on), and calls them one after the other instead of in
-threads. So decisions and statements are the same as in a worker.
+It drives the real dispatcher, executor and reaper in turn instead of in threads, so its decisions and statements are
+those of a production worker.
 """
 
 from __future__ import annotations
 
+import asyncio
+import math
 import os
 import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from sqlalchemy import Executable
+from sqlalchemy import Engine, Executable
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.connection import Rows, Transactions, short_transaction
+from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.engines import Sources
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
+from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.states import JobEvent, JobState
-from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed
-from sqlalchemy_brooq.testing.records import CRASHED, AttemptRecord, End, Notebook
-from sqlalchemy_brooq.testing.routing import sync_engine, unjoined
+from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
+from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log, sync_engine
+from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import Hooks
+from sqlalchemy_brooq.worker.events import EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 
-CLAIM_ONE: Final = claim_sql.claim_one(ready=False)
-EXPIRE: Final = statements.expire_lease()
-STATE_OF: Final = statements.job_state()
-UNSERVED: Final = statements.unhandled_counts()
+CRASHED: Final = "crashed"
 
-RunTask = Callable[[StartTask], None]
-"""Starts a task and waits for its end."""
-#: Entered around each attempt: with what runs it, and with the attempt once it has begun.
-Surroundings = Callable[["StandIn", Attempt], AbstractContextManager[Any]]
+AttemptHook = Callable[["InlineWorker", Attempt], AbstractContextManager[Any]]
+"""Returns a context manager to enter around an attempt."""
+_AnySession = TypeVar("_AnySession", bound=Session | AsyncSession)
 
 
-class SharedLine:
-    """Sends the pump's statements on the test's connection, each in a transaction of its own."""
+@dataclass(frozen=True, slots=True)
+class AttemptRecord:
+    """One attempt of a job, and its outcome."""
+
+    job_id: UUID
+    """The job's ``id``."""
+    topic: str
+    """The job's topic."""
+    attempt: int
+    """The number of the attempt, from 1."""
+    outcome: str
+    """``done``, ``failed``, ``dead`` or ``canceled``; ``preserved`` if it failed without using up an attempt;
+    ``requeued`` if the job became available again; ``lost`` if the lease was lost, so that nothing was written;
+    ``crashed`` if a simulated fault killed the worker.
+    """
+    state: JobState | None
+    """The state of the job afterwards; ``None`` if its row was deleted."""
+    error: str | None = None
+    """What the attempt wrote to ``last_error``."""
+    delay: timedelta | None = None
+    """How long the job waits for its next attempt."""
+    trace: str | None = field(default=None, compare=False)
+    """The traceback of an unexpected exception of the handler."""
+
+    def __repr__(self) -> str:
+        retry = f", retry in {self.delay.total_seconds():.3g} s" if self.delay is not None else ""
+        error = f": {self.error}" if self.error else ""
+        return f"<{self.topic} {self.job_id} attempt {self.attempt}: {self.outcome}{retry}{error}>"
+
+
+class InlineWorker:
+    """Runs jobs in the calling thread. An instance serves one call of `drain` or `run_job`.
+
+    Args:
+        queue: The queue whose worker it replaces.
+        shared: The test's connection, to which the queue's engine is routed.
+        run_coroutine: Runs a coroutine to completion.
+        hook: Wraps each attempt, to inject faults.
+    """
+
+    def __init__(
+        self, queue: Queue, shared: SharedConnection, run_coroutine: Callable[[Any], None], hook: AttemptHook
+    ) -> None:
+        self.engine = sync_engine(queue.database.engine)
+        self.shared = shared
+        self._queue = queue
+        self._run_coroutine = run_coroutine
+        self._hook = hook
+        self._has_crashed = False
+        self._records: list[AttemptRecord] = []
+        self._claimed: deque[Attempt] = deque()
+
+        name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
+        handlers, lease = queue.handler_registry.handlers, queue.config.lease
+        self._reporter = _RecordingReporter(queue, shared)
+        self.tracker = AttemptTracker(name, self._reporter)
+        self._planner = _SingleJobPlanner(handlers)
+        self._connection = _InlineConnection(self.engine)
+        self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
+        group = DispatcherGroup(handlers, self._planner, self.tracker, self._claimed.extend, lease.total_seconds())
+        self._dispatcher = Dispatcher(0, self._store, group)
+        self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
+
+        sessions, async_sessions = queue.database.sessions(self.engine), queue.database.async_sessions()
+        sources = Sources(
+            self.engine,
+            partial(_make_session, sessions),
+            partial(_make_session, async_sessions) if async_sessions else None,
+        )
+        runner = Runner(self.tracker, sources, queue.around, run_blocking=_call_inline)
+        self._executor = Executor(self.tracker, runner, HandlerLoop(), slots=1)
+
+    def drain(self, limit: int) -> list[AttemptRecord]:
+        """Run jobs until none is ready or the worker crashes."""
+        self._reap()
+        while not self._has_crashed and self._run_next():
+            if len(self._records) > limit:
+                raise AssertionError(
+                    f"jobs are still ready after {limit} attempts: check whether {self._records[-1].topic!r} chains"
+                    " itself, or pass a higher limit"
+                )
+        for topic, count in self._connection.rows(statements.unhandled_counts(), {"served": list(self._queue.topics)}):
+            log.warning("drain: skipped %s of %s: %r has no handler", pluralize(count, "ready job"), topic, self._queue)
+        return self._records
+
+    def run_job(self, job_id: UUID) -> AttemptRecord:
+        """Run one attempt of a job, whether it is ready or not."""
+        self._reap()
+        state, topic = self.find(job_id)
+        if state is None:
+            raise JobNotFound(job_id)
+        if topic not in self._queue.topics:
+            raise RegistrationError(f"{self._queue!r} has no handler for {topic!r}, the topic of job {job_id}")
+        if state not in CLAIMABLE:
+            raise LifecycleError(f"job {job_id} is {state}: only pending and failed jobs can be run")
+        self._store.job_id = job_id
+        self._run_next()
+        if not self._records:
+            raise LifecycleError(f"job {job_id} is locked by another transaction")
+        return self._records[-1]
+
+    def expire_lease(self, job_id: UUID) -> None:
+        """Expire the lease of a job and requeue it."""
+        with short_transaction(self.engine) as connection:
+            connection.execute(statements.expire_lease(), {"job_id": job_id})
+        self._reap()
+
+    def find(self, job_id: UUID) -> tuple[JobState | None, str]:
+        """Return the state and topic of a job, or ``(None, "")`` if it does not exist."""
+        for state, topic in self._connection.rows(statements.job_state(), {"job_id": job_id}):
+            return JobState(state), topic
+        return None, ""
+
+    def _reap(self) -> None:
+        while self._reaper.run_once() == 0.0:  # no delay means that there is another batch
+            pass
+
+    def _run_next(self) -> bool:
+        """Claim a job and run it. Return whether there was one."""
+        self._planner.wants_job = True
+        self._dispatcher.run_once()
+        if self._claimed:
+            self._run_attempt(self._claimed.popleft())
+        elif len(self.tracker.outcomes):
+            self._settle()  # the payload could not be decoded
+        else:
+            return False
+        return True
+
+    def _run_attempt(self, attempt: Attempt) -> None:
+        depth = self.shared.depth()
+        attempt.start()
+        with suppress(WorkerCrashed), self._hook(self, attempt):
+            if (start := self._executor.run_inline(attempt)) is not None:
+                self._run_coroutine(_run_task(start))
+            if not self.shared.crashed:  # the handler may have swallowed WorkerCrashed
+                self.shared.unwind(depth)
+                self._settle()
+        if self.shared.crashed:
+            # As after a real crash, the commits and the lease remain, and open transactions are rolled back.
+            self._has_crashed = True
+            self.shared.crashed = False
+            self.shared.unwind(depth)
+            self._record_unsettled(attempt.claim, CRASHED)
+
+    def _settle(self) -> None:
+        while (delay := self.tracker.outcomes.next_delay(time.monotonic())) is not None:
+            time.sleep(delay)
+            self._dispatcher.run_once()
+        while self._reporter.results:
+            self._record(*self._reporter.results.popleft())
+
+    def _record(self, claim: Claim, outcome: Outcome | None) -> None:
+        trace = self._reporter.traces.pop(claim.id, None)
+        if outcome is None:
+            self._record_unsettled(claim, OutcomeLabel.LOST.value)
+            return
+        label, state = outcome.label.value, outcome.state
+        delay = outcome.delay if state is JobState.FAILED else None
+        self._records.append(
+            AttemptRecord(claim.id, claim.topic, claim.attempt, label, state, outcome.error, delay, trace)
+        )
+
+    def _record_unsettled(self, claim: Claim, label: str) -> None:
+        state, _ = self.find(claim.id)
+        self._records.append(AttemptRecord(claim.id, claim.topic, claim.attempt, label, state))
+
+
+class _RecordingReporter(EventReporter):
+    """Collects the results of attempts, and reports nothing after a simulated crash."""
+
+    def __init__(self, queue: Queue, shared: SharedConnection) -> None:
+        super().__init__(queue.metrics, _InlineHooks(queue.handler_registry.callbacks, queue.metrics))
+        self._shared = shared
+        self.results: deque[tuple[Claim, Outcome | None]] = deque()
+        self.traces: dict[UUID, str] = {}
+
+    def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
+        for claim, outcome in settled:
+            self.settled(claim, outcome)
+
+    def settled(self, claim: Claim, outcome: Outcome) -> None:
+        if not self._shared.crashed:
+            super().settled(claim, outcome)
+            self.results.append((claim, outcome))
+
+    def lost(self, claim: Claim) -> None:
+        if not self._shared.crashed:
+            super().lost(claim)
+            self.results.append((claim, None))
+
+    def raised(self, claim: Claim, trace: str) -> None:
+        if not self._shared.crashed:
+            super().raised(claim, trace)
+            self.traces[claim.id] = trace
+
+
+class _InlineConnection:
+    """Executes each of the store's statements in its own transaction on the test's connection."""
 
     sent_at: float | None = None
 
-    def __init__(self, transactions: Transactions) -> None:
-        self._transactions = transactions
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
 
-    def rows(self, statement: Executable, parameters: Mapping[str, Any], *, limit: float) -> Rows:  # noqa: ARG002 - nobody waits for a server
-        """Execute a statement, and return its rows."""
-        with self._transactions() as connection:
+    def rows(self, statement: Executable, parameters: Mapping[str, Any], **_options: object) -> Rows:
+        with short_transaction(self._engine) as connection:
             return connection.execute(statement, parameters).all()
 
 
-class StandInStore(JobStore):
-    """The pump's statements. Claims can be limited to one job."""
+class _InlineStore(JobStore):
+    """A store whose claims can be restricted to one job."""
 
-    only: UUID | None = None
+    job_id: UUID | None = None
     """The ID of the only job to claim, whether it is ready or not."""
 
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
-        if self.only is None or request is None:
+        if self.job_id is None or request is None:
             return super()._settle_and_claim(settlements, request)
-        parameters = {"worker": self._worker, "lease": self._lease, "job_id": self.only}
-        answer = self._connection.rows(CLAIM_ONE, parameters, limit=self._timeout)
-        return DispatchResult((), *self._load_claims(answer))
+        parameters = {"worker": self._worker, "lease": self._lease, "job_id": self.job_id}
+        rows = self._connection.rows(claim_sql.claim_one(ready=False), parameters, limit=self._timeout)
+        return DispatchResult((), *self._load_claims(rows))
 
 
-class OneByOne(ClaimPlanner):
-    """Requests a single job each time that it is asked to."""
+class _SingleJobPlanner(ClaimPlanner):
+    """Requests a single job at a time, on demand."""
 
     def __init__(self, handlers: Mapping[str, Handler]) -> None:
-        self._whose = RoundRobin(handlers) if handlers else None
-        super().__init__(self._whose, 1, lambda: 1, poll_interval=0.0)
-        self.is_asking = False
+        self._topic_order = RoundRobin(handlers) if handlers else None
+        super().__init__(self._topic_order, 1, lambda: 1, poll_interval=0.0)
+        self.wants_job = False
 
     def take(self, _now: float) -> ClaimRequest | None:
-        """Return the request for a job, once for each time that `is_asking` was set."""
-        is_asking, self.is_asking = self.is_asking, False
-        return self._whose.request(1) if is_asking and self._whose is not None else None
+        """Return the request for a job, once for each time that `wants_job` was set."""
+        wants_job, self.wants_job = self.wants_job, False
+        return self._topic_order.request(1) if wants_job and self._topic_order is not None else None
 
-    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _began: float, _ended: float) -> None:
+    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _started: float, _finished: float) -> None:
         """Note which topic was served, for the order of the next claims."""
-        if self._whose is not None:
-            self._whose.record(request, claims or ())
+        if self._topic_order is not None:
+            self._topic_order.record(request, claims or ())
 
 
-class HooksHere(Hooks):
+class _InlineHooks(Hooks):
     """Calls the application's callbacks immediately."""
 
     def put(self, event: JobEvent) -> None:
@@ -107,172 +304,22 @@ class HooksHere(Hooks):
             self._call(callback, event)
 
 
-def _unjoined(make: Callable[[], AsyncSession]) -> Callable[[], AsyncSession]:
-    def make_unjoined() -> AsyncSession:
-        session = make()
-        unjoined(session.sync_session)
-        return session
+def _make_session(factory: Callable[[], _AnySession]) -> _AnySession:
+    """Create a session that uses the engine, even if the test has bound *factory* to its connection.
 
-    return make_unjoined
-
-
-async def _here(work: Callable[[], None]) -> None:
-    work()
-
-
-class StandIn:
-    """Runs ready jobs, or a given one, in the calling thread.
-
-    Args:
-        queue: The queue whose worker it replaces.
-        shared: The test's connection, which the queue's engine uses.
-        run_task: Runs the task of an ``async def`` handler to its end.
-        surroundings: Returns the context manager to enter around each attempt.
+    The library sets the isolation level of its transactions, which is impossible inside the test's transaction.
     """
+    session = factory()
+    sync_session: Any = session.sync_session if isinstance(session, AsyncSession) else session
+    get_bind = sync_session.get_bind
+    sync_session.get_bind = lambda *args, **kwargs: get_bind(*args, **kwargs).engine
+    return session
 
-    def __init__(
-        self,
-        queue: Queue,
-        shared: SharedConnection,
-        run_task: RunTask,
-        surroundings: Surroundings,
-    ) -> None:
-        self.name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
-        self.engine = sync_engine(queue.database.engine)
-        self.shared = shared
-        self.notebook = Notebook(
-            queue.metrics, HooksHere(queue.handler_registry.callbacks, queue.metrics), lambda: shared.is_cut
-        )
-        self.tracker = AttemptTracker(self.name, self.notebook)
-        self.records: list[AttemptRecord] = []
-        self.has_crashed = False
-        self._queue = queue
-        self._handlers = queue.handler_registry.handlers
-        self._run_task = run_task
-        self._surroundings = surroundings
-        self._claimed: deque[Attempt] = deque()
-        self._demand = OneByOne(self._handlers)
-        self.transactions: Transactions = partial(short_transaction, self.engine)
-        self._executor = self._make_executor()
-        self._pump = self._make_pump(queue)
-        self._reaper = Reaper(self._store, self.notebook, self._handlers, period=float("inf"))
 
-    def _make_executor(self) -> Executor:
-        database = self._queue.database
-        sessions, async_sessions = database.sessions(self.engine), database.async_sessions()
-        sources = Sources(
-            self.engine, lambda: unjoined(sessions()), _unjoined(async_sessions) if async_sessions else None
-        )
-        return Executor(
-            self.tracker, Runner(self.tracker, sources, self._queue.around, run_blocking=_here), HandlerLoop(), slots=1
-        )
+async def _run_task(start: StartTask) -> None:
+    """Run the handler in its own task, so that an interruption does not cancel the test."""
+    await start(asyncio.get_running_loop())
 
-    def _make_pump(self, queue: Queue) -> Dispatcher:
-        lease, line = queue.config.lease, SharedLine(self.transactions)
-        self._store = StandInStore(line, self.name, lease, float("inf"), json_deserializer(self.engine.dialect))
-        crew = DispatcherGroup(self._handlers, self._demand, self.tracker, self._claimed.extend, lease.total_seconds())
-        return Dispatcher(0, self._store, crew)
 
-    # -- what it does
-
-    def reap(self) -> None:
-        """Make jobs available again whose lease has expired, as every worker does."""
-        while self._reaper.run_once() == 0.0:
-            pass
-
-    def run(self, limit: int) -> None:
-        """Run all ready jobs, and those that become ready by this.
-
-        Raises:
-            AssertionError: There are still ready jobs after *limit* attempts.
-        """
-        while not self.has_crashed and self._run_next():
-            if len(self.records) > limit:
-                raise AssertionError(
-                    f"{limit} attempts were made, and still more is ready, such as {self.records[-1].topic}: does a job"
-                    " chain itself? A higher limit=… lets it go on"
-                )
-
-    def run_one(self, job_id: UUID) -> None:
-        """Make one attempt at a job, whether it is ready or not."""
-        self._store.only = job_id
-        self._run_next()
-
-    def expire(self, job_id: UUID) -> None:
-        """End the lease of a job, and make the job available again."""
-        with self.transactions() as connection:
-            connection.execute(EXPIRE, {"job_id": job_id})
-        self.reap()
-
-    def find(self, job_id: UUID) -> tuple[JobState, str] | None:
-        """Return the state and the topic of a job, or ``None`` if there is no such job."""
-        with self.transactions() as connection:
-            found = connection.execute(STATE_OF, {"job_id": job_id}).one_or_none()
-        return (JobState(found.state), found.topic) if found is not None else None
-
-    def unserved(self) -> dict[str, int]:
-        """Return the number of ready jobs for each topic without a handler."""
-        with self.transactions() as connection:
-            rows = connection.execute(UNSERVED, {"served": list(self._handlers)})
-            return {topic: number for topic, number in rows}  # noqa: C416 - dict() of rows isn't typed
-
-    # -- one after the other
-
-    def _run_next(self) -> bool:
-        """Claim a job and make an attempt at it. Return whether there was one."""
-        self._demand.is_asking = True
-        self._pump.run_once()
-        if self._claimed:
-            self._attempt(self._claimed.popleft())
-        elif len(self.tracker.outcomes):
-            self._settle()  # its payload could not be read
-        else:
-            return False
-        return True
-
-    def _attempt(self, attempt: Attempt) -> None:
-        depth = self.shared.depth()
-        attempt.start()
-        try:
-            with self._surroundings(self, attempt):
-                self._run(attempt)
-                self.shared.unwind(depth)
-                self._settle()
-        except WorkerCrashed:
-            pass
-        if self.shared.is_cut:
-            self._crashed(attempt, depth)
-
-    def _run(self, attempt: Attempt) -> None:
-        start = self._executor.run_inline(attempt)
-        if start is not None:
-            self._run_task(start)
-        if self.shared.is_cut:
-            raise WorkerCrashed  # whatever the handler made of it
-
-    def _settle(self) -> None:
-        while (pause := self.tracker.outcomes.next_delay(time.monotonic())) is not None:
-            time.sleep(pause)
-            self._pump.run_once()
-        self.records += [self._record(end) for end in self.notebook.ends]
-        self.notebook.ends.clear()
-
-    def _record(self, end: End) -> AttemptRecord:
-        claim, outcome = end.claim, end.outcome
-        about = claim.id, claim.topic, claim.attempt, end.label.value
-        if outcome is None:
-            return AttemptRecord(*about, self._state_of(claim.id))
-        delay = outcome.delay if outcome.state is JobState.FAILED else None
-        return AttemptRecord(*about, outcome.state, outcome.error, delay, end.trace)
-
-    def _crashed(self, attempt: Attempt, depth: int) -> None:
-        """Leave the database as if the worker's process had ended: with all commits, and with the lease."""
-        self.shared.is_cut = False
-        self.shared.unwind(depth)
-        self.has_crashed = True
-        claim = attempt.claim
-        self.records.append(AttemptRecord(claim.id, claim.topic, claim.attempt, CRASHED, self._state_of(claim.id)))
-
-    def _state_of(self, job_id: UUID) -> JobState | None:
-        found = self.find(job_id)
-        return found[0] if found is not None else None
+async def _call_inline(function: Callable[[], None]) -> None:
+    function()

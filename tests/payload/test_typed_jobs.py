@@ -155,12 +155,10 @@ class Holder:
 @pytest.mark.parametrize(
     ("payload", "message"),
     [
-        (Holder(object()), "Holder cannot be converted to JSON"),
         (Holder(float("nan")), "the payload is not JSON"),
         (Holder("\x00"), "NUL character"),
-        ([Holder(Holder(object()))], "Holder cannot be converted to JSON"),
     ],
-    ids=["object", "NaN", "NUL", "nested"],
+    ids=["NaN", "NUL"],
 )
 def test_unserializable_model_is_rejected(payload: Any, message: str) -> None:
     with pytest.raises(PayloadError, match=message):
@@ -178,6 +176,12 @@ def test_cyclic_model_is_rejected() -> None:
 def test_model_class_is_not_a_payload() -> None:
     with pytest.raises(PayloadError, match="not JSON"):
         encode_payload(Job("t", {"class": Order}).payload)
+
+
+def test_unknown_field_type_is_left_to_engine_serializer() -> None:
+    payload = Job("t", Holder(range(5))).payload
+
+    assert encode_payload(payload, lambda value: str(value["value"].stop)) == "5"
 
 
 def test_handler_can_return_model(engine: Engine, make_queue: MakeQueue) -> None:

@@ -1,4 +1,4 @@
-"""A consumer's shop whose jobs the testing kit runs: its handlers write in each way there is."""
+"""An example application for the tests of the test helpers."""
 
 from __future__ import annotations
 
@@ -55,16 +55,16 @@ def outcomes(records: list[AttemptRecord]) -> list[tuple[str, str]]:
     return [(record.topic, record.outcome) for record in records]
 
 
-def a_shop(queue: brooq.Queue, engine: Engine) -> None:
-    """Register handlers that write in each way there is."""
+def register_shop(queue: brooq.Queue, engine: Engine) -> None:
+    """Register handlers that write through every kind of session and connection."""
 
     @queue.handler("order", transactional=True)
     def order(claim: brooq.Claim, session: Session) -> None:
-        session.add(Order(note="lent session"))
-        claim.chain(Job("mail"))
+        session.add(Order(note="handler session"))
+        claim.chain(Job("email"))
 
-    @queue.handler("mail")
-    def mail(claim: brooq.Claim) -> None:
+    @queue.handler("email")
+    def email(claim: brooq.Claim) -> None:
         with queue.begin() as session:
             session.add(Order(note="own session"))
         with engine.begin() as connection:
@@ -82,7 +82,7 @@ def a_shop(queue: brooq.Queue, engine: Engine) -> None:
         claim.on_success(lambda session: session.add(Order(note="callback")))
 
 
-WRITTEN = ["lent session", "own session", "own connection", "session of the engine", "callback"]
+EXPECTED_NOTES = ["handler session", "own session", "own connection", "session of the engine", "callback"]
 
 
 @pytest.fixture(params=["psycopg", "asyncpg"])
@@ -100,14 +100,14 @@ def run_in_loop(engine: AsyncEngine, work: Callable[[], Any]) -> None:
     asyncio.run(main())
 
 
-def an_async_shop(queue: brooq.Queue, engine: AsyncEngine) -> None:
+def register_async_shop(queue: brooq.Queue, engine: AsyncEngine) -> None:
     @queue.handler("order", transactional=True)
     async def order(claim: brooq.Claim, session: AsyncSession) -> None:
-        session.add(Order(note="lent session"))
-        claim.chain(Job("mail"))
+        session.add(Order(note="handler session"))
+        claim.chain(Job("email"))
 
-    @queue.handler("mail")
-    async def mail(claim: brooq.Claim) -> None:
+    @queue.handler("email")
+    async def email(claim: brooq.Claim) -> None:
         async with queue.abegin() as session:
             session.add(Order(note="own session"))
         async with engine.begin() as connection:

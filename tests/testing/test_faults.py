@@ -1,4 +1,4 @@
-"""Faults on demand, and the proof that a handler is idempotent."""
+"""Simulated faults and the idempotency check."""
 
 from __future__ import annotations
 
@@ -31,14 +31,15 @@ from sqlalchemy_brooq.testing import (
     run_job,
 )
 from tests.support.queues import MakeQueue
+from tests.support.testing_app import outcomes
 
 TABLES = """
     CREATE TABLE orders (id serial PRIMARY KEY, times int NOT NULL DEFAULT 0, changed_at timestamptz);
-    CREATE TABLE mail (
+    CREATE TABLE email (
         id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id int REFERENCES orders, sent timestamp,
         job_id uuid UNIQUE
     );
-    CREATE TABLE receipt (number serial PRIMARY KEY, mail_id uuid REFERENCES mail);
+    CREATE TABLE receipt (number serial PRIMARY KEY, email_id uuid REFERENCES email);
     INSERT INTO orders DEFAULT VALUES;
 """
 
@@ -56,8 +57,8 @@ def session(queue: brooq.Queue) -> Iterator[Session]:
         yield session
 
 
-def an_order(queue: brooq.Queue, engine: Engine) -> tuple[Callable[..., None], Callable[..., None]]:
-    """Register a handler that is safe, in a transaction, and one that isn't."""
+def register_handlers(queue: brooq.Queue, engine: Engine) -> tuple[Callable[..., None], Callable[..., None]]:
+    """Register an idempotent handler and one that is not."""
 
     @queue.handler("safe", transactional=True)
     def safe(claim: brooq.Claim, session: Session) -> None:
@@ -74,70 +75,64 @@ def an_order(queue: brooq.Queue, engine: Engine) -> tuple[Callable[..., None], C
     return safe, unsafe
 
 
-def left(session: Session) -> tuple[Any, list[tuple[str, str]]]:
+def database_state(session: Session) -> tuple[Any, list[tuple[str, str]]]:
     times = session.scalar(text("SELECT times FROM orders"))
     return times, [(job.topic, job.state) for job in enqueued(session)]
 
 
-def outcomes(records: Any) -> list[tuple[str, str]]:
-    return [(record.topic, record.outcome) for record in records]
-
-
-# -- one fault
+# -- faults
 
 
 @pytest.mark.parametrize(("topic", "times"), [("safe", 0), ("unsafe", 1)])
-def test_a_crash_before_the_outcome_leaves_what_was_committed_and_the_lease(
+def test_crash_before_settle_keeps_commits_and_lease(
     queue: brooq.Queue, engine: Engine, session: Session, topic: str, times: int
 ) -> None:
-    an_order(queue, engine)
+    register_handlers(queue, engine)
     session.add(Job(topic))
 
     with crash_before_settle() as fault:
         (record,) = drain(session, queue)
     assert (record.outcome, record.state) == ("crashed", "processing")
     assert fault.struck == {record.job_id}
-    assert left(session) == (times, [(topic, "processing")])
+    assert database_state(session) == (times, [(topic, "processing")])
     assert drain(session, queue) == []
 
     advance(session, queue.config.lease)
     assert outcomes(drain(session, queue)) == [(topic, "done"), ("next", "done")]
-    assert left(session) == (times + 1, [(topic, "done"), ("next", "done")])
+    assert database_state(session) == (times + 1, [(topic, "done"), ("next", "done")])
     job = enqueued(session, topic)[0]
     assert (job.attempts, job.requeues, job.last_error) == (2, 1, None)
 
 
 @pytest.mark.parametrize("topic", ["safe", "unsafe"])
-def test_a_crash_after_the_commit_leaves_effect_and_outcome_and_nothing_runs_again(
+def test_crash_after_commit_does_not_rerun_job(
     queue: brooq.Queue, engine: Engine, session: Session, topic: str
 ) -> None:
-    an_order(queue, engine)
+    register_handlers(queue, engine)
     session.add(Job(topic))
 
     with crash_after_commit():
         (record,) = drain(session, queue)
     assert (record.outcome, record.state) == ("crashed", "done")
-    assert left(session) == (1, [(topic, "done"), ("next", "pending")])
+    assert database_state(session) == (1, [(topic, "done"), ("next", "pending")])
 
     advance(session, queue.config.lease)
     assert outcomes(drain(session, queue)) == [("next", "done")]
 
 
 @pytest.mark.parametrize(("topic", "times"), [("safe", 1), ("unsafe", 2)])
-def test_a_lease_that_is_lost_leaves_no_outcome_and_the_job_runs_again(
-    queue: brooq.Queue, engine: Engine, session: Session, topic: str, times: int
-) -> None:
-    an_order(queue, engine)
+def test_lose_lease_reruns_job(queue: brooq.Queue, engine: Engine, session: Session, topic: str, times: int) -> None:
+    register_handlers(queue, engine)
     session.add(Job(topic))
 
     with lose_lease(topic):
         records = drain(session, queue)
 
     assert outcomes(records) == [(topic, "lost"), (topic, "done"), ("next", "done")]
-    assert left(session) == (times, [(topic, "done"), ("next", "done")])
+    assert database_state(session) == (times, [(topic, "done"), ("next", "done")])
 
 
-def test_a_handler_that_is_told_of_the_lost_lease_can_stop(queue: brooq.Queue, session: Session) -> None:
+def test_lose_lease_can_notify_handler(queue: brooq.Queue, session: Session) -> None:
     seen: list[Any] = []
 
     @queue.handler("t")
@@ -151,35 +146,33 @@ def test_a_handler_that_is_told_of_the_lost_lease_can_stop(queue: brooq.Queue, s
     assert seen == [brooq.LeaseLost, type(None)]
 
 
-def test_a_crash_ends_the_drain_and_whatever_the_handler_does_about_it_counts_for_nothing(
-    queue: brooq.Queue, engine: Engine, session: Session
-) -> None:
-    @queue.handler("clings", transactional=True)
-    def clings(claim: brooq.Claim, own: Session) -> None:
+def test_handler_cannot_survive_crash(queue: brooq.Queue, engine: Engine, session: Session) -> None:
+    @queue.handler("update", transactional=True)
+    def update(claim: brooq.Claim, own: Session) -> None:
         own.execute(text("UPDATE orders SET times = 7"))
 
     @queue.handler("other")
     def other(claim: brooq.Claim) -> None: ...
 
-    def stubborn(claim: brooq.Claim) -> None:
+    def swallow_crash(claim: brooq.Claim) -> None:
         with contextlib.suppress(BaseException), engine.begin() as connection:
             connection.execute(text("UPDATE orders SET times = 8"))
         with engine.begin() as connection:
             connection.execute(text("UPDATE orders SET times = 9"))
 
-    queue.register("stubborn", stubborn)
-    session.add(Job("stubborn"))
-    report = crash_everywhere(stubborn, session, queue, enqueued(session)[0], check=False)
+    queue.register("swallow_crash", swallow_crash)
+    session.add(Job("swallow_crash"))
+    report = crash_everywhere(swallow_crash, session, queue, enqueued(session)[0], check=False)
     assert report.places[0].statement == "UPDATE orders SET times = 8"
-    assert left(session)[0] == 0
+    assert database_state(session)[0] == 0
 
-    session.add_all([Job("clings", priority=1), Job("other")])
+    session.add_all([Job("update", priority=1), Job("other")])
     with crash_before_settle():
-        assert outcomes(drain(session, queue)) == [("clings", "crashed")]
-    assert left(session)[0] == 0
+        assert outcomes(drain(session, queue)) == [("update", "crashed")]
+    assert database_state(session)[0] == 0
 
 
-def test_a_failure_is_not_written_either_if_the_worker_crashes(queue: brooq.Queue, session: Session) -> None:
+def test_crash_discards_failure(queue: brooq.Queue, session: Session) -> None:
     @queue.handler("fails")
     def fails(claim: brooq.Claim) -> None:
         raise ValueError("no")
@@ -190,7 +183,7 @@ def test_a_failure_is_not_written_either_if_the_worker_crashes(queue: brooq.Queu
     assert (job.state, job.last_error, job.attempts) == ("processing", None, 1)
 
 
-def test_a_fault_strikes_each_job_once_and_only_those_of_its_topic(queue: brooq.Queue, session: Session) -> None:
+def test_fault_affects_each_job_of_its_topic_once(queue: brooq.Queue, session: Session) -> None:
     for topic in ("a", "b"):
         queue.register(topic, lambda claim: None)
     session.add_all([Job("a", 1), Job("a", 2), Job("b", 3)])
@@ -202,11 +195,9 @@ def test_a_fault_strikes_each_job_once_and_only_those_of_its_topic(queue: brooq.
     assert fault.struck == {job.id for job in enqueued(session, "a")}
 
 
-def test_a_fault_that_struck_nothing_fails_the_test(queue: brooq.Queue, session: Session) -> None:
+def test_unused_fault_fails_test(queue: brooq.Queue, session: Session) -> None:
     with (
-        pytest.raises(
-            AssertionError, match=r"lose_lease\(\) struck nothing: no attempt was made at a job of 'a' within"
-        ),
+        pytest.raises(AssertionError, match=r"lose_lease\(\) had no effect: no job with topic 'a' ran"),
         lose_lease("a"),
     ):
         drain(session, queue)
@@ -214,71 +205,67 @@ def test_a_fault_that_struck_nothing_fails_the_test(queue: brooq.Queue, session:
         _ = 1 / 0
 
 
-def test_only_what_a_worker_interrupts_with_can_be_demanded() -> None:
+def test_interrupt_rejects_other_causes() -> None:
     for cause in (brooq.LeaseLost, brooq.MaxExecutionExceeded, ValueError):
-        with pytest.raises(TypeError, match=r"interrupt\(\) takes AttemptTimeout or Shutdown, not"):
+        with pytest.raises(TypeError, match=r"cause must be AttemptTimeout or Shutdown, got"):
             interrupt(cause)  # type: ignore[arg-type]
 
 
-# -- everywhere
+# -- crash_everywhere
 
 
-def test_a_transactional_handler_is_proved_idempotent(queue: brooq.Queue, engine: Engine, session: Session) -> None:
-    safe, _ = an_order(queue, engine)
+def test_transactional_handler_is_idempotent(queue: brooq.Queue, engine: Engine, session: Session) -> None:
+    safe, _ = register_handlers(queue, engine)
 
     report = crash_everywhere(safe, session, queue, Job("safe"))
 
     assert report.is_idempotent
     lines = str(report).splitlines()
-    assert lines[0] == "safe: crashed at 3 places, and run again after each: all left the same behind"
-    assert lines[1] == "   1. the same   before UPDATE orders SET times = times + 1"
-    assert lines[2].startswith("   2. the same   before INSERT INTO job (id, topic,")
-    assert lines[3:] == ["   3. the same   before (the write of the outcome)"]
-    assert left(session) == (0, [("safe", "pending")])
+    assert lines[0] == "safe: 0 of 3 crash points changed the result"
+    assert lines[1] == "   1. same       before UPDATE orders SET times = times + 1"
+    assert lines[2].startswith("   2. same       before INSERT INTO job (id, topic,")
+    assert lines[3:] == ["   3. same       before (writing the outcome)"]
+    assert database_state(session) == (0, [("safe", "pending")])
 
 
-def test_one_that_is_not_idempotent_fails_with_an_account(queue: brooq.Queue, engine: Engine, session: Session) -> None:
+def test_not_idempotent_report(queue: brooq.Queue, engine: Engine, session: Session) -> None:
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
         with engine.begin() as connection:
-            connection.execute(text("INSERT INTO mail (order_id, sent) SELECT id, now() FROM orders"))
+            connection.execute(text("INSERT INTO email (order_id, sent) SELECT id, now() FROM orders"))
         sent.append("ada")
         with engine.begin() as connection:
             connection.execute(text("UPDATE orders SET times = times + 1, changed_at = clock_timestamp()"))
         with engine.begin() as connection:
-            connection.execute(text("DELETE FROM orders WHERE times > 1 AND NOT EXISTS (SELECT 1 FROM mail)"))
+            connection.execute(text("DELETE FROM orders WHERE times > 1 AND NOT EXISTS (SELECT 1 FROM email)"))
 
     sent: list[str] = []
-    with pytest.raises(NotIdempotent) as failed:
+    with pytest.raises(NotIdempotent) as excinfo:
         crash_everywhere(handle, session, queue, Job("t"), outside=sent)
 
-    mail = "mail has a row more: id (new), order_id 1, sent (now)"
+    email = "email has an extra row: id (new), order_id 1, sent (now)"
     outside = "outside is ['ada', 'ada'], not ['ada']"
-    assert [place.differences for place in failed.value.report.places] == [
+    assert [place.differences for place in excinfo.value.report.places] == [
         (),
-        (mail, outside),
-        (mail, "orders.times is 2, not 1", outside),
-        (mail, "orders.times is 2, not 1", outside),
+        (email, outside),
+        (email, "orders.times is 2, not 1", outside),
+        (email, "orders.times is 2, not 1", outside),
     ]
-    account = str(failed.value)
-    assert account.startswith(
-        "t: crashed at 4 places, and run again after each: 3 left something else behind\n   1. the"
-    )
+    report = str(excinfo.value)
+    assert report.startswith("t: 3 of 4 crash points changed the result\n   1. same")
     assert (
-        f"   2. OTHERWISE  before UPDATE orders SET times = times + 1, changed_at = clock_timestamp()\n{mail:>70}"
-        in account
+        f"   2. DIFFERENT  before UPDATE orders SET times = times + 1, changed_at = clock_timestamp()\n{email:>73}"
+        in report
     )
 
 
-def test_ids_that_are_made_up_and_moments_may_differ_and_what_points_at_them(
-    queue: brooq.Queue, engine: Engine, session: Session
-) -> None:
+def test_generated_ids_and_timestamps_may_differ(queue: brooq.Queue, engine: Engine, session: Session) -> None:
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
-        mail = "INSERT INTO mail (order_id, sent, job_id) VALUES (1, clock_timestamp(), :id) ON CONFLICT DO NOTHING"
+        email = "INSERT INTO email (order_id, sent, job_id) VALUES (1, clock_timestamp(), :id) ON CONFLICT DO NOTHING"
         with engine.begin() as connection:
-            connection.execute(text(mail), {"id": claim.id})
-        receipt = "INSERT INTO receipt (mail_id) SELECT id FROM mail WHERE NOT EXISTS (SELECT 1 FROM receipt)"
+            connection.execute(text(email), {"id": claim.id})
+        receipt = "INSERT INTO receipt (email_id) SELECT id FROM email WHERE NOT EXISTS (SELECT 1 FROM receipt)"
         with engine.begin() as connection:
             connection.execute(text(receipt))
             connection.execute(text("UPDATE orders SET changed_at = clock_timestamp()"))
@@ -288,8 +275,8 @@ def test_ids_that_are_made_up_and_moments_may_differ_and_what_points_at_them(
 
 
 @pytest.mark.slow
-def test_what_may_differ_can_be_named(queue: brooq.Queue, engine: Engine, session: Session) -> None:
-    _, unsafe = an_order(queue, engine)
+def test_ignore_and_check_arguments(queue: brooq.Queue, engine: Engine, session: Session) -> None:
+    _, unsafe = register_handlers(queue, engine)
     job = Job("unsafe")
 
     with pytest.raises(NotIdempotent):
@@ -299,11 +286,11 @@ def test_what_may_differ_can_be_named(queue: brooq.Queue, engine: Engine, sessio
     assert not crash_everywhere(unsafe, session, queue, job, check=False).is_idempotent
 
 
-def test_another_outcome_the_second_time_is_a_difference(queue: brooq.Queue, engine: Engine, session: Session) -> None:
+def test_different_outcome_is_reported(queue: brooq.Queue, engine: Engine, session: Session) -> None:
     @queue.handler("t", keep_result=True)
     def handle(claim: brooq.Claim) -> int:
         with engine.begin() as connection:
-            connection.execute(text("INSERT INTO mail (job_id) VALUES (:id)"), {"id": claim.id})
+            connection.execute(text("INSERT INTO email (job_id) VALUES (:id)"), {"id": claim.id})
         return claim.attempt
 
     report = crash_everywhere(handle, session, queue, Job("t"), check=False)
@@ -314,28 +301,26 @@ def test_another_outcome_the_second_time_is_a_difference(queue: brooq.Queue, eng
     assert any("duplicate key value violates unique" in line for line in second.differences)
 
 
-def test_a_handler_that_fails_undisturbed_proves_nothing(queue: brooq.Queue, session: Session) -> None:
+def test_handler_must_succeed_without_crash(queue: brooq.Queue, session: Session) -> None:
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
         raise KeyError("order")
 
-    with pytest.raises(
-        AssertionError, match=r"undisturbed, it doesn't end done: <t .* KeyError: 'order'>\n(.*\n)+.*in handle"
-    ):
+    with pytest.raises(AssertionError, match=r"even without a crash: <t .* KeyError: 'order'>\n(.*\n)+.*in handle"):
         crash_everywhere(handle, session, queue, Job("t"))
 
 
-def test_the_handler_must_be_the_queues_for_the_job(queue: brooq.Queue, engine: Engine, session: Session) -> None:
-    safe, unsafe = an_order(queue, engine)
+def test_handler_must_match_job_topic(queue: brooq.Queue, engine: Engine, session: Session) -> None:
+    safe, unsafe = register_handlers(queue, engine)
 
-    with pytest.raises(brooq.RegistrationError, match=r"for the job's topic, 'safe', .* has <function .*safe.*, not"):
+    with pytest.raises(brooq.RegistrationError, match=r"unsafe .* is not the handler of topic 'safe'"):
         crash_everywhere(unsafe, session, queue, Job("safe"))
-    with pytest.raises(brooq.RegistrationError, match="has no handler, not <function"):
-        crash_everywhere(safe, session, queue, Job("nobodys"))
+    with pytest.raises(brooq.RegistrationError, match="is not the handler of topic 'unknown'"):
+        crash_everywhere(safe, session, queue, Job("unknown"))
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_faults_and_proofs_work_in_async_tests(
+def test_async_faults_and_idempotency_check(
     engine: Engine, database_url: URL, make_queue: MakeQueue, driver: str
 ) -> None:
     with engine.begin() as connection:
@@ -359,14 +344,14 @@ def test_faults_and_proofs_work_in_async_tests(
             assert len((await acrash_everywhere(safe, session, queue, Job("safe"))).places) == 3
             with pytest.raises(NotIdempotent, match=r"orders\.times is 2, not 1"):
                 await acrash_everywhere(unsafe, session, queue, Job("unsafe"))
-            for fault, ended in (
+            for fault, outcome in (
                 (lose_lease, "lost"),
                 (crash_before_settle, "crashed"),
                 (crash_after_commit, "crashed"),
             ):
                 session.add(Job("safe", priority=2))
                 with fault("safe"):
-                    assert (await adrain(session, queue))[0].outcome == ended
+                    assert (await adrain(session, queue))[0].outcome == outcome
         await async_engine.dispose()
 
     asyncio.run(main())

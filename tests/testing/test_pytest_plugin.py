@@ -1,4 +1,4 @@
-"""The pytest plugin: there for whoever asks, and no burden to anybody else."""
+"""The pytest plugin provides its fixtures without slowing down unrelated test runs."""
 
 from __future__ import annotations
 
@@ -51,33 +51,35 @@ def test_it_finds_nothing(brooq_session):
     assert enqueued(brooq_session) == []
     assert_enqueued(brooq_session, "greeted")
 """
-OTHERS = """\
+UNRELATED_TESTS = """\
 import sys
 
-def test_nothing_of_ours_is_imported_but_the_plugin():
+def test_only_plugin_is_imported():
     assert "pytest_brooq" in sys.modules
     assert not {"sqlalchemy", "sqlalchemy_brooq", "alembic"} & sys.modules.keys()
 """
 
 
-class Consumer:
-    """A folder with tests in it, and somebody who runs them."""
+class Project:
+    """A directory with an application's tests."""
 
     def __init__(self, directory: Path, installed: Path, database: URL | None = None) -> None:
-        self._folder = directory
+        self._directory = directory
         self._variables = {"PYTHONPATH": f"{installed}:{ROOT}"}
+        # Load only our entry point: the other installed plugins take seconds to import.
+        self._variables |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "-p brooq"}
         if database is not None:
             self._variables["DATABASE_URL"] = render_url(database)
 
     def write(self, **files: str) -> None:
         for name, content in files.items():
-            (self._folder / f"{name}.py").write_text(content)
+            (self._directory / f"{name}.py").write_text(content)
 
     def python(self, *arguments: str) -> str:
         """Run Python, and return what it prints, its exit code last."""
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-W", "error", *arguments],
-            cwd=self._folder,
+            cwd=self._directory,
             env=environment(self._variables),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -85,61 +87,51 @@ class Consumer:
             timeout=WAIT_TIMEOUT,
             check=False,
         )
-        return f"{done.stdout}exit code {done.returncode}"
+        return f"{result.stdout}exit code {result.returncode}"
 
     def pytest(self, *arguments: str) -> str:
-        """Run pytest, with no settings of anybody's."""
+        """Run pytest without any configuration file."""
         return self.python("-m", "pytest", "-c", os.devnull, "--rootdir=.", "-p", "no:cacheprovider", *arguments)
 
 
 @pytest.fixture
-def consumer(tmp_path: Path, installed: Path) -> Consumer:
-    return Consumer(tmp_path, installed)
+def project(tmp_path: Path, installed: Path) -> Project:
+    return Project(tmp_path, installed)
 
 
-def test_a_run_that_does_not_use_it_imports_nothing_else_of_ours(consumer: Consumer) -> None:
-    consumer.write(test_others=OTHERS)
+def test_project_without_queue(project: Project) -> None:
+    project.write(test_a=UNRELATED_TESTS, test_b="def test_needs_queue(brooq_session): ...")
 
-    assert consumer.pytest("-q").endswith("exit code 0")
+    output = project.pytest("-q")
+
+    assert "1 passed, 1 error" in output
+    assert "define a fixture brooq_queue in your conftest.py that returns it" in output
+    assert "Traceback" not in output
 
 
-def test_a_test_that_asks_for_a_session_gets_one_and_leaves_nothing(
-    tmp_path: Path, installed: Path, engine: Engine, database_url: URL
-) -> None:
-    consumer = Consumer(tmp_path, installed, database_url)
-    consumer.write(shop=SHOP, conftest=CONFTEST, test_shop=TESTS)
+def test_session_fixture_rolls_back(tmp_path: Path, installed: Path, engine: Engine, database_url: URL) -> None:
+    project = Project(tmp_path, installed, database_url)
+    project.write(shop=SHOP, conftest=CONFTEST, test_shop=TESTS)
 
-    answer = consumer.pytest("-q")
+    output = project.pytest("-q")
 
-    assert "1 failed, 1 passed" in answer
-    # The failure is shown where the test asserts, and says why; nothing of the kit's own code is in it.
+    assert "1 failed, 1 passed" in output
+    # The traceback points at the test's assertion and hides the helper's frames.
     assert (
-        '>       assert_enqueued(brooq_session, "greeted")\nE       AssertionError: no job was enqueued of topic'
-        in answer
+        '>       assert_enqueued(brooq_session, "greeted")\nE       AssertionError: expected a job with topic' in output
     )
-    assert "E       nothing was enqueued at all\n" in answer
-    assert "looking.py" not in answer
+    assert "E       no jobs were enqueued\n" in output
+    assert "assertions.py" not in output
     assert count_rows(engine, "job") == 0
 
 
-def test_a_missing_queue_is_asked_for(consumer: Consumer) -> None:
-    consumer.write(test_it="def test_it(brooq_session): ...")
+def test_importing_package_before_pytest(project: Project) -> None:
+    project.write(test_it="def test_it(): ...")
+    run = """
+import sys, sqlalchemy_brooq.testing
+assert not {"pytest", "_pytest", "pytest_brooq"} & sys.modules.keys()
+import pytest
+sys.exit(pytest.main(["-q", "-W", "error", "-p", "no:cacheprovider"]))
+"""
 
-    answer = consumer.pytest("-q")
-
-    assert "define a fixture brooq_queue in your conftest.py that returns it" in answer
-    assert "Traceback" not in answer
-
-
-def test_a_program_that_imports_the_library_before_pytest_is_not_warned(consumer: Consumer) -> None:
-    consumer.write(test_it="def test_it(): ...")
-    run = "import sqlalchemy_brooq, sys, pytest; sys.exit(pytest.main(['-q', '-W', 'error', '-p', 'no:cacheprovider']))"
-
-    assert consumer.python("-c", run).endswith("exit code 0")
-
-
-def test_pytest_is_not_imported_by_anything_but_the_plugin(consumer: Consumer) -> None:
-    modules = "{name.partition('.')[0] for name in sys.modules}"
-    check = f"import sqlalchemy_brooq.testing, sys; print({{'pytest', '_pytest', 'pytest_brooq'}} & {modules})"
-
-    assert consumer.python("-c", check) == "set()\nexit code 0"
+    assert project.python("-c", run).endswith("exit code 0")

@@ -1,4 +1,4 @@
-"""What the testing kit's own statements write, and which rows they leave alone."""
+"""The SQL statements of the test helpers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.rows import insert_jobs
 from tests.support.waiting import job_row
 
 HOUR = timedelta(hours=1)
-INSTANT = timedelta(microseconds=1)
-REFERRED_TO = text("SELECT id FROM job FOR KEY SHARE")
+MICROSECOND = timedelta(microseconds=1)
+FOREIGN_KEY_LOCK = text("SELECT id FROM job FOR KEY SHARE")
 """The lock that the check of a foreign key takes."""
 
 
@@ -22,7 +22,7 @@ def execute(engine: Engine, statement: Any, **parameters: Any) -> None:
         connection.execute(statement, parameters)
 
 
-def test_one_lease_expires_and_no_other(engine: Engine) -> None:
+def test_expire_lease_affects_one_running_job(engine: Engine) -> None:
     running, other = insert_jobs(engine, "processing", count=2)
     (done,) = insert_jobs(engine, "done")
     before = {id_: job_row(engine, id_) for id_ in (running, other, done)}
@@ -31,15 +31,15 @@ def test_one_lease_expires_and_no_other(engine: Engine) -> None:
         execute(engine, statements.expire_lease(), job_id=id_)
 
     after = job_row(engine, running)
-    assert after["locked_until"] == after["updated_at"] - INSTANT
+    assert after["locked_until"] == after["updated_at"] - MICROSECOND
     assert {id_: job_row(engine, id_) for id_ in (other, done)} == {id_: before[id_] for id_ in (other, done)}
 
 
-def test_all_times_move_but_the_one_that_tells_a_claim_from_others(engine: Engine) -> None:
+def test_advance_time_preserves_fence(engine: Engine) -> None:
     ids = [*insert_jobs(engine, "processing"), *insert_jobs(engine, "done"), *insert_jobs(engine, "pending")]
     before = {id_: job_row(engine, id_) for id_ in ids}
     with engine.begin() as other:
-        other.execute(REFERRED_TO)
+        other.execute(FOREIGN_KEY_LOCK)
         execute(engine, statements.advance_time(), by=HOUR)
 
     for id_ in ids:
@@ -48,12 +48,12 @@ def test_all_times_move_but_the_one_that_tells_a_claim_from_others(engine: Engin
             assert new[name] == old[name] - HOUR
         if old["state"] == "processing":
             assert new["claimed_at"] == old["claimed_at"]
-            assert new["locked_until"] == old["locked_until"] - HOUR - INSTANT
+            assert new["locked_until"] == old["locked_until"] - HOUR - MICROSECOND
         if old["state"] == "done":
             assert new["claimed_at"] == old["claimed_at"] - HOUR
 
 
-def test_ready_jobs_of_other_topics_are_counted(engine: Engine) -> None:
+def test_unhandled_counts(engine: Engine) -> None:
     for topic in ("c", "a", "b", "served"):
         for state in ("pending", "failed", "processing", "done"):
             insert_jobs(engine, state, topic=topic)
@@ -67,13 +67,13 @@ def test_ready_jobs_of_other_topics_are_counted(engine: Engine) -> None:
         ]
 
 
-def test_what_was_written_is_known_in_whatever_way(engine: Engine) -> None:
+def test_written_tables(engine: Engine) -> None:
     tables = ("b_inserted", "a_updated", "c_deleted", "only_read")
     with engine.begin() as connection:
         for name in tables:
             connection.execute(text(f"CREATE TABLE {name} (n int)"))
             connection.execute(text(f"INSERT INTO {name} VALUES (1)"))
-    engine.dispose()  # a session remembers for a moment what it wrote before
+    engine.dispose()  # a backend briefly keeps the statistics of its earlier transactions
 
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO b_inserted VALUES (2)"))
@@ -86,7 +86,7 @@ def test_what_was_written_is_known_in_whatever_way(engine: Engine) -> None:
     assert found == [("public", "a_updated"), ("public", "b_inserted"), ("public", "c_deleted")]
 
 
-def test_a_table_is_read_in_its_schema(engine: Engine) -> None:
+def test_table_contents_respects_schema(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE SCHEMA tenant CREATE TABLE note (n int)"))
         connection.execute(text("CREATE TABLE note (n int)"))
@@ -95,7 +95,7 @@ def test_a_table_is_read_in_its_schema(engine: Engine) -> None:
         assert connection.scalars(statements.table_contents("tenant", "note")).all() == ['{"n": 5}']
 
 
-def test_the_clock_tells_the_transactions_time_and_the_moment(engine: Engine) -> None:
+def test_clock(engine: Engine) -> None:
     with engine.begin() as connection:
         began, first = connection.execute(statements.clock()).one()
         began_too, second = connection.execute(statements.clock()).one()

@@ -24,7 +24,7 @@ def _tables() -> None:
     asyncio.run(create())
 
 
-# For plain tests
+# For sync tests
 
 
 @pytest.fixture

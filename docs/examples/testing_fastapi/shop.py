@@ -31,7 +31,7 @@ class NewOrder(BaseModel):
     customer: str
 
 
-class ShownOrder(NewOrder):
+class OrderResponse(NewOrder):
     confirmation: str | None
     is_counted: bool
 
@@ -66,7 +66,7 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.post("/orders", status_code=202)
-async def take_order(new: NewOrder) -> dict[str, int]:
+async def create_order(new: NewOrder) -> dict[str, int]:
     async with sessions.begin() as session:
         order = Order(customer=new.customer)
         session.add(order)
@@ -78,9 +78,9 @@ async def take_order(new: NewOrder) -> dict[str, int]:
 
 
 @app.get("/orders/{number}")
-async def show_order(number: int) -> ShownOrder:
+async def show_order(number: int) -> OrderResponse:
     async with sessions() as session:
         order = await session.get(Order, number)
     if order is None:
         raise HTTPException(404)
-    return ShownOrder(customer=order.customer, confirmation=order.confirmation, is_counted=order.is_counted)
+    return OrderResponse(customer=order.customer, confirmation=order.confirmation, is_counted=order.is_counted)

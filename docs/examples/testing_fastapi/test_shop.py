@@ -18,7 +18,7 @@ from sqlalchemy_brooq.testing import (
 )
 
 
-def test_an_order_is_confirmed_and_counted(client: TestClient, brooq_session: Session) -> None:
+def test_order_is_confirmed_and_counted(client: TestClient, brooq_session: Session) -> None:
     number = client.post("/orders", json={"customer": "Ada"}).json()["id"]
     assert_enqueued(brooq_session, "order.confirm", {"order": number}, key=f"order-{number}")
 
@@ -35,7 +35,7 @@ def test_an_order_is_confirmed_and_counted(client: TestClient, brooq_session: Se
     }
 
 
-def test_an_order_that_is_refused_leaves_nothing(client: TestClient, brooq_session: Session) -> None:
+def test_rejected_order_enqueues_nothing(client: TestClient, brooq_session: Session) -> None:
     assert client.post("/orders", json={"customer": ""}).status_code == 422
 
     assert enqueued(brooq_session) == []
@@ -50,7 +50,7 @@ def test_confirming_is_idempotent(brooq_session: Session) -> None:
 
 
 @pytest.mark.anyio
-async def test_an_async_test_does_the_same(async_client: httpx.AsyncClient, session: AsyncSession) -> None:
+async def test_order_with_async_client(async_client: httpx.AsyncClient, session: AsyncSession) -> None:
     number = (await async_client.post("/orders", json={"customer": "Ada"})).json()["id"]
 
     await adrain(session, shop.queue)

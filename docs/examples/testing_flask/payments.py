@@ -1,4 +1,4 @@
-"""Stands for the client of a payment service, which takes a key so that no payment is made twice."""
+"""Stands in for the client of a payment service, which takes a key so that no payment is made twice."""
 
 from __future__ import annotations
 

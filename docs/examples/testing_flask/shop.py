@@ -40,7 +40,7 @@ with app.app_context():
 def charge(claim: brooq.Claim) -> None:
     order = db.session.get_one(Order, claim.payload["order"])
     try:
-        # Each attempt has the same key, so a repetition is not another payment.
+        # Each attempt has the same key, so a retry does not charge again.
         payments.charge(order.customer, key=str(claim.id))
     except TimeoutError as error:
         raise brooq.RetryLater(timedelta(seconds=30)) from error
@@ -57,7 +57,7 @@ def remind(claim: brooq.Claim, session: Session) -> None:
 
 
 @app.post("/orders")
-def take_order() -> ResponseReturnValue:
+def create_order() -> ResponseReturnValue:
     order = Order(customer=request.get_json()["customer"])
     db.session.add(order)
     db.session.flush()  # now the order has an id

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.testing import (
 )
 
 
-def test_an_order_is_paid(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
+def test_order_is_paid(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
     number = client.post("/orders", json={"customer": "Ada"}).get_json()["id"]
     job = assert_enqueued(brooq_session, "payment.charge", {"order": number}, key=f"order-{number}")
 
@@ -28,13 +28,13 @@ def test_an_order_is_paid(client: FlaskClient, brooq_session: Session, charged: 
     assert client.get(f"/orders/{number}").get_json()["is_paid"]
 
 
-def test_an_order_that_is_refused_leaves_nothing(client: FlaskClient, brooq_session: Session) -> None:
+def test_rejected_order_enqueues_nothing(client: FlaskClient, brooq_session: Session) -> None:
     assert client.post("/orders", json={"customer": ""}).status_code == 422
 
     assert enqueued(brooq_session) == []
 
 
-def test_whoever_has_paid_is_not_reminded(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
+def test_paid_order_gets_no_reminder(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
     number = client.post("/orders", json={"customer": "Ada"}).get_json()["id"]
     drain(brooq_session, shop.queue)
 
@@ -45,7 +45,7 @@ def test_whoever_has_paid_is_not_reminded(client: FlaskClient, brooq_session: Se
     assert not client.get(f"/orders/{number}").get_json()["is_reminded"]
 
 
-def test_a_payment_service_that_is_down_is_asked_again(
+def test_payment_timeout_is_retried(
     client: FlaskClient, brooq_session: Session, charged: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def time_out(_customer: str, *, key: str) -> None:
@@ -62,9 +62,7 @@ def test_a_payment_service_that_is_down_is_asked_again(
     assert list(charged.values()) == ["Ada"]
 
 
-def test_a_lost_lease_charges_nobody_twice(
-    client: FlaskClient, brooq_session: Session, charged: dict[str, str]
-) -> None:
+def test_lost_lease_charges_once(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
     client.post("/orders", json={"customer": "Ada"})
 
     with lose_lease("payment.charge"):

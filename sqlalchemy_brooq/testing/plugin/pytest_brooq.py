@@ -19,16 +19,14 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def brooq_queue() -> Queue:
-    """Return the application's queue. Define a fixture with this name that does so."""
-    text = "brooq_session needs to know your queue: define a fixture brooq_queue in your conftest.py that returns it"
-    pytest.fail(text, pytrace=False)
+    """Return the application's queue. Override this fixture in your ``conftest.py``."""
+    message = "brooq_session needs your queue: define a fixture brooq_queue in your conftest.py that returns it"
+    pytest.fail(message, pytrace=False)
 
 
 @pytest.fixture
 def brooq_session(brooq_queue: Queue) -> Iterator[Session]:
-    """Yield a session in a transaction that is rolled back after the test, with everything that the application has
-    written.
-    """
+    """Yield a session whose transaction includes all of the application's writes and is rolled back afterwards."""
     from sqlalchemy_brooq.testing import rolled_back
 
     with rolled_back(brooq_queue) as session:

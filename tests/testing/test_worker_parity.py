@@ -1,4 +1,4 @@
-"""One table of handlers, run by the testing kit and by a worker: the rows that they leave are the same."""
+"""The test helpers and a real worker leave identical rows for the same handlers."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, lose_lease, rolled_back, run_job
-from tests.support.handler_cases import UNREADABLE, WAYS
+from tests.support.handler_cases import HANDLER_CASES, UNREADABLE
+from tests.support.handlers import eventually
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.transaction_cases import CASES, TAKEN
-from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-SLOW: dict[str, Any] = {"backoff_base": "1h", "backoff_max": "2h", "max_attempts": 2}
-"""So slow that what failed once stays as it is."""
+LONG_BACKOFF: dict[str, Any] = {"backoff_base": "1h", "backoff_max": "2h", "max_attempts": 2}
+"""Failed jobs are not retried during the test."""
 
 
 def loads(value: str) -> Any:
@@ -35,12 +35,12 @@ def loads(value: str) -> Any:
 
 
 def topic_of(n: int) -> str:
-    return f"way.{n}"
+    return f"handler.{n}"
 
 
 def register(harness: QueueHarness) -> None:
-    for n, way in enumerate(WAYS.values()):
-        way.register(harness, topic_of(n), n)
+    for n, handler_case in enumerate(HANDLER_CASES.values()):
+        handler_case.register(harness, topic_of(n), n)
     for n, case in enumerate(CASES.values()):
         harness.transactional(f"case.{n}", _handler(case.action, 10_000 + n))
     harness.ordinary("chained", lambda claim: None)
@@ -57,9 +57,11 @@ def _handler(action: Callable[[Session], Any], n: int) -> Callable[[brooq.Claim,
 
 
 def enqueue(session: Session) -> None:
-    """Enqueue every way's jobs, and two that a worker left behind that is gone."""
+    """Enqueue the jobs of every case, and two whose worker has crashed."""
     session.execute(text("INSERT INTO note VALUES (:n)"), {"n": TAKEN})
-    session.add_all(job for n, way in enumerate(WAYS.values()) for job in way.jobs(topic_of(n)))
+    session.add_all(
+        job for n, handler_case in enumerate(HANDLER_CASES.values()) for job in handler_case.jobs(topic_of(n))
+    )
     session.add_all(Job(f"case.{n}") for n in range(len(CASES)))
     session.add_all([Job("abandoned"), Job("poisonous")])
     session.flush()
@@ -99,28 +101,28 @@ def notes(connection: Connection | Session) -> list[int]:
     return list(connection.execute(text("SELECT n FROM note ORDER BY n")).scalars())
 
 
-Left = tuple[list[dict[str, Any]], list[int]]
+Snapshot = tuple[list[dict[str, Any]], list[int]]
 
 
-def by_kit(harness: QueueHarness) -> Left:
-    """Run all of it by the kit, and return what that leaves before it is rolled back."""
+def run_inline(harness: QueueHarness) -> Snapshot:
+    """Run all jobs with `drain`, and return the rows before they are rolled back."""
     if harness.kind == "async":
-        return harness.run(_by_async_kit(harness))
+        return harness.run(_arun_inline(harness))
     with rolled_back(harness.queue) as session:
         enqueue(session)
         drain(session, harness.queue)
         return rows(session), notes(session)
 
 
-async def _by_async_kit(harness: QueueHarness) -> Left:
+async def _arun_inline(harness: QueueHarness) -> Snapshot:
     async with arolled_back(harness.queue) as session:
         await session.run_sync(enqueue)
         await adrain(session, harness.queue)
         return await session.run_sync(rows), await session.run_sync(notes)
 
 
-def by_worker(harness: QueueHarness) -> Left:
-    """Run all of it by a worker."""
+def run_in_worker(harness: QueueHarness) -> Snapshot:
+    """Run all jobs with a real worker."""
     with Session(harness.engine) as session, session.begin():
         enqueue(session)
     harness.start()
@@ -129,10 +131,9 @@ def by_worker(harness: QueueHarness) -> Left:
         return rows(connection), notes(connection)
 
 
-NOBODYS = topic_of(list(WAYS).index("nobody's"))
-UNSETTLED = (
-    f"state = 'processing' OR (state IN ('pending', 'failed') AND available_at <= now() AND topic <> '{NOBODYS}')"
-)
+UNHANDLED_TOPIC = topic_of(list(HANDLER_CASES).index("no handler"))
+RUNNABLE = f"state IN ('pending', 'failed') AND available_at <= now() AND topic <> '{UNHANDLED_TOPIC}'"
+UNSETTLED = f"state = 'processing' OR ({RUNNABLE})"
 
 
 @pytest.fixture(autouse=True)
@@ -143,32 +144,32 @@ def _long_numbers() -> Iterator[None]:
     sys.set_int_max_str_digits(limit)
 
 
-def assert_same(kit: Left, worker: Left) -> None:
-    for ours, theirs in zip(kit[0], worker[0], strict=True):
-        assert ours == theirs
-    assert kit[1] == worker[1]
+def assert_same(inline: Snapshot, worker: Snapshot) -> None:
+    for inline_row, worker_row in zip(inline[0], worker[0], strict=True):
+        assert inline_row == worker_row
+    assert inline[1] == worker[1]
 
 
-def test_the_kit_leaves_what_a_worker_leaves(make_harness: MakeHarness) -> None:
-    harness = make_harness(engine_options={"json_deserializer": loads}, reaper_period="50ms", **SLOW)
+def test_drain_matches_worker(make_harness: MakeHarness) -> None:
+    harness = make_harness(engine_options={"json_deserializer": loads}, reaper_period="50ms", **LONG_BACKOFF)
     register(harness)
 
-    kit = by_kit(harness)
+    inline = run_inline(harness)
     assert harness.scalar("SELECT count(*) FROM job") == harness.scalar("SELECT count(*) FROM note") == 0
-    worker = by_worker(harness)
+    worker = run_in_worker(harness)
 
-    assert len(kit[0]) > len(WAYS) + len(CASES)
-    assert_same(kit, worker)
-
-
-# -- what comes from outside, which the kit does on demand
+    assert len(inline[0]) > len(HANDLER_CASES) + len(CASES)
+    assert_same(inline, worker)
 
 
-def obey(error: BaseException) -> None:
+# -- simulated faults
+
+
+def reraise(error: BaseException) -> None:
     raise error
 
 
-def end(error: BaseException) -> None:
+def swallow(error: BaseException) -> None:
     pass
 
 
@@ -176,30 +177,30 @@ def fail(error: BaseException) -> None:
     raise ValueError("no") from error
 
 
-def call_off(error: BaseException) -> None:
+def cancel(error: BaseException) -> None:
     raise brooq.CancelJob("called off")
 
 
-REACTIONS = (obey, end, fail, call_off)
+REACTIONS = (reraise, swallow, fail, cancel)
 """What a handler may do when it is interrupted."""
 
 
-class Waiting:
+class BlockingHandlers:
     """Handlers that wait until they are interrupted."""
 
     def __init__(self, harness: QueueHarness) -> None:
-        self.begun: set[str] = set()
+        self.started: set[str] = set()
         for n, reaction in enumerate(REACTIONS):
-            harness.queue.register(f"plain.{n}", self._plain(reaction))
+            harness.queue.register(f"sync.{n}", self._sync(reaction))
             harness.queue.register(f"async.{n}", self._async(reaction))
-        harness.queue.register("raise", self._plain(obey), brooq.HandlerOptions(interrupt="raise"))
+        harness.queue.register("raise", self._sync(reraise), brooq.HandlerOptions(interrupt="raise"))
         handler = self._transactional if harness.kind == "sync" else self._atransactional
         harness.queue.register("transactional", handler, brooq.HandlerOptions(transactional=True))
         self.topics = sorted(harness.queue.topics)
 
-    def _plain(self, reaction: Callable[[BaseException], None]) -> Callable[[brooq.Claim], None]:
+    def _sync(self, reaction: Callable[[BaseException], None]) -> Callable[[brooq.Claim], None]:
         def handle(claim: brooq.Claim) -> None:
-            self.begun.add(claim.topic)
+            self.started.add(claim.topic)
             try:
                 claim.wait(30)
             except BaseException as error:
@@ -209,7 +210,7 @@ class Waiting:
 
     def _async(self, reaction: Callable[[BaseException], None]) -> Callable[[brooq.Claim], Coroutine[Any, Any, None]]:
         async def handle(claim: brooq.Claim) -> None:
-            self.begun.add(claim.topic)
+            self.started.add(claim.topic)
             try:
                 await asyncio.sleep(30)
             except BaseException as error:
@@ -219,105 +220,103 @@ class Waiting:
 
     def _transactional(self, claim: brooq.Claim, session: Session) -> None:
         write_effect(session, 1)
-        self.begun.add(claim.topic)
+        self.started.add(claim.topic)
         claim.wait(30)
 
     async def _atransactional(self, claim: brooq.Claim, session: AsyncSession) -> None:
         await session.run_sync(write_effect, 1)
-        self.begun.add(claim.topic)
+        self.started.add(claim.topic)
         await asyncio.sleep(30)
 
 
-def attempts(harness: QueueHarness, topics: list[str], demand: Callable[[], Any]) -> Left:
-    """Make one attempt at a job of each topic by the kit, each with a fault on demand; return what is left."""
+def run_with_fault(harness: QueueHarness, topics: list[str], fault: Callable[[], Any]) -> Snapshot:
+    """Run one attempt per topic with a simulated fault, and return the resulting rows."""
     if harness.kind == "async":
-        return harness.run(_aattempts(harness, topics, demand))
+        return harness.run(_arun_with_fault(harness, topics, fault))
     with rolled_back(harness.queue) as session:
         for topic in topics:
-            with demand():
+            with fault():
                 run_job(session, harness.queue, Job(topic))
         return rows(session), notes(session)
 
 
-async def _aattempts(harness: QueueHarness, topics: list[str], demand: Callable[[], Any]) -> Left:
+async def _arun_with_fault(harness: QueueHarness, topics: list[str], fault: Callable[[], Any]) -> Snapshot:
     async with arolled_back(harness.queue) as session:
         for topic in topics:
-            with demand():
+            with fault():
                 await arun_job(session, harness.queue, Job(topic))
         return await session.run_sync(rows), await session.run_sync(notes)
 
 
-def test_a_timeout_on_demand_leaves_what_a_workers_leaves(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=20, attempt_timeout="2s", **SLOW)
-    waiting = Waiting(harness)
+def test_simulated_timeout_matches_worker(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=20, attempt_timeout="2s", **LONG_BACKOFF)
+    handlers = BlockingHandlers(harness)
 
-    kit = attempts(harness, waiting.topics, lambda: interrupt(brooq.AttemptTimeout))
-    harness.add(*map(Job, waiting.topics))
+    inline = run_with_fault(harness, handlers.topics, lambda: interrupt(brooq.AttemptTimeout))
+    harness.add(*map(Job, handlers.topics))
     harness.start()
     eventually(lambda: harness.scalar("SELECT count(*) FROM job WHERE state IN ('pending', 'processing')") == 0)
 
     with harness.engine.connect() as connection:
-        assert_same(kit, (rows(connection), notes(connection)))
+        assert_same(inline, (rows(connection), notes(connection)))
 
 
-def test_a_shutdown_on_demand_leaves_what_a_workers_leaves(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=20, shutdown_grace=timedelta(0), **SLOW)
-    waiting = Waiting(harness)
+def test_simulated_shutdown_matches_worker(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=20, shutdown_grace=timedelta(0), **LONG_BACKOFF)
+    handlers = BlockingHandlers(harness)
 
-    kit = attempts(harness, waiting.topics, lambda: interrupt(brooq.Shutdown))
-    waiting.begun.clear()
-    harness.add(*map(Job, waiting.topics))
+    inline = run_with_fault(harness, handlers.topics, lambda: interrupt(brooq.Shutdown))
+    handlers.started.clear()
+    harness.add(*map(Job, handlers.topics))
     harness.start()
-    eventually(lambda: waiting.begun == {*waiting.topics})
+    eventually(lambda: handlers.started == {*handlers.topics})
     harness.stop()
 
     with harness.engine.connect() as connection:
-        assert_same(kit, (rows(connection), notes(connection)))
+        assert_same(inline, (rows(connection), notes(connection)))
 
 
 @pytest.mark.parametrize("is_transactional", [False, True])
-def test_a_lost_lease_on_demand_leaves_what_a_workers_leaves(
-    make_harness: MakeHarness, *, is_transactional: bool
-) -> None:
-    harness = make_harness(**SLOW)
+def test_simulated_lease_loss_matches_worker(make_harness: MakeHarness, *, is_transactional: bool) -> None:
+    harness = make_harness(**LONG_BACKOFF)
     is_real = False
 
     def body(claim: brooq.Claim, session: Session | None = None) -> int:
         if is_real and claim.attempt == 1:
-            _let_go(harness, claim)
+            _expire_lease(harness, claim)
         if session is not None:
             write_effect(session, claim.attempt)
         claim.chain(Job("chained", {"by": claim.attempt}))
         return claim.attempt
 
     (harness.transactional if is_transactional else harness.ordinary)("t", body, keep_result=True)
-    kit = _lost_by_kit(harness)
+    inline = _lose_lease_inline(harness)
     is_real = True
     harness.add(Job("t"))
     harness.start()
     eventually(lambda: harness.scalar("SELECT count(*) FROM job WHERE state = 'done'") == 1)
 
     with harness.engine.connect() as connection:
-        assert_same(kit, (rows(connection), notes(connection)))
+        assert_same(inline, (rows(connection), notes(connection)))
 
 
-def _let_go(harness: QueueHarness, claim: brooq.Claim) -> None:
-    """End the lease on a job, and wait until it was claimed again."""
+def _expire_lease(harness: QueueHarness, claim: brooq.Claim) -> None:
+    """Expire the lease of a job, and wait until it was claimed again."""
     with harness.engine.begin() as connection:
         connection.execute(text("UPDATE job SET locked_until = now() - interval '1s'"))
     eventually(lambda: harness.scalar("SELECT attempts FROM job WHERE topic = 't'") == 2)
 
 
-def _lost_by_kit(harness: QueueHarness) -> Left:
+def _lose_lease_inline(harness: QueueHarness) -> Snapshot:
     if harness.kind == "async":
-        return harness.run(_lost_by_async_kit(harness))
+        return harness.run(_alose_lease_inline(harness))
     with rolled_back(harness.queue) as session, lose_lease():
         session.add(Job("t"))
         drain(session, harness.queue)
         return rows(session), notes(session)
 
 
-async def _lost_by_async_kit(harness: QueueHarness) -> Left:
+async def _alose_lease_inline(harness: QueueHarness) -> Snapshot:
     async with arolled_back(harness.queue) as session:
         session.add(Job("t"))
         with lose_lease():

@@ -1,4 +1,4 @@
-"""The testing kit, as a consumer's tests use it: jobs run in the test's own transaction, and nothing of it remains."""
+"""`drain`, `run_job`, `advance` and their async forms."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ import pytest
 from sqlalchemy import URL, Connection, Engine, create_engine, select, text
 from sqlalchemy.ext.asyncio import (
     AsyncSession,
+    async_scoped_session,
+    async_sessionmaker,
     create_async_engine,
 )
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -21,9 +23,11 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, JobState
 from sqlalchemy_brooq.testing import (
+    aadvance,
     adrain,
     advance,
     arolled_back,
+    arun_job,
     assert_enqueued,
     crash_everywhere,
     drain,
@@ -32,21 +36,31 @@ from sqlalchemy_brooq.testing import (
     run_job,
 )
 from tests.support.queues import MakeQueue, count_rows
-from tests.support.testing_app import WRITTEN, NewOrder, Order, a_shop, orders, outcomes, run_in_loop, write
+from tests.support.testing_app import (
+    EXPECTED_NOTES,
+    NewOrder,
+    Order,
+    orders,
+    outcomes,
+    register_async_shop,
+    register_shop,
+    run_in_loop,
+    write,
+)
 
 pytestmark = pytest.mark.usefixtures("orders_table")
 
-# -- where a test may work
+# -- kinds of sessions
 
 
 @contextmanager
-def a_session(engine: Engine) -> Iterator[Session]:
+def simple_session(engine: Engine) -> Iterator[Session]:
     with Session(engine) as session:
         yield session
 
 
 @contextmanager
-def a_joined_session(engine: Engine) -> Iterator[Session]:
+def joined_session(engine: Engine) -> Iterator[Session]:
     with engine.connect() as connection, connection.begin() as transaction:
         with Session(connection, join_transaction_mode="create_savepoint") as session:
             yield session
@@ -54,38 +68,38 @@ def a_joined_session(engine: Engine) -> Iterator[Session]:
 
 
 @contextmanager
-def a_scoped_session(engine: Engine) -> Iterator[scoped_session[Session]]:
+def thread_local_session(engine: Engine) -> Iterator[scoped_session[Session]]:
     session = scoped_session(sessionmaker(engine))
     yield session
     session.remove()
 
 
 @contextmanager
-def a_connection(engine: Engine) -> Iterator[Connection]:
+def core_connection(engine: Engine) -> Iterator[Connection]:
     with engine.connect() as connection:
         yield connection
 
 
 @contextmanager
-def a_repeatable_read(engine: Engine) -> Iterator[Session]:
+def repeatable_read_session(engine: Engine) -> Iterator[Session]:
     with Session(engine.execution_options(isolation_level="REPEATABLE READ")) as session:
         yield session
 
 
-PLACES = (a_session, a_joined_session, a_scoped_session, a_connection, a_repeatable_read)
+SESSION_FACTORIES = (simple_session, joined_session, thread_local_session, core_connection, repeatable_read_session)
 
 
-@pytest.mark.parametrize("place", PLACES)
-def test_whatever_handlers_commit_is_a_part_of_the_tests_transaction_and_goes_with_it(
-    engine: Engine, make_queue: MakeQueue, place: Callable[[Engine], Any]
+@pytest.mark.parametrize("open_session", SESSION_FACTORIES)
+def test_handler_commits_roll_back_with_test(
+    engine: Engine, make_queue: MakeQueue, open_session: Callable[[Engine], Any]
 ) -> None:
     queue = make_queue(engine)
-    a_shop(queue, engine)
+    register_shop(queue, engine)
 
-    with place(engine) as session:
+    with open_session(engine) as session:
         brooq.enqueue(session, Job("order"))
-        assert outcomes(drain(session, queue)) == [("order", "done"), ("mail", "done"), ("bill", "done")]
-        assert orders(session) == WRITTEN
+        assert outcomes(drain(session, queue)) == [("order", "done"), ("email", "done"), ("bill", "done")]
+        assert orders(session) == EXPECTED_NOTES
         assert [job.state for job in enqueued(session)] == ["done"] * 3
         assert drain(session, queue) == []
         session.rollback()
@@ -93,9 +107,7 @@ def test_whatever_handlers_commit_is_a_part_of_the_tests_transaction_and_goes_wi
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
-def test_what_was_added_and_not_flushed_is_run_and_the_objects_show_what_became_of_it(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_drain_flushes_and_expires_session(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("note", transactional=True)
@@ -112,9 +124,9 @@ def test_what_was_added_and_not_flushed_is_run_and_the_objects_show_what_became_
         assert (order.note, job.state, job.attempts) == ("seen", "done", 1)
 
 
-def test_a_test_that_commits_keeps_all_of_it(engine: Engine, make_queue: MakeQueue) -> None:
+def test_commit_keeps_handler_writes(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
-    a_shop(queue, engine)
+    register_shop(queue, engine)
 
     with Session(engine) as session:
         session.add(Job("order"))
@@ -124,7 +136,7 @@ def test_a_test_that_commits_keeps_all_of_it(engine: Engine, make_queue: MakeQue
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (3, 5)
 
 
-def test_a_failed_handler_spoils_nothing_for_the_test(engine: Engine, make_queue: MakeQueue) -> None:
+def test_failed_handler_leaves_test_transaction_usable(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("breaks")
@@ -136,21 +148,21 @@ def test_a_failed_handler_spoils_nothing_for_the_test(engine: Engine, make_queue
     @queue.handler("leaks")
     def leaks(claim: brooq.Claim) -> None:
         connection = engine.connect()
-        left.append(connection)
+        leaked.append(connection)
         write(connection, "never")
 
-    left: list[Connection] = []
+    leaked: list[Connection] = []
     with Session(engine) as session:
         session.add_all([Order(note="mine"), Job("breaks"), Job("leaks")])
         assert outcomes(drain(session, queue)) == [("breaks", "failed"), ("leaks", "done")]
         assert orders(session) == ["mine"]
-    left[0].close()
+    leaked[0].close()
 
 
-# -- what a test is told
+# -- drain
 
 
-def test_a_record_says_what_became_of_an_attempt(engine: Engine, make_queue: MakeQueue) -> None:
+def test_attempt_record(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, backoff_base="4s", backoff_max="4s", max_attempts=2)
 
     @queue.handler("t")
@@ -173,10 +185,10 @@ def test_a_record_says_what_became_of_an_attempt(engine: Engine, make_queue: Mak
     assert "in fail" in first.trace
     assert (second.attempt, second.outcome, second.delay) == (2, "dead", None)
     assert repr(second) == f"<t {job.id} attempt 2: dead: KeyError: 'order'>"
-    assert f"attempt 1: failed, again in {first.delay.total_seconds():.3g} s: KeyError" in repr(first)
+    assert f"attempt 1: failed, retry in {first.delay.total_seconds():.3g} s: KeyError" in repr(first)
 
 
-def test_jobs_are_run_in_a_workers_order(engine: Engine, make_queue: MakeQueue) -> None:
+def test_jobs_run_in_worker_order(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     seen: list[Any] = []
     for topic in ("a", "b"):
@@ -189,12 +201,12 @@ def test_jobs_are_run_in_a_workers_order(engine: Engine, make_queue: MakeQueue) 
     assert seen == [("b", 5), ("a", 1), ("b", 4), ("a", 2), ("a", 3)]
 
 
-def test_no_thread_is_started_and_every_handler_runs_in_the_tests_own(engine: Engine, make_queue: MakeQueue) -> None:
+def test_handlers_run_in_test_thread(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     seen: set[threading.Thread] = set()
 
-    @queue.handler("plain")
-    def plain(claim: brooq.Claim) -> None:
+    @queue.handler("sync")
+    def sync(claim: brooq.Claim) -> None:
         seen.add(threading.current_thread())
 
     @queue.handler("async")
@@ -205,14 +217,14 @@ def test_no_thread_is_started_and_every_handler_runs_in_the_tests_own(engine: En
 
     before = threading.enumerate()
     with Session(engine) as session:
-        session.add_all([Job("plain"), Job("async")])
+        session.add_all([Job("sync"), Job("async")])
         drain(session, queue)
 
     assert seen == {threading.current_thread()}
     assert threading.enumerate() == before
 
 
-def test_jobs_that_nobody_serves_are_left_and_told_of(
+def test_unhandled_topics_are_skipped_and_logged(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue = make_queue(engine)
@@ -222,25 +234,23 @@ def test_jobs_that_nobody_serves_are_left_and_told_of(
         assert drain(session, queue) == []
 
     (line,) = [record.getMessage() for record in caplog.records if record.name == "sqlalchemy_brooq.testing"]
-    assert line.startswith("drain: left 2 ready jobs of forgotten, ")
+    assert line.startswith("drain: skipped 2 ready jobs of forgotten: ")
 
 
-def test_a_chain_that_never_ends_is_ended(engine: Engine, make_queue: MakeQueue) -> None:
+def test_endless_chain_hits_limit(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("again", lambda claim: claim.chain(Job("again")))
 
     with Session(engine) as session:
         session.add(Job("again"))
-        with pytest.raises(AssertionError, match="10 attempts were made, and still more is ready, such as again"):
+        with pytest.raises(AssertionError, match="still ready after 10 attempts: check whether 'again' chains itself"):
             drain(session, queue, limit=10)
 
 
-# -- one job
+# -- run_job
 
 
-def test_run_job_makes_one_attempt_at_that_job_due_or_not_and_runs_nothing_else(
-    engine: Engine, make_queue: MakeQueue
-) -> None:
+def test_run_job_runs_one_attempt_of_one_job(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("t")
@@ -254,7 +264,7 @@ def test_run_job_makes_one_attempt_at_that_job_due_or_not_and_runs_nothing_else(
         session.add(other)
         assert run_job(session, queue, job).outcome == "failed"
         assert run_job(session, queue, str(job.id)).outcome == "done"
-        assert [(one.payload, one.state) for one in enqueued(session)] == [
+        assert [(each.payload, each.state) for each in enqueued(session)] == [
             ({}, "done"),
             ("other", "pending"),
             ("chained", "pending"),
@@ -262,70 +272,68 @@ def test_run_job_makes_one_attempt_at_that_job_due_or_not_and_runs_nothing_else(
         assert run_job(session, queue, other.id).state is JobState.FAILED
 
 
-def test_run_job_says_why_it_can_not(engine: Engine, make_queue: MakeQueue) -> None:
+def test_run_job_errors(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
     locked = Job("t")
     with Session(engine, expire_on_commit=False) as session, session.begin():
         session.add(locked)
-    nobody = uuid4()
+    unknown_id = uuid4()
 
     with Session(engine) as session, Session(engine) as holder:
         done = Job("t")
         run_job(session, queue, done)
-        with pytest.raises(brooq.LifecycleError, match=f"job {done.id} is done: only one that is pending or failed"):
+        with pytest.raises(brooq.LifecycleError, match=f"job {done.id} is done: only pending and failed jobs"):
             run_job(session, queue, done)
         with pytest.raises(brooq.RegistrationError, match="has no handler for 'unknown', the topic of job"):
             run_job(session, queue, Job("unknown"))
-        with pytest.raises(brooq.JobNotFound, match=str(nobody)):
-            run_job(session, queue, nobody)
+        with pytest.raises(brooq.JobNotFound, match=str(unknown_id)):
+            run_job(session, queue, unknown_id)
         with pytest.raises(brooq.InvalidJob, match="job id must be a UUID, got 'x'"):
             run_job(session, queue, "x")
         holder.execute(select(Job).where(Job.id == locked.id).with_for_update())
-        with pytest.raises(brooq.LifecycleError, match="another transaction holds its row"):
+        with pytest.raises(brooq.LifecycleError, match="locked by another transaction"):
             run_job(session, queue, locked)
         assert drain(session, queue) == []
 
 
-# -- what it refuses
+# -- invalid use
 
 
-def test_a_session_that_commits_each_statement_is_refused(engine: Engine, make_queue: MakeQueue) -> None:
+def test_autocommit_session_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     with (
         Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session,
-        pytest.raises(TypeError, match="commits each statement, and nothing could be rolled back: bind it to"),
+        pytest.raises(TypeError, match="autocommit mode and cannot be rolled back: bind it to"),
     ):
         drain(session, queue)
 
 
-def test_a_session_of_another_driver_is_refused(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
+def test_driver_mismatch_is_rejected(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
     other = create_engine(database_url.set(drivername="postgresql+psycopg2"))
     asyncpg = create_async_engine(database_url.set(drivername="postgresql+asyncpg"))
     psycopg = create_async_engine(database_url)
-    plain, on_asyncpg = make_queue(engine), make_queue(asyncpg)
+    sync, on_asyncpg = make_queue(engine), make_queue(asyncpg)
 
-    with Session(other) as session, pytest.raises(TypeError, match=r"session on psycopg2 can't serve .* is on psycopg"):
-        drain(session, plain)
-    with pytest.raises(TypeError, match="on asyncpg: use an async test, with an AsyncSession"), rolled_back(on_asyncpg):
+    with Session(other) as session, pytest.raises(TypeError, match=r"session uses psycopg2, but .* uses psycopg"):
+        drain(session, sync)
+    with pytest.raises(TypeError, match="uses asyncpg: use an async test"), rolled_back(on_asyncpg):
         pass
 
     async def main() -> None:
         async with AsyncSession(psycopg) as session:
-            with pytest.raises(TypeError, match="whose users don't await: write a plain test, with a Session"):
-                await adrain(session, plain)
-        with pytest.raises(TypeError, match="this one has an Engine: use rolled_back"):
-            async with arolled_back(plain):
+            with pytest.raises(TypeError, match="write a sync test with a Session"):
+                await adrain(session, sync)
+        with pytest.raises(TypeError, match="with an AsyncEngine: use rolled_back"):
+            async with arolled_back(sync):
                 pass
 
     run_in_loop(psycopg, main)
     other.dispose()
 
 
-def test_the_wrong_door_is_named_with_the_right_one(
-    engine: Engine, async_engine_url: URL, make_queue: MakeQueue
-) -> None:
+def test_sync_async_mixup_names_right_function(engine: Engine, async_engine_url: URL, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     async_engine = create_async_engine(async_engine_url)
 
@@ -334,22 +342,22 @@ def test_the_wrong_door_is_named_with_the_right_one(
             with pytest.raises(TypeError, match=r"drain\(\) takes a Session.*: await adrain\(\) instead"):
                 drain(session, queue)  # type: ignore[arg-type]
         with (
-            Session(engine) as plain,
+            Session(engine) as sync,
             pytest.raises(TypeError, match=r"adrain\(\) takes an AsyncSession.*: call drain"),
         ):
-            await adrain(plain, queue)  # type: ignore[arg-type]
+            await adrain(sync, queue)  # type: ignore[arg-type]
 
     run_in_loop(async_engine, main)
 
 
-def test_an_engine_in_the_place_of_the_queue_is_named(engine: Engine) -> None:
-    with Session(engine) as session, pytest.raises(TypeError, match="a Queue is needed here, not Engine"):
+def test_engine_instead_of_queue_is_rejected(engine: Engine) -> None:
+    with Session(engine) as session, pytest.raises(TypeError, match="queue must be a Queue, got Engine"):
         drain(session, engine)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="a Queue is needed here, not Engine"), rolled_back(engine):  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="queue must be a Queue, got Engine"), rolled_back(engine):  # type: ignore[arg-type]
         pass
 
 
-def test_a_worker_that_runs_is_not_stood_in_for(engine: Engine, make_queue: MakeQueue) -> None:
+def test_running_worker_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.start()
 
@@ -357,23 +365,23 @@ def test_a_worker_that_runs_is_not_stood_in_for(engine: Engine, make_queue: Make
         drain(session, queue)
 
 
-def test_async_handlers_are_not_run_by_a_plain_call_in_a_loop(engine: Engine, make_queue: MakeQueue) -> None:
+def test_sync_drain_in_event_loop_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("t")
     async def handle(claim: brooq.Claim) -> None: ...
 
     async def main() -> None:
-        with Session(engine) as session, pytest.raises(brooq.LifecycleError, match="inside of a running loop"):
+        with Session(engine) as session, pytest.raises(brooq.LifecycleError, match="a running event loop"):
             drain(session, queue)
 
     asyncio.run(main())
 
 
-# -- what else a worker does
+# -- other worker features
 
 
-def test_typed_payloads_are_read_and_refused_as_a_worker_does(engine: Engine, make_queue: MakeQueue) -> None:
+def test_typed_payloads(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("note", transactional=True, on_invalid="dead")
@@ -391,11 +399,11 @@ def test_typed_payloads_are_read_and_refused_as_a_worker_does(engine: Engine, ma
     assert "note" in bad.error
 
 
-def test_callbacks_hear_at_once_of_what_happens(engine: Engine, make_queue: MakeQueue) -> None:
+def test_event_callbacks_run_inline(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
-    heard: list[tuple[str, str, threading.Thread]] = []
+    events: list[tuple[str, str, threading.Thread]] = []
     for event in ("JobClaimed", "JobDone", "JobFailed", "JobRequeued"):
-        queue.on(event, lambda told: heard.append((told.event, told.topic, threading.current_thread())))
+        queue.on(event, lambda event: events.append((event.event, event.topic, threading.current_thread())))
 
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
@@ -408,5 +416,119 @@ def test_callbacks_hear_at_once_of_what_happens(engine: Engine, make_queue: Make
         advance(session, "1m")
         drain(session, queue)
 
-    here = threading.current_thread()
-    assert heard == [(event, "t", here) for event in ("JobClaimed", "JobFailed", "JobClaimed", "JobDone")]
+    thread = threading.current_thread()
+    assert events == [(event, "t", thread) for event in ("JobClaimed", "JobFailed", "JobClaimed", "JobDone")]
+
+
+# -- advance
+
+
+def test_advance_makes_jobs_ready(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+
+    with Session(engine) as session:
+        job = Job("t", delay="1h")
+        session.add(job)
+        advance(session, timedelta(minutes=59))
+        assert drain(session, queue) == []
+        advance(session, "1m")
+        assert outcomes(drain(session, queue)) == [("t", "done")]
+        assert job.updated_at - job.created_at == timedelta(hours=1)
+
+
+def test_advance_expires_leases(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, lease="10s")
+
+    @queue.handler("slow")
+    def slow(claim: brooq.Claim) -> None:
+        with Session(engine) as session:
+            advance(session, "10s" if claim.attempt == 1 else "9s")
+            session.commit()
+
+    with Session(engine) as session:
+        job = Job("slow")
+        session.add(job)
+        # An expired lease holds until the reaper finds it, and no reaper runs during the attempt.
+        assert outcomes(drain(session, queue)) == [("slow", "done")]
+        session.execute(text("UPDATE job SET state = 'processing'"))
+        advance(session, "10s")
+        assert outcomes(drain(session, queue)) == [("slow", "done")]
+        assert (job.attempts, job.requeues) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("by", "message"), [(timedelta(-1), "negative"), ("soon", "is not a duration"), (5, "has no unit")]
+)
+def test_advance_rejects_invalid_duration(session: Session, by: Any, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        advance(session, by)
+
+
+def test_advance_skips_locked_jobs(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    with Session(engine) as session, session.begin():
+        session.add(Job("t", "other", delay="1h"))
+
+    with Session(engine) as other, Session(engine) as own:
+        other.execute(select(Job).with_for_update())
+        own.add(Job("t", "own", delay="1h"))
+        advance(own, "1h")
+        assert len(drain(own, queue)) == 1
+        other.rollback()
+        advance(own, "1h")
+        assert len(drain(own, queue)) == 1
+
+
+# -- async forms
+
+
+@pytest.mark.parametrize("kind", ["session", "scoped", "connection"])
+def test_adrain_runs_in_test_loop_and_transaction(
+    engine: Engine, async_url: URL, make_queue: MakeQueue, kind: Any
+) -> None:
+    async_engine = create_async_engine(async_url)
+    queue = make_queue(async_engine)
+    register_async_shop(queue, async_engine)
+
+    async def main() -> None:
+        target: Any = AsyncSession(async_engine, expire_on_commit=False)
+        if kind == "scoped":
+            target = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
+        elif kind == "connection":
+            target = await async_engine.connect()
+        await brooq.aenqueue(target, Job("order"))
+        assert outcomes(await adrain(target, queue)) == [("order", "done"), ("email", "done"), ("bill", "done")]
+        connection = target if kind == "connection" else await target.connection()
+        assert await connection.run_sync(orders) == EXPECTED_NOTES
+        await target.rollback()
+        await target.close()
+
+    run_in_loop(async_engine, main)
+    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
+
+
+def test_adrain_refreshes_session_objects(async_url: URL, make_queue: MakeQueue) -> None:
+    async_engine = create_async_engine(async_url)
+    queue = make_queue(async_engine)
+
+    @queue.handler("note", transactional=True)
+    async def note(claim: brooq.Claim, session: AsyncSession) -> None:
+        (await session.get_one(Order, claim.payload)).note = "seen"
+        await session.execute(text("DELETE FROM orders WHERE note = 'doomed'"))
+
+    async def main() -> None:
+        async with AsyncSession(async_engine) as session:
+            order, doomed = Order(note="new"), Order(note="doomed")
+            session.add_all([order, doomed])
+            await session.flush()
+            job = Job("note", order.id, delay="1h")
+            session.add(job)
+            await aadvance(session, "1h")
+            await adrain(session, queue)
+            assert (order.note, job.state, job.attempts) == ("seen", "done", 1)
+            assert (await arun_job(session, queue, Job("note", order.id))).outcome == "done"
+            assert await session.get(Order, doomed.__dict__.get("id", 0)) is None
+
+    run_in_loop(async_engine, main)

@@ -1,4 +1,4 @@
-"""Whole tests in one transaction, whatever connections the application takes, and how its transactions meet there."""
+"""`rolled_back`: all of the application's connections share the test's transaction."""
 
 from __future__ import annotations
 
@@ -25,16 +25,25 @@ from sqlalchemy_brooq.testing import (
     rolled_back,
 )
 from tests.support.queues import MakeQueue, count_rows
-from tests.support.testing_app import WRITTEN, Order, a_shop, an_async_shop, orders, outcomes, run_in_loop, write
+from tests.support.testing_app import (
+    EXPECTED_NOTES,
+    Order,
+    orders,
+    outcomes,
+    register_async_shop,
+    register_shop,
+    run_in_loop,
+    write,
+)
 
 pytestmark = pytest.mark.usefixtures("orders_table")
 
-# -- whole tests in a transaction
+# -- routing engines
 
 
-def test_all_connections_of_a_queues_engine_are_part_of_one_transaction(engine: Engine, make_queue: MakeQueue) -> None:
+def test_all_connections_share_one_transaction(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
-    a_shop(queue, engine)
+    register_shop(queue, engine)
     factory = sessionmaker(engine)
 
     with rolled_back(queue) as session:
@@ -43,15 +52,15 @@ def test_all_connections_of_a_queues_engine_are_part_of_one_transaction(engine: 
         assert len(enqueued(session)) == 1
         with factory() as other:
             assert len(drain(other, queue)) == 3
-        assert orders(session) == WRITTEN
+        assert orders(session) == EXPECTED_NOTES
         engine.dispose()
         with factory() as other:
-            assert orders(other) == WRITTEN
+            assert orders(other) == EXPECTED_NOTES
 
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
-def test_the_application_may_write_on_several_threads(engine: Engine, make_queue: MakeQueue) -> None:
+def test_writes_from_several_threads(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     def enqueue(number: int) -> None:
@@ -63,12 +72,10 @@ def test_the_application_may_write_on_several_threads(engine: Engine, make_queue
         assert sorted(job.payload for job in enqueued(session)) == list(range(100))
 
 
-def test_a_plain_test_of_an_async_application_needs_no_loop_of_its_own(
-    engine: Engine, database_url: URL, make_queue: MakeQueue
-) -> None:
+def test_sync_test_of_async_application(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
     async_engine = create_async_engine(database_url)
     queue = make_queue(async_engine)
-    an_async_shop(queue, async_engine)
+    register_async_shop(queue, async_engine)
 
     async def request() -> None:
         async with AsyncSession(async_engine) as session, session.begin():
@@ -77,34 +84,32 @@ def test_a_plain_test_of_an_async_application_needs_no_loop_of_its_own(
     with rolled_back(queue) as session:
         asyncio.run(request())
         assert len(drain(session, queue)) == 3
-        assert orders(session) == WRITTEN
+        assert orders(session) == EXPECTED_NOTES
     asyncio.run(async_engine.dispose())
 
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
-def test_an_async_test_has_all_connections_in_one_transaction_too(
-    engine: Engine, async_url: URL, make_queue: MakeQueue
-) -> None:
+def test_arolled_back_shares_one_transaction(engine: Engine, async_url: URL, make_queue: MakeQueue) -> None:
     async_engine = create_async_engine(async_url)
     queue = make_queue(async_engine)
-    an_async_shop(queue, async_engine)
+    register_async_shop(queue, async_engine)
 
     async def main() -> None:
         async with arolled_back(queue) as session:
             async with AsyncSession(async_engine) as request, request.begin():
                 request.add(Job("order"))
             assert len(await adrain(session, queue)) == 3
-            assert await session.run_sync(orders) == WRITTEN
+            assert await session.run_sync(orders) == EXPECTED_NOTES
 
     run_in_loop(async_engine, main)
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
-def test_each_async_test_may_have_a_loop_of_its_own(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
+def test_arolled_back_in_successive_event_loops(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
     async_engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg"))
     queue = make_queue(async_engine)
-    an_async_shop(queue, async_engine)
+    register_async_shop(queue, async_engine)
 
     async def main() -> None:
         async with arolled_back(queue) as session:
@@ -116,40 +121,38 @@ def test_each_async_test_may_have_a_loop_of_its_own(engine: Engine, database_url
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
-def test_the_queues_engine_may_be_on_psycopg2(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
-    theirs = create_engine(database_url.set(drivername="postgresql+psycopg2"))
-    queue = make_queue(theirs)
-    a_shop(queue, theirs)
+def test_rolled_back_with_psycopg2(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
+    app_engine = create_engine(database_url.set(drivername="postgresql+psycopg2"))
+    queue = make_queue(app_engine)
+    register_shop(queue, app_engine)
 
     with rolled_back(queue) as session:
         session.add(Job("order"))
         assert len(drain(session, queue)) == 3
-    theirs.dispose()
+    app_engine.dispose()
 
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
-def test_an_engines_own_isolation_level_is_no_matter(
+def test_engine_isolation_level_is_ignored(
     engine: Engine, database_url: URL, make_queue: MakeQueue, level: Any
 ) -> None:
-    odd = create_engine(database_url, isolation_level=level)
-    queue = make_queue(odd)
-    a_shop(queue, odd)
+    app_engine = create_engine(database_url, isolation_level=level)
+    queue = make_queue(app_engine)
+    register_shop(queue, app_engine)
 
     with rolled_back(queue) as session:
         session.add(Job("order"))
         session.commit()
         assert len(drain(session, queue)) == 3
-        assert orders(session)[:2] == WRITTEN[:2]
-    odd.dispose()
+        assert orders(session)[:2] == EXPECTED_NOTES[:2]
+    app_engine.dispose()
 
     assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
-def test_other_engines_of_the_application_can_be_taken_in(
-    engine: Engine, database_url: URL, make_queue: MakeQueue
-) -> None:
+def test_additional_engines_are_routed(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
     other = create_engine(database_url)
     queue = make_queue(engine)
 
@@ -173,9 +176,9 @@ def test_other_engines_of_the_application_can_be_taken_in(
     other.dispose()
 
 
-def test_a_queues_engine_needs_no_server_but_the_tests(engine: Engine, make_queue: MakeQueue) -> None:
-    elsewhere = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
-    queue = make_queue(elsewhere)
+def test_queue_engine_never_connects(engine: Engine, make_queue: MakeQueue) -> None:
+    unreachable = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
+    queue = make_queue(unreachable)
 
     @queue.handler("t", transactional=True)
     def handle(claim: brooq.Claim, session: Session) -> None:
@@ -187,17 +190,17 @@ def test_a_queues_engine_needs_no_server_but_the_tests(engine: Engine, make_queu
         assert orders(session) == ["here"]
 
 
-def test_psycopg2_will_do(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
+def test_drain_with_psycopg2(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
     other = create_engine(database_url.set(drivername="postgresql+psycopg2"))
     queue = make_queue(other)
-    a_shop(queue, other)
+    register_shop(queue, other)
 
     with Session(other) as session:
         session.add(Job("order"))
         assert len(drain(session, queue)) == 3
-        assert orders(session) == WRITTEN
+        assert orders(session) == EXPECTED_NOTES
         with other.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            write(connection, "not ours to route")
+            write(connection, "not routed")
         session.rollback()
     other.dispose()
 
@@ -205,20 +208,18 @@ def test_psycopg2_will_do(database_url: URL, engine: Engine, make_queue: MakeQue
 
 
 @pytest.mark.parametrize("joins", [False, True])
-def test_a_session_factory_that_the_test_has_bound_to_its_connection_is_used(
-    engine: Engine, make_queue: MakeQueue, *, joins: bool
-) -> None:
-    class Special(Session):
+def test_custom_session_factory_is_used(engine: Engine, make_queue: MakeQueue, *, joins: bool) -> None:
+    class CustomSession(Session):
         pass
 
-    factory = sessionmaker(engine, class_=Special)
+    factory = sessionmaker(engine, class_=CustomSession)
     queue = make_queue(engine, options={"session_factory": factory})
     seen: list[Session] = []
 
     @queue.handler("t", transactional=True)
     def handle(claim: brooq.Claim, session: Session) -> None:
         seen.append(session)
-        session.add(Order(note="lent"))
+        session.add(Order(note="handler"))
         with queue.begin() as other:
             seen.append(other)
             other.add(Order(note="own"))
@@ -229,35 +230,35 @@ def test_a_session_factory_that_the_test_has_bound_to_its_connection_is_used(
         with Session(connection, join_transaction_mode="create_savepoint") as session:
             session.add(Job("t"))
             assert outcomes(drain(session, queue)) == [("t", "done")]
-            assert sorted(orders(session)) == ["lent", "own"]
+            assert sorted(orders(session)) == ["handler", "own"]
         transaction.rollback()
 
-    assert [isinstance(one, Special) for one in seen] == [True, True]
+    assert [isinstance(each, CustomSession) for each in seen] == [True, True]
     assert count_rows(engine, "orders") == 0
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_a_session_of_two_phases_has_one_in_a_test(database_url: URL, make_queue: MakeQueue, driver: str) -> None:
+def test_two_phase_session(database_url: URL, make_queue: MakeQueue, driver: str) -> None:
     engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"))
     queue = make_queue(engine, options={"session_factory": sessionmaker(engine, twophase=True)})
 
     @queue.handler("t", transactional=True)
     def handle(claim: brooq.Claim, session: Session) -> None:
-        session.add(Order(note="lent"))
+        session.add(Order(note="handler"))
         if claim.payload:
             raise ValueError("no")
 
     with Session(engine) as session:
         session.add_all([Job("t"), Job("t", "fails")])
         assert outcomes(drain(session, queue)) == [("t", "done"), ("t", "failed")]
-        assert orders(session) == ["lent"]
+        assert orders(session) == ["handler"]
     engine.dispose()
 
 
-# -- how transactions meet on one connection
+# -- overlapping transactions
 
 
-def test_transactions_may_end_in_any_order_as_long_as_they_commit(engine: Engine, make_queue: MakeQueue) -> None:
+def test_transactions_commit_in_any_order(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         first, second = engine.connect(), engine.connect()
         write(first, "first")
@@ -271,7 +272,7 @@ def test_transactions_may_end_in_any_order_as_long_as_they_commit(engine: Engine
         assert orders(session) == ["first", "second"]
 
 
-def test_a_handler_may_use_the_tests_own_session(engine: Engine, make_queue: MakeQueue) -> None:
+def test_handler_can_use_test_session(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     @queue.handler("t")
@@ -286,7 +287,7 @@ def test_a_handler_may_use_the_tests_own_session(engine: Engine, make_queue: Mak
         assert orders(session) == ["by the test's session"]
 
 
-def test_a_transaction_of_a_test_may_stand_in_another(engine: Engine, make_queue: MakeQueue) -> None:
+def test_nested_rolled_back(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
     with rolled_back(queue) as outer:
@@ -301,7 +302,7 @@ def test_a_transaction_of_a_test_may_stand_in_another(engine: Engine, make_queue
     assert count_rows(engine, "orders") == 0
 
 
-def test_one_that_has_only_read_takes_nobody_with_it(engine: Engine, make_queue: MakeQueue) -> None:
+def test_read_only_rollback_keeps_other_commits(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         with engine.connect() as reader:
             assert orders(reader) == []
@@ -315,7 +316,7 @@ def test_one_that_has_only_read_takes_nobody_with_it(engine: Engine, make_queue:
         assert orders(session) == ["first", "second"]
 
 
-def test_a_cursor_that_sqlalchemy_has_not_used_mark_unconfirmed(engine: Engine, make_queue: MakeQueue) -> None:
+def test_raw_cursor_writes_are_rolled_back(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         with engine.connect() as connection:
             raw = connection.connection.cursor()
@@ -324,7 +325,7 @@ def test_a_cursor_that_sqlalchemy_has_not_used_mark_unconfirmed(engine: Engine, 
         assert orders(session) == []
 
 
-def test_one_that_has_met_an_error_stands_in_nobodys_way(engine: Engine, make_queue: MakeQueue) -> None:
+def test_aborted_transaction_does_not_block_others(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         with engine.connect() as first:
             write(first, "never")
@@ -340,7 +341,7 @@ def test_one_that_has_met_an_error_stands_in_nobodys_way(engine: Engine, make_qu
         assert orders(session) == ["then", "at last"]
 
 
-def test_one_that_is_rolled_back_takes_later_ones_with_it_and_says_so(
+def test_rollback_discards_later_transactions_and_warns(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     with rolled_back(make_queue(engine)) as session:
@@ -350,19 +351,17 @@ def test_one_that_is_rolled_back_takes_later_ones_with_it_and_says_so(
             second.commit()
             write(second, "third")
             first.rollback()
-            with pytest.raises(
-                StatementError, match="this transaction is gone: one that began before it was rolled back"
-            ):
+            with pytest.raises(StatementError, match="rolled back together with an earlier one"):
                 write(second, "fourth")
             second.rollback()
             write(second, "fifth")
             second.commit()
         assert orders(session) == ["fifth"]
 
-    assert "a transaction was rolled back, and with it what others have committed" in caplog.text
+    assert "a rollback also undid the commits of other transactions" in caplog.text
 
 
-def test_a_commit_after_an_error_is_a_rollback(engine: Engine, make_queue: MakeQueue) -> None:
+def test_commit_after_error_rolls_back(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         with engine.connect() as connection:
             write(connection, "never")
@@ -374,7 +373,7 @@ def test_a_commit_after_an_error_is_a_rollback(engine: Engine, make_queue: MakeQ
         assert orders(session) == ["then"]
 
 
-def test_a_connection_that_is_invalidated_leaves_nothing_behind(engine: Engine, make_queue: MakeQueue) -> None:
+def test_invalidated_connection_is_rolled_back(engine: Engine, make_queue: MakeQueue) -> None:
     with rolled_back(make_queue(engine)) as session:
         with engine.connect() as connection:
             write(connection, "never")
