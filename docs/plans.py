@@ -86,7 +86,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
             "job_leased",
             "requeue jobs with an expired lease",
             leases_sql.reap(),
-            {"batch": 1000, "guard_topic": [], "guard_limit": []},
+            {"batch": 1000, "requeue_topic": [], "requeue_limit": []},
         ),
         (
             "job_terminal",
@@ -114,7 +114,7 @@ def claim_parameters(want: int) -> dict[str, Any]:
 
 def level_parameters() -> dict[str, Any]:
     return {name: value for name, value in claim_parameters(1).items() if name.startswith("level_")} | {
-        "level_sure": [False] * 5
+        "level_skip_probe": [False] * 5
     }
 
 

@@ -213,7 +213,7 @@ class Queue:
             InvalidJob: The job is invalid; no SQL was sent.
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
-        with self.database.plain("enqueue", "aenqueue").connect() as connection:
+        with self.database.require_sync("enqueue", "aenqueue").connect() as connection:
             return api.enqueue_and_commit(connection, job)
 
     def cancel(self, job_id: UUID | str) -> bool:
@@ -227,7 +227,7 @@ class Queue:
             InvalidJob: *job_id* is not a UUID or a UUID string.
             LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
         """
-        with Session(self.database.plain("cancel", "acancel")) as session, session.begin():
+        with Session(self.database.require_sync("cancel", "acancel")) as session, session.begin():
             begin_read_committed(session)
             return api.cancel(session, job_id)
 
@@ -355,7 +355,7 @@ class Queue:
 
     def worker_engine(self) -> Engine:
         """Return the psycopg engine that the worker connects with."""
-        return self.database.worker_engine(plain=self.config.wakeup == "poll")
+        return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
 
     def _was_started(self) -> bool:
         return self._worker is not None or self._closed
@@ -379,7 +379,7 @@ class Queue:
             worker = Worker(
                 self.database, self.config, handlers, self.metrics, loop=loop, around=self.around, callbacks=callbacks
             )
-            with self.database.connecting():
+            with self.database.explain_connect_errors():
                 worker.start()
             self._worker, self._loop = worker, loop
             self.metrics.workers.inc(self.config.workers)

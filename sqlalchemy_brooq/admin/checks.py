@@ -202,10 +202,10 @@ def _check_notifications(connection: Connection, wakeup: str) -> Iterator[Findin
     # Behind a pooler in transaction mode, LISTEN succeeds but notifications never arrive.
     channel = f"brooq_check_{secrets.token_hex(8)}"
     with (
-        closing(PrivateConnection(connection.engine, plain=True)) as first,
-        closing(PrivateConnection(connection.engine, plain=True)) as second,
-        first.driver(limit=QUERY_TIMEOUT.total_seconds()) as listener,
-        second.driver(limit=QUERY_TIMEOUT.total_seconds()) as sender,
+        closing(PrivateConnection(connection.engine, pooler_mode=True)) as first,
+        closing(PrivateConnection(connection.engine, pooler_mode=True)) as second,
+        first.driver(timeout=QUERY_TIMEOUT.total_seconds()) as listener,
+        second.driver(timeout=QUERY_TIMEOUT.total_seconds()) as sender,
     ):
         listener.autocommit = sender.autocommit = True
         listener.execute(f"LISTEN {channel}")

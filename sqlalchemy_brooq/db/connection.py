@@ -1,8 +1,4 @@
-"""Database connections for the worker's own use: made like those of the consumer's engine, but not taken from its
-pool.
-
-This module handles connecting, isolation levels, and a deadline for each call.
-"""
+"""Connections for the library's own statements: timeouts, isolation levels and reconnecting."""
 
 from __future__ import annotations
 
@@ -19,100 +15,64 @@ from typing import Any, Final, cast
 from sqlalchemy import Connection, Engine, Executable, PoolProxiedConnection, event, func, select
 from sqlalchemy.exc import DBAPIError, InvalidRequestError, OperationalError
 
-from sqlalchemy_brooq.db.errors import OUTAGES, format_error, is_row_rejected, sqlstate
+from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import default_isolation
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
 
 READ_COMMITTED: Final = "READ COMMITTED"
 CONNECT_TIMEOUT: Final = 5
-"""Seconds after which connecting to a host is given up. psycopg's own default is 130."""
-FIRST_PAUSE: Final = 0.1
-LONGEST_PAUSE: Final = 2.0
-"""The longest pause in seconds between two tries while the database fails."""
-PASSING: Final = ("starting up", "shutting down", "recovery", "too many clients", "connection slots")
-"""Parts of the messages with which a server refuses a connection only for a while."""
+"""Seconds per host. psycopg's default is 130."""
+MIN_RECONNECT_DELAY: Final = 0.1
+MAX_RECONNECT_DELAY: Final = 2.0
+_TRANSIENT_MESSAGES: Final = ("starting up", "shutting down", "recovery", "too many clients", "connection slots")
+"""Fragments of the messages with which a server temporarily rejects connections."""
 
 Rows = Sequence[Any]
-
-
-class ConnectLimit:
-    """Limits how long it takes to connect to a host, unless the consumer's engine has a ``connect_timeout``."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        self._here = threading.local()
-        event.listen(engine, "do_connect", self._set)
-
-    @contextlib.contextmanager
-    def __call__(self) -> Iterator[None]:
-        """Limit what the current thread does within the ``with`` block. Others who use the engine don't notice it."""
-        limited: list[dict[str, Any]] = []
-        self._here.limited = limited
-        try:
-            yield
-        finally:
-            self._here.limited = None
-            for options in limited:  # SQLAlchemy 2.0.40 passes the same dictionary for each connection
-                options.pop("connect_timeout", None)  # another listener may have removed it
-
-    def _set(self, _dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
-        limited = getattr(self._here, "limited", None)
-        if limited is not None and "connect_timeout" not in options:
-            options["connect_timeout"] = CONNECT_TIMEOUT
-            limited.append(options)
-
-    def close(self) -> None:
-        """Stop listening to the engine. May be called more than once."""
-        with contextlib.suppress(InvalidRequestError):  # closed before
-            event.remove(self._engine, "do_connect", self._set)
+Transactions = Callable[[], AbstractContextManager[Connection]]
+"""Returns a context manager that yields a connection in a new transaction."""
+Guard = Callable[[Connection], AbstractContextManager[object]]
+"""Returns a context manager to enter around the use of a connection."""
 
 
 class PrivateConnection:
-    """A connection that only the worker uses. It connects when it is needed, and again after an error.
+    """A dedicated connection that opens on demand and reconnects after an error.
 
-    It comes from a copy of the consumer's pool. So it has the same ``connect_args`` and connect events, but handlers
-    can't use it up. After an error it is closed and never used again: it could still have settings from before a
-    failover, such as a read-only mode. This does not apply if the database has only refused a row.
-
-    Several threads may use it; they wait for each other.
+    It comes from a copy of the application's pool, so it has the same ``connect_args`` and connect events, but handlers
+    cannot starve it. Any error other than a rejected row discards the connection, because it could have stale settings
+    after a failover, such as read-only mode. Calls from several threads are serialized.
 
     Args:
         engine: The engine whose pool is copied.
-        plain: Don't rely on the state of a session, since a pooler in transaction mode may be in between: no prepared
-            statements, and each transaction sets its isolation level.
+        pooler_mode: Avoid session state, for a pooler in transaction mode: use no prepared statements, and set the
+            isolation level in each transaction.
     """
 
-    def __init__(self, engine: Engine, *, plain: bool = False) -> None:
+    def __init__(self, engine: Engine, *, pooler_mode: bool = False) -> None:
         self._engine = engine
-        self._plain = plain
-        self._generic = False
-        self._generic_on: Connection | None = None
-        self._outdated = False
-        self._turn = threading.Lock()
+        self._pooler_mode = pooler_mode
+        self._generic_plans = False
+        self._generic_plans_set_on: Connection | None = None
+        self._must_reconnect = False
+        self._use_lock = threading.Lock()
         self._pool = engine.pool.recreate()
         self._connection: Connection | None = None
         self._driver: Any = None
-        self._limited = ConnectLimit(engine)
-        self._guard = threading.Lock()
-        self._due: float | None = None
+        self._limit_connect = ConnectLimit(engine)
+        self._state_lock = threading.Lock()
+        self._deadline: float | None = None
         self._autocommit = False
         self._closed = False
         self.sent_at: float | None = None
-        """When `rows` sent its last statement, by the monotonic clock. Connecting comes before, and can take long."""
+        """The monotonic time at which `fetch_all` last sent a statement, after any time spent connecting."""
 
-    def rows(self, statement: Executable, parameters: Mapping[str, Any], *, limit: float) -> Rows:
-        """Run one statement in a transaction of its own, and return all rows of its answer.
-
-        Args:
-            statement: The statement.
-            parameters: Its parameters.
-            limit: Seconds after which the connection is broken, because the server doesn't answer.
+    def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], *, timeout: float) -> Rows:
+        """Run *statement* in its own transaction and return all rows.
 
         Raises:
-            sqlalchemy.exc.DBAPIError: The statement failed, or took longer than *limit*.
+            sqlalchemy.exc.DBAPIError: The statement failed, or `expire` aborted it after *timeout* seconds.
         """
-        with self._connected(limit) as connection:
+        with self._connected(timeout) as connection:
             self.sent_at = time.monotonic()
             if self._autocommit:
                 return connection.execute(statement, parameters).all()
@@ -120,55 +80,51 @@ class PrivateConnection:
                 return connection.execute(statement, parameters).all()
 
     @contextlib.contextmanager
-    def transaction(self, *, limit: float) -> Iterator[Connection]:
-        """Yield the connection in a READ COMMITTED transaction, which commits at the end. *limit* and errors as for
-        `rows`.
-        """
-        with self._connected(limit) as connection:
+    def transaction(self, *, timeout: float) -> Iterator[Connection]:
+        """Yield the connection in a READ COMMITTED transaction. *timeout* and errors are as for `fetch_all`."""
+        with self._connected(timeout) as connection:
             if connection.in_transaction():
-                # `rows` leaves one open: in autocommit mode SQLAlchemy has a transaction object as well.
+                # Left by fetch_all(): SQLAlchemy tracks a transaction even in autocommit mode.
                 connection.rollback()
-            named = connection.execution_options(isolation_level=READ_COMMITTED)
+            connection.execution_options(isolation_level=READ_COMMITTED)
             try:
-                with named.begin():
-                    yield named
+                with connection.begin():
+                    yield connection
             except DBAPIError as error:
                 if is_row_rejected(error):  # the only errors after which the connection is used again
-                    self._commit_each(connection)
+                    self._restore_autocommit(connection)
                 raise
-            self._commit_each(connection)
+            self._restore_autocommit(connection)
 
     @contextlib.contextmanager
-    def driver(self, *, limit: float) -> Iterator[Any]:
-        """Yield psycopg's connection, for features that SQLAlchemy doesn't have. *limit* and errors as for `rows`."""
-        with self._connected(limit) as connection:
+    def driver(self, *, timeout: float) -> Iterator[Any]:
+        """Yield the psycopg connection, for features that SQLAlchemy lacks. *timeout* is as for `fetch_all`."""
+        with self._connected(timeout) as connection:
             yield connection.connection.driver_connection
 
     def expire(self, now: float) -> bool:
-        """Break the connection if the current call has passed its deadline. May be called from any thread."""
-        with self._guard:
-            if self._due is None or now < self._due or self._connection is None:
+        """Abort the connection if the current call is past its deadline, and return whether it was. Thread-safe."""
+        with self._state_lock:
+            if self._deadline is None or now < self._deadline or self._connection is None:
                 return False
-            self._due = None
+            self._deadline = None
             return abort_connection(self._driver)
 
     def enable_pooler_mode(self) -> None:
-        """Switch to the mode *plain* with the next call. May be called from any thread."""
-        self._outdated, self._plain = not self._plain, True
+        """Switch to *pooler_mode* from the next call. Thread-safe."""
+        self._must_reconnect, self._pooler_mode = not self._pooler_mode, True
 
     def use_generic_plans(self) -> None:
-        """Let the server plan each prepared statement only once, from the next call on. May be called from any
-        thread.
+        """Make the server plan each prepared statement only once, from the next call. Thread-safe.
 
-        Otherwise it would make a new plan for each call, because of the array parameters, which takes longer than to
-        run the statement for a few rows. This changes a setting of the session, so no pooler may share the session
-        with other clients.
+        With array parameters it would replan on every call, which takes longer than executing a small batch. This
+        changes a session setting, so the session must not be shared through a pooler.
         """
-        self._generic = True
+        self._generic_plans = True
 
     def drop(self) -> None:
-        """Close the connection. The next call makes a new one."""
-        with self._guard:
+        """Discard the connection. The next call opens a new one."""
+        with self._state_lock:
             connection, self._connection = self._connection, None
         if connection is not None:
             with contextlib.suppress(Exception):
@@ -176,12 +132,12 @@ class PrivateConnection:
             with contextlib.suppress(Exception):
                 connection.close()
 
-    def cut_off(self) -> None:
+    def detach_after_fork(self) -> None:
         """Detach from the connection in a forked child process: it belongs to the parent.
 
         Takes no lock, since a thread of the parent may have held it at the fork.
         """
-        with contextlib.suppress(Exception):  # it may be closed, or not be made yet
+        with contextlib.suppress(Exception):  # it may be closed, or not yet open
             detach_socket(self._driver)
 
     def close(self) -> None:
@@ -189,154 +145,101 @@ class PrivateConnection:
         self._closed = True
         self.drop()
         self._pool.dispose()
-        self._limited.close()
+        self._limit_connect.close()
 
     @contextlib.contextmanager
-    def _connected(self, limit: float) -> Iterator[Connection]:
-        with self._turn:
-            with self._guard:
-                self._due = time.monotonic() + limit
-            if self._outdated:
-                self._outdated = False
+    def _connected(self, timeout: float) -> Iterator[Connection]:
+        with self._use_lock:
+            with self._state_lock:
+                self._deadline = time.monotonic() + timeout
+            if self._must_reconnect:
+                self._must_reconnect = False
                 self.drop()
             try:
                 connection = self._connection or self._connect()
-                if self._generic and not self._plain and self._generic_on is not self._connection:
-                    self._set_generic(connection)
+                if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
+                    self._set_generic_plans(connection)
                 yield connection
             except BaseException as error:
-                if not is_row_rejected(error):  # otherwise the server is well, and the transaction was rolled back
+                if not is_row_rejected(error):  # a rejected row leaves the connection usable
                     self.drop()
                 raise
             finally:
-                with self._guard:
-                    self._due = None
+                with self._state_lock:
+                    self._deadline = None
 
     def _connect(self) -> Connection:
         """Connect, and use autocommit mode if the server's default isolation level is READ COMMITTED."""
         if self._closed:
-            raise RuntimeError("this connection was closed")
-        pooled = self._checked_out()
+            raise RuntimeError("the connection is closed")
+        pooled = self._check_out()
         connection = Connection(self._engine, connection=pooled)
-        with self._guard:
+        with self._state_lock:
             self._connection, self._driver = connection, pooled.driver_connection
         if self._closed:
-            raise RuntimeError("this connection was closed while it was made")
+            raise RuntimeError("the connection was closed while connecting")
         configure_session(self._driver)
-        if self._plain:
+        if self._pooler_mode:
             # Behind a pooler in transaction mode, the next statement may run in another session.
             self._driver.prepare_threshold = None
         connection = connection.execution_options(isolation_level=READ_COMMITTED)
         with connection.begin():
             default = connection.scalar(default_isolation())
-        self._autocommit = default == READ_COMMITTED.lower() and not self._plain
-        self._commit_each(connection)
+        self._autocommit = default == READ_COMMITTED.lower() and not self._pooler_mode
+        self._restore_autocommit(connection)
         return connection
 
-    def _commit_each(self, connection: Connection) -> None:
+    def _restore_autocommit(self, connection: Connection) -> None:
         """Switch to autocommit mode, if it can be used: see `_connect`."""
         if self._autocommit:
             connection.execution_options(isolation_level="AUTOCOMMIT")
 
-    def _checked_out(self) -> PoolProxiedConnection:
+    def _check_out(self) -> PoolProxiedConnection:
         dbapi = self._engine.dialect.loaded_dbapi
         try:
-            with self._limited():
+            with self._limit_connect():
                 return self._pool.connect()
         except dbapi.Error as error:
-            # As an engine does: callers expect an exception of SQLAlchemy's.
+            # Wrap the error as an engine would.
             raise cast(DBAPIError, DBAPIError.instance(None, None, error, dbapi.Error)) from error
 
-    def _set_generic(self, connection: Connection) -> None:
+    def _set_generic_plans(self, connection: Connection) -> None:
         setting = select(func.set_config("plan_cache_mode", "force_generic_plan", False))
-        if self._autocommit:
+        with contextlib.nullcontext() if self._autocommit else connection.begin():
             connection.execute(setting)
-        else:
-            with connection.begin():
-                connection.execute(setting)
-        self._generic_on = self._connection
+        self._generic_plans_set_on = self._connection
 
 
-def commit_after_connect(dbapi_connection: Any, _record: object = None) -> None:
-    """Commit what the consumer's ``connect`` listeners have done on a new connection; to be called after them.
+class ConnectLimit:
+    """Applies `CONNECT_TIMEOUT` to an engine that has no ``connect_timeout`` of its own."""
 
-    A listener that runs ``SET`` leaves a transaction open, in which no isolation level can be set.
-    """
-    dbapi_connection.commit()
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._local = threading.local()
+        event.listen(engine, "do_connect", self._on_connect)
 
-
-def configure_session(driver_connection: Any, _record: object = None) -> None:
-    """Let the server write times and texts in the form that psycopg reads, if the database has other settings.
-
-    A pooler in transaction mode keeps both settings for each of its clients.
-    """
-    settings = {
-        "DateStyle": ("ISO" in (driver_connection.info.parameter_status("DateStyle") or ""), "ISO"),
-        "client_encoding": (driver_connection.info.encoding != "ascii", "UTF8"),
-    }
-    for name, (is_right, value) in settings.items():
-        if not is_right:  # with the driver, since a listener has no connection of SQLAlchemy's
-            driver_connection.execute("SELECT set_config(%s, %s, false)", [name, value])
-    driver_connection.commit()
-
-
-def abort_connection(driver_connection: Any) -> bool:
-    """Shut down the socket of a psycopg connection, so that the thread which waits for the server gets an error.
-
-    A cancel request is no alternative, since the server would have to answer it. Returns whether it worked.
-    """
-    with contextlib.suppress(Exception):
-        with socket.socket(fileno=os.dup(driver_connection.fileno())) as wire:
-            wire.shutdown(socket.SHUT_RDWR)
-        return True
-    return False
-
-
-def wait_for_database(engine: Engine, check: Callable[[Connection], None]) -> None:
-    """Run *check* in a transaction; if the server can't be reached, log that and try again until it can.
-
-    Raises:
-        sqlalchemy.exc.OperationalError: The server has refused the connection for another reason, such as a wrong
-            password.
-    """
-    pauses = reconnect_delays()
-    while True:
+    @contextlib.contextmanager
+    def __call__(self) -> Iterator[None]:
+        """Apply the timeout to connections that the current thread opens within the block."""
+        modified: list[dict[str, Any]] = []
+        self._local.modified = modified
         try:
-            with short_transaction(engine) as connection:
-                check(connection)
-                return
-        except OperationalError as error:
-            if not _may_pass(error):
-                raise
-            pause, text = next(pauses), format_error(error).partition("\n")[0]
-            log.error("the database can't be reached, next try in %.1f s: %s", pause, text)
-        time.sleep(pause)
+            yield
+        finally:
+            self._local.modified = None
+            for options in modified:  # SQLAlchemy 2.0.40 passes the same dictionary for each connection
+                options.pop("connect_timeout", None)  # another listener may have removed it
 
+    def _on_connect(self, _dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
+        modified = getattr(self._local, "modified", None)
+        if modified is not None and "connect_timeout" not in options:
+            options["connect_timeout"] = CONNECT_TIMEOUT
+            modified.append(options)
 
-def reconnect_delays() -> Iterator[float]:
-    """Yield the pauses in seconds between tries while the database fails. They are random, to spread many workers."""
-    pause = FIRST_PAUSE
-    while True:
-        yield pause * random.uniform(0.75, 1.25)  # noqa: S311 - jitter
-        pause = min(pause * 2, LONGEST_PAUSE)
-
-
-def _may_pass(error: OperationalError) -> bool:
-    """Return whether trying again may help, by the SQLSTATE of *error*.
-
-    For a refused connection libpq has no SQLSTATE, only the server's message.
-    """
-    state = sqlstate(error)
-    if state is not None:
-        return state.startswith(OUTAGES)
-    text = str(error.orig)
-    return "FATAL" not in text or any(passing in text for passing in PASSING)
-
-
-Transactions = Callable[[], AbstractContextManager[Connection]]
-"""Returns a context manager that lends a connection in a new transaction."""
-Guard = Callable[[Connection], AbstractContextManager[object]]
-"""Returns a context manager to enter around the use of a connection."""
+    def close(self) -> None:
+        """Stop listening to the engine. May be called more than once."""
+        with contextlib.suppress(InvalidRequestError):  # already closed
+            event.remove(self._engine, "do_connect", self._on_connect)
 
 
 @contextlib.contextmanager
@@ -351,10 +254,82 @@ def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> 
         guard: Entered around the transaction, and left before the connection goes back to the pool.
     """
     with engine.connect() as connection, guard(connection):
-        named = connection.execution_options(isolation_level=READ_COMMITTED)
+        connection.execution_options(isolation_level=READ_COMMITTED)
         try:
-            with named.begin():
-                yield named
+            with connection.begin():
+                yield connection
         except DBAPIError as error:
             connection.invalidate(error)
             raise
+
+
+def commit_after_connect(dbapi_connection: Any, _record: object = None) -> None:
+    """Commit the work of the application's ``connect`` listeners. Must be registered after them.
+
+    A listener that runs ``SET`` leaves a transaction open, in which the isolation level cannot be changed.
+    """
+    dbapi_connection.commit()
+
+
+def configure_session(driver_connection: Any, _record: object = None) -> None:
+    """Switch to a date style and client encoding that psycopg can read, if necessary.
+
+    A pooler in transaction mode tracks both settings per client.
+    """
+    settings = {
+        "DateStyle": ("ISO" in (driver_connection.info.parameter_status("DateStyle") or ""), "ISO"),
+        "client_encoding": (driver_connection.info.encoding != "ascii", "UTF8"),
+    }
+    for name, (is_supported, value) in settings.items():
+        if not is_supported:  # a connect listener only has the driver's connection
+            driver_connection.execute("SELECT set_config(%s, %s, false)", [name, value])
+    driver_connection.commit()
+
+
+def abort_connection(driver_connection: Any) -> bool:
+    """Shut down a psycopg connection's socket to unblock the thread that is waiting on it; return whether it worked.
+
+    Unlike a cancel request, this does not need a responsive server.
+    """
+    with contextlib.suppress(Exception):
+        with socket.socket(fileno=os.dup(driver_connection.fileno())) as sock:
+            sock.shutdown(socket.SHUT_RDWR)
+        return True
+    return False
+
+
+def wait_for_database(engine: Engine, check: Callable[[Connection], None]) -> None:
+    """Run *check* in a transaction, logging and retrying for as long as the server is unreachable.
+
+    Raises:
+        sqlalchemy.exc.OperationalError: The failure is permanent, such as a wrong password.
+    """
+    delays = reconnect_delays()
+    while True:
+        try:
+            with short_transaction(engine) as connection:
+                check(connection)
+                return
+        except OperationalError as error:
+            if not _is_transient(error):
+                raise
+            delay, text = next(delays), format_error(error).partition("\n")[0]
+            log.error("cannot reach the database, retrying in %.1f s: %s", delay, text)
+        time.sleep(delay)
+
+
+def reconnect_delays() -> Iterator[float]:
+    """Yield reconnect delays in seconds: exponential, with jitter to spread out the workers."""
+    delay = MIN_RECONNECT_DELAY
+    while True:
+        yield delay * random.uniform(0.75, 1.25)  # noqa: S311 - jitter
+        delay = min(delay * 2, MAX_RECONNECT_DELAY)
+
+
+def _is_transient(error: OperationalError) -> bool:
+    """Return whether a retry may succeed. For a rejected connection, libpq has no SQLSTATE, only a message."""
+    state = sqlstate(error)
+    if state is not None:
+        return state.startswith(OUTAGE_CLASSES)
+    text = str(error.orig)
+    return "FATAL" not in text or any(fragment in text for fragment in _TRANSIENT_MESSAGES)

@@ -1,6 +1,6 @@
-"""What PostgreSQL said about a statement that failed: its error code (SQLSTATE) and its message.
+"""Classification and formatting of database errors, and isolation of rejected rows.
 
-Errors are told apart by their codes, since the messages differ by language and version.
+Errors are classified by SQLSTATE, because messages vary with the server's language and version.
 """
 
 from __future__ import annotations
@@ -13,48 +13,43 @@ from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
 _T = TypeVar("_T")
 
 DATA_EXCEPTION: Final = "22"
-"""The class of errors about a value that its type can't hold."""
 INSUFFICIENT_PRIVILEGE: Final = "42501"
 DEADLOCK_DETECTED: Final = "40P01"
 LOCK_NOT_AVAILABLE: Final = "55P03"
-"""A lock was not free within ``lock_timeout``."""
+"""Also raised by ``lock_timeout``."""
 QUERY_CANCELED: Final = "57014"
-"""Also the code of a statement that took longer than ``statement_timeout``."""
+"""Also raised by ``statement_timeout``."""
 
-OUTAGES: Final = ("08", "53", "55", "57", "58")
-"""Classes of errors that may be gone later: connection, resources, locks and states, an operator, the system."""
+OUTAGE_CLASSES: Final = ("08", "53", "55", "57", "58")
+"""Connection exception, insufficient resources, object state, operator intervention and system error."""
 
-REFUSALS: Final = ("22", "23")
-"""Classes of errors about a value: data exceptions, and constraints."""
+_REJECTION_CLASSES: Final = ("22", "23")
+"""Data exception and integrity constraint violation."""
 
-TRANSIENT: Final = (*OUTAGES, "25", "40")
-"""The same, and those about transactions: a server that is read-only during a failover, and conflicts with others."""
+_TRANSIENT_CLASSES: Final = (*OUTAGE_CLASSES, "25", "40")
+"""Outages, invalid transaction state (such as read-only during a failover) and transaction rollback."""
 
 LOCK_ERRORS: Final = frozenset({LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED})
-"""Another transaction was in the way; the statement may succeed when it is tried again."""
+"""Conflicts with another transaction, after which a retry may succeed."""
 
 
 def sqlstate(error: BaseException) -> str | None:
-    """Return the SQLSTATE of *error*, an exception of SQLAlchemy; ``None`` if it did not come from the server."""
+    """Return the SQLSTATE of a SQLAlchemy exception, or ``None`` if it did not come from the server."""
     original = getattr(error, "orig", None)
-    # psycopg2 calls it by another name than everybody else.
-    found: str | None = getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)
-    return found
+    # psycopg2 calls it pgcode.
+    code: str | None = getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)
+    return code
 
 
 def is_from_function(error: BaseException) -> bool:
-    """Return whether *error*, an exception of SQLAlchemy, comes from a function in the database, such as a
-    consumer's trigger, and is not `TRANSIENT`.
-    """
+    """Return whether *error* is a non-transient error from a database function, such as an application's trigger."""
     context = getattr(getattr(getattr(error, "orig", None), "diag", None), "context", None)
-    return bool(context) and not (sqlstate(error) or "").startswith(TRANSIENT)
+    return bool(context) and not (sqlstate(error) or "").startswith(_TRANSIENT_CLASSES)
 
 
 def is_row_rejected(error: BaseException) -> bool:
-    """Return whether *error*, an exception of SQLAlchemy, says that the server refuses what a statement writes into
-    a row: a constraint or a trigger of the consumer's. Nothing of the statement is written then.
-    """
-    return (sqlstate(error) or "").startswith(REFUSALS) or is_from_function(error)
+    """Return whether a statement failed because a data type, constraint or trigger rejected one of its rows."""
+    return (sqlstate(error) or "").startswith(_REJECTION_CLASSES) or is_from_function(error)
 
 
 def isolate_rejected_rows(
@@ -85,28 +80,30 @@ def isolate_rejected_rows(
 
 
 def server_message(error: BaseException) -> str | None:
-    """Return the server's primary message of *error*, an exception of SQLAlchemy or of psycopg; ``None`` if it has
-    none.
-
-    It has no values of the row, unlike the whole text of the exception.
-    """
+    """Return the server's primary message, if any. Unlike ``str(error)``, it does not quote the row."""
     original = getattr(error, "orig", None) or error
     primary = getattr(getattr(original, "diag", None), "message_primary", None)
     return str(primary) if primary else None
 
 
 def format_error(error: BaseException) -> str:
-    """Return the type and message of *error*, as ``last_error`` stores them. Never raises.
+    """Return the type and message of *error*, as stored in ``last_error``. Never raises.
 
-    Of a database error only the server's primary message is used, since SQLAlchemy's text and PostgreSQL's ``DETAIL``
-    quote values of the row.
+    For a database error only the primary message is used, because SQLAlchemy's text and PostgreSQL's ``DETAIL`` quote
+    values from the row.
     """
     name = type(error).__name__
     try:
         message = _message(error)
-    except BaseException as broken:  # noqa: BLE001 - __str__ is the handler's code, and may do anything
-        message = f"(its __str__ raised {type(broken).__name__})"
+    except BaseException as str_error:  # noqa: BLE001 - __str__ is the handler's code, and may do anything
+        message = f"(its __str__ raised {type(str_error).__name__})"
     return sanitize_text(f"{name}: {message}" if message else name)
+
+
+def sanitize_text(text: str) -> str:
+    """Truncate *text* to `MAX_ERROR_LENGTH`, and replace the NULs and lone surrogates that PostgreSQL cannot store."""
+    clean = text[:MAX_ERROR_LENGTH].replace("\x00", "\N{REPLACEMENT CHARACTER}")
+    return clean.encode("utf-8", "replace").decode()
 
 
 def _message(error: BaseException) -> str:
@@ -114,18 +111,9 @@ def _message(error: BaseException) -> str:
     if primary := server_message(error):
         return primary
     original = getattr(error, "orig", None)
-    source = original if isinstance(original, BaseException) else error
-    if source is not error:
-        kind = type(source).__name__  # SQLAlchemy's own has the same, as a rule
-        text = str(source) if kind == type(error).__name__ else f"{kind}: {source}"
+    if isinstance(original, BaseException):
+        kind = type(original).__name__  # usually the same as that of SQLAlchemy's wrapper
+        text = str(original) if kind == type(error).__name__ else f"{kind}: {original}"
         return next(iter(text.splitlines()), "")
     # SQLAlchemy's PendingRollbackError repeats the whole text of the database error before it.
     return str(error).partition(" Original exception was: ")[0]
-
-
-def sanitize_text(text: str) -> str:
-    """Return *text* as PostgreSQL can store it: NUL bytes and lone surrogates replaced, and cut to `MAX_ERROR_LENGTH`
-    characters.
-    """
-    clean = text[:MAX_ERROR_LENGTH].replace("\x00", "\N{REPLACEMENT CHARACTER}")
-    return clean.encode("utf-8", "replace").decode()

@@ -69,7 +69,7 @@ class SchemaStatus(StrEnum):
 class SchemaState:
     """The table ``job`` as found in a database."""
 
-    verdict: SchemaStatus
+    status: SchemaStatus
     revision: str | None = None
     """The revision in the version mark, or ``None`` if there is no mark."""
     schema: str | None = None
@@ -78,9 +78,9 @@ class SchemaState:
     @property
     def found(self) -> str:
         """A description of the table, for use in messages."""
-        if self.verdict is SchemaStatus.MISSING:
+        if self.status is SchemaStatus.MISSING:
             return f"there is no {self._table}"
-        if self.verdict is SchemaStatus.FOREIGN:
+        if self.status is SchemaStatus.FOREIGN:
             return f"the {self._table} does not belong to sqlalchemy-brooq"
         return f"the {self._table} is at revision {self.revision}"
 
@@ -89,7 +89,7 @@ class SchemaState:
         """One line of the form "problem: fix", or ``None`` if the table is current."""
         migrate = "brooq-worker migrate" + ("" if self.schema is None else f" --schema {shlex.quote(self.schema)}")
         upgrade = f"run `alembic upgrade head`, or `{migrate}`"
-        match self.verdict:
+        match self.status:
             case SchemaStatus.MISSING:
                 return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade}"
             case SchemaStatus.FOREIGN:

@@ -102,7 +102,7 @@ def _include(
 
 
 def _is_job_table(table: Table) -> bool:
-    return table.name == JOB.name and state_from_comment(table.comment).verdict is not SchemaStatus.FOREIGN
+    return table.name == JOB.name and state_from_comment(table.comment).status is not SchemaStatus.FOREIGN
 
 
 def _is_library_table(table: Table) -> bool:
@@ -120,7 +120,7 @@ def _check_up_to_date(table: Table, reflected: Table | None, migration: Migratio
         # The table may be in a schema that alembic did not search.
         schema = schema_option(migration) or translated_schema(migration.connection)
         state = schema_state(migration.connection, schema) if schema else state
-    if state.verdict is SchemaStatus.MISSING:
+    if state.status is SchemaStatus.MISSING:
         locations = " and ".join(map(version_location, REVISIONS))
         raise command_error(
             f"{state.found}, and autogenerate cannot create it: list {locations} in version_locations, "

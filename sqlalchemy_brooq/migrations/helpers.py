@@ -81,7 +81,7 @@ def command_error(message: str) -> Exception:
 
 
 def _check_revision(state: SchemaState, expected: str | None) -> None:
-    if state.verdict is SchemaStatus.FOREIGN:
+    if state.status is SchemaStatus.FOREIGN:
         raise command_error(
             f"{state.found}; set {SCHEMA_OPTION} to another schema, or rename that table and its constraint job_pkey"
         )

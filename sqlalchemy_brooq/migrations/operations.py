@@ -90,7 +90,7 @@ def _current_revision(op: Op, since: str | None) -> str | None:
     if op.get_context().as_sql:
         return expected
     state = read_state(op)
-    if state.verdict in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
+    if state.status in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
         raise command_error(str(state.problem))
     if since is not None and state.revision != expected:
         raise command_error(f"{state.found}, which does not match since={since!r}")

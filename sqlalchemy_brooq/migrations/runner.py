@@ -144,7 +144,7 @@ def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedel
         if to == BASE:
             _drop_version_table(connection, state)
             return MigrationResult(revision, revision, f"dropped {VERSION_TABLE}: other migrations can manage {table}")
-        if revision is None or state.verdict is SchemaStatus.NEWER:
+        if revision is None or state.status is SchemaStatus.NEWER:
             raise SchemaMismatch(f"{state.found}: there is nothing to record")
         if to not in (HEAD, revision):
             raise SchemaMismatch(f"{state.found}, not {to}; omit --to to record its actual revision")
@@ -270,7 +270,7 @@ def _check_state(state: SchemaState, recorded: str | None) -> None:
             f"{VERSION_TABLE} records {recorded}, but {state.found}; "
             f"restore the recorded revision, or drop {VERSION_TABLE} and migrate again"
         )
-    if state.verdict in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
+    if state.status in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
         raise SchemaMismatch(str(state.problem))
 
 

@@ -272,7 +272,7 @@ class _InlineStore(JobStore):
         if self.job_id is None or request is None:
             return super()._settle_and_claim(settlements, request)
         parameters = {"worker": self._worker, "lease": self._lease, "job_id": self.job_id}
-        rows = self._connection.rows(claim_sql.claim_one(ready=False), parameters, limit=self._timeout)
+        rows = self._connection.fetch_all(claim_sql.claim_one(ready=False), parameters, timeout=self._timeout)
         return DispatchResult((), *self._load_claims(rows))
 
 

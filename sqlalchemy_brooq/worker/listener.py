@@ -58,7 +58,7 @@ class Listener(Service):
         if not self._listening:
             self._listen()
             return 0.0
-        with self._connection.driver(limit=self.period + RESPONSE_TIMEOUT) as driver:
+        with self._connection.driver(timeout=self.period + RESPONSE_TIMEOUT) as driver:
             for notification in driver.notifies(timeout=self.period):
                 self._handle(notification.payload)
             if time.monotonic() - self._last_activity > PING_INTERVAL:
@@ -72,7 +72,7 @@ class Listener(Service):
         self._connection.drop()
 
     def _listen(self) -> None:
-        with self._connection.driver(limit=SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT) as driver:
+        with self._connection.driver(timeout=SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT) as driver:
             driver.autocommit = True
             driver.execute(f"LISTEN {CHANNEL}")  # Core has no construct for it
             self._listening = self._self_test(driver)

@@ -153,9 +153,9 @@ class WorkerConnections:
     def get(self, name: str) -> PrivateConnection:
         """Return the connection called *name*, which connects on first use. Call this before the worker starts."""
         if name not in self._connections:
-            self._connections[name] = PrivateConnection(self._engine, plain=self._pooler_mode)
+            self._connections[name] = PrivateConnection(self._engine, pooler_mode=self._pooler_mode)
         return self._connections[name]
 
     def transactions(self, name: str, timeout: float) -> Transactions:
         """Return a factory of transactions on the connection *name*, each limited to *timeout* seconds."""
-        return partial(self.get(name).transaction, limit=timeout)
+        return partial(self.get(name).transaction, timeout=timeout)

@@ -94,7 +94,7 @@ class StoreConnection(Protocol):
 
     sent_at: float | None
 
-    def rows(self, statement: Executable, parameters: Mapping[str, Any], *, limit: float) -> Rows:
+    def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], *, timeout: float) -> Rows:
         """Execute one statement in its own transaction."""
 
 
@@ -181,7 +181,7 @@ class JobStore:
 
     def reap(self, max_requeues: Mapping[str, int], limit: int) -> list[ReapedJob]:
         """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead."""
-        guards = {"guard_topic": list(max_requeues), "guard_limit": list(max_requeues.values())}
+        guards = {"requeue_topic": list(max_requeues), "requeue_limit": list(max_requeues.values())}
         try:
             rows = self._execute(REAP, batch=limit, **guards)
         except DBAPIError as error:
@@ -194,7 +194,7 @@ class JobStore:
         return [ReapedJob(id_, topic, attempts, JobState(state), owner) for id_, topic, attempts, state, owner in rows]
 
     def _execute(self, statement: Executable, **parameters: Any) -> Rows:
-        return self._connection.rows(statement, parameters, limit=self._timeout)
+        return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         statement = SETTLE
@@ -284,7 +284,7 @@ def request_parameters(request: ClaimRequest) -> dict[str, Any]:
         "branch_after_at": [available_at for available_at, _ in cursors],
         "branch_after_id": [job_id for _, job_id in cursors],
         "level_priority": tuple(reversed(PRIORITIES)),
-        "level_sure": list(request.skip_probe),
+        "level_skip_probe": list(request.skip_probe),
     }
 
 

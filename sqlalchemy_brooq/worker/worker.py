@@ -80,7 +80,7 @@ class Worker:
         self._metrics = metrics
 
         pooler_mode = config.wakeup == "poll"
-        self._engine = database.worker_engine(plain=pooler_mode)
+        self._engine = database.worker_engine(pooler_mode=pooler_mode)
         self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
 
         self._hooks = Hooks(callbacks or {}, metrics)
@@ -182,7 +182,7 @@ class Worker:
         """Detach a forked child process from the parent's connections."""
         forks.keep_alive(self)
         for connection in self._connections:
-            connection.cut_off()
+            connection.detach_after_fork()
 
     def _requeue_waiting(self) -> None:
         for attempt in self._executor.drop_waiting():

@@ -57,8 +57,8 @@ def test_id_list_yields_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     ids = IdList(values)
 
     assert len(ids) == 8
-    assert list(ids.slices()) == [values[:3], values[3:6], values[6:]]
-    assert list(IdList().slices()) == []
+    assert list(ids.batches()) == [values[:3], values[3:6], values[6:]]
+    assert list(IdList().batches()) == []
 
 
 def test_selection_is_a_snapshot_with_counts(engine: Engine) -> None:
@@ -69,7 +69,7 @@ def test_selection_is_a_snapshot_with_counts(engine: Engine) -> None:
     selection = select_jobs(transactions_on(engine), JobQuery(topics=("t",), states=CLAIMABLE))
     insert_jobs(engine, "pending")
 
-    assert [job_id for batch in selection.ids.slices() for job_id in batch] == sorted(ids)
+    assert [job_id for batch in selection.ids.batches() for job_id in batch] == sorted(ids)
     assert selection.counts == {"pending": 3, "failed": 2}
 
 
@@ -83,7 +83,7 @@ def test_selection_is_sorted_by_id(engine: Engine) -> None:
 
     selection = select_jobs(transactions_on(engine), JobQuery(topics=("t",)))
 
-    assert list(selection.ids.slices()) == [sorted(ids)]
+    assert list(selection.ids.batches()) == [sorted(ids)]
 
 
 def test_cancel_ignores_key_share_lock(engine: Engine, single_retry: None) -> None:

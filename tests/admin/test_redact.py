@@ -29,7 +29,7 @@ def redact_decoded(value: Any, path: tuple[str, ...] = ()) -> Any:
 
 
 @given(VALUES, st.sampled_from([None, 4]))
-def test_only_masked_fields_are_redact_decoded(value: Any, indent: int | None) -> None:
+def test_only_masked_fields_are_hidden(value: Any, indent: int | None) -> None:
     redacted = Redactor(["Secret", "card.number"]).redact(RawJson(json.dumps(value, indent=indent)))
 
     assert json.loads(redacted.text) == redact_decoded(value)

@@ -352,7 +352,7 @@ def test_worker_waits_for_database(shop: Path) -> None:
         migrate(server.url())
         server.stop()
         with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(server.url())) as worker:
-            eventually(lambda: worker.err.count("can't be reached, next try in") > 1)
+            eventually(lambda: worker.err.count("cannot reach the database, retrying in") > 1)
             server.start()
             engine = create_engine(server.url())
             wait_for_result(engine, insert_job(engine, "email.send"))

@@ -34,9 +34,9 @@ def test_statements_and_transactions_can_alternate(connection: PrivateConnection
     found = []
 
     for _ in range(2):
-        connection.rows(assign_xid, {}, limit=TIMEOUT)
-        found.append(connection.rows(in_transaction, {}, limit=TIMEOUT)[0])
-        with connection.transaction(limit=TIMEOUT) as transaction:
+        connection.fetch_all(assign_xid, {}, timeout=TIMEOUT)
+        found.append(connection.fetch_all(in_transaction, {}, timeout=TIMEOUT)[0])
+        with connection.transaction(timeout=TIMEOUT) as transaction:
             transaction.execute(assign_xid)
             found.append(transaction.execute(in_transaction).one())
 
@@ -49,11 +49,11 @@ def test_autocommit_is_restored_after_constraint_violation(connection: PrivateCo
     with engine.begin() as other:
         other.execute(text("CREATE TABLE probe (n int PRIMARY KEY)"))
     insert = text("INSERT INTO probe VALUES (1) RETURNING n")
-    with pytest.raises(IntegrityError), connection.transaction(limit=TIMEOUT) as transaction:
+    with pytest.raises(IntegrityError), connection.transaction(timeout=TIMEOUT) as transaction:
         for _ in range(2):
             transaction.execute(insert)
 
-    connection.rows(insert, {}, limit=TIMEOUT)
+    connection.fetch_all(insert, {}, timeout=TIMEOUT)
 
     with engine.connect() as other:
         assert other.scalar(text("SELECT count(*) FROM probe")) == 1
@@ -61,14 +61,14 @@ def test_autocommit_is_restored_after_constraint_violation(connection: PrivateCo
 
 def test_connection_survives_error_in_database_function(connection: PrivateConnection) -> None:
     backend_pid, failing = select(func.pg_backend_pid()), text("DO $$ BEGIN RAISE EXCEPTION 'no'; END $$")
-    before = connection.rows(backend_pid, {}, limit=TIMEOUT)
+    before = connection.fetch_all(backend_pid, {}, timeout=TIMEOUT)
 
     with pytest.raises(DBAPIError):
-        connection.rows(failing, {}, limit=TIMEOUT)
-    with pytest.raises(DBAPIError), connection.transaction(limit=TIMEOUT) as transaction:
+        connection.fetch_all(failing, {}, timeout=TIMEOUT)
+    with pytest.raises(DBAPIError), connection.transaction(timeout=TIMEOUT) as transaction:
         transaction.execute(failing)
 
-    assert connection.rows(backend_pid, {}, limit=TIMEOUT) == before
+    assert connection.fetch_all(backend_pid, {}, timeout=TIMEOUT) == before
 
 
 def test_connect_error_is_wrapped() -> None:
@@ -76,7 +76,7 @@ def test_connect_error_is_wrapped() -> None:
     connection = PrivateConnection(engine)
 
     with pytest.raises(OperationalError) as caught:
-        connection.rows(select(1), {}, limit=TIMEOUT)
+        connection.fetch_all(select(1), {}, timeout=TIMEOUT)
 
     assert isinstance(caught.value.orig, psycopg.OperationalError)
     connection.close()
@@ -93,7 +93,7 @@ def test_connect_error_is_wrapped() -> None:
 def test_wait_retries_by_sqlstate_in_any_language(
     database_url: URL, monkeypatch: pytest.MonkeyPatch, error_class: type[psycopg.OperationalError], text: str
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.db.connection.FIRST_PAUSE", 0.01)
+    monkeypatch.setattr("sqlalchemy_brooq.db.connection.MIN_RECONNECT_DELAY", 0.01)
     engine = create_engine(database_url)
     calls = []
 

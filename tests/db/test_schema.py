@@ -171,7 +171,7 @@ def test_idempotency_key_is_unique_per_topic(connection: Connection) -> None:
 def test_migrated_schema_is_current(connection: Connection) -> None:
     check_schema(connection)
 
-    assert schema_state(connection).verdict is SchemaStatus.CURRENT
+    assert schema_state(connection).status is SchemaStatus.CURRENT
     assert schema_state(connection).revision == REVISION
 
 
@@ -193,7 +193,7 @@ def test_missing_table_error_names_commands(empty_engine: Engine) -> None:
 def test_unrelated_relation_is_foreign(empty_engine: Engine, statement: str) -> None:
     with empty_engine.connect() as connection:
         connection.exec_driver_sql(statement)
-        assert schema_state(connection).verdict is SchemaStatus.FOREIGN
+        assert schema_state(connection).status is SchemaStatus.FOREIGN
         with pytest.raises(SchemaMismatch) as raised:
             check_schema(connection)
 
@@ -216,7 +216,7 @@ def test_table_with_other_comment_is_foreign(empty_engine: Engine) -> None:
     with empty_engine.connect() as connection:
         connection.exec_driver_sql("CREATE TABLE job (id int); COMMENT ON TABLE job IS 'the jobs of our staff'")
 
-        assert schema_state(connection).verdict is SchemaStatus.FOREIGN
+        assert schema_state(connection).status is SchemaStatus.FOREIGN
 
 
 def test_older_revision(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -226,7 +226,7 @@ def test_older_revision(connection: Connection, monkeypatch: pytest.MonkeyPatch)
     with pytest.raises(SchemaMismatch) as raised:
         check_schema(connection)
 
-    assert schema_state(connection).verdict is SchemaStatus.OLDER
+    assert schema_state(connection).status is SchemaStatus.OLDER
     assert_one_line(raised.value, REVISION, "brooq9998")
 
 
@@ -236,7 +236,7 @@ def test_unknown_revision_is_newer(connection: Connection) -> None:
     with pytest.raises(SchemaMismatch) as raised:
         check_schema(connection)
 
-    assert schema_state(connection).verdict is SchemaStatus.NEWER
+    assert schema_state(connection).status is SchemaStatus.NEWER
     assert f"`alembic downgrade {REVISION}`" in str(raised.value)
     assert f"`brooq-worker migrate --to {REVISION}`" in str(raised.value)
     assert "brooq9999" in str(raised.value)
@@ -246,9 +246,9 @@ def test_unknown_revision_is_newer(connection: Connection) -> None:
 def test_explicit_schema_is_checked(connection: Connection) -> None:
     connection.exec_driver_sql("""CREATE SCHEMA "o'brien" CREATE TABLE job (id int)""")
 
-    assert schema_state(connection, "o'brien").verdict is SchemaStatus.FOREIGN
-    assert schema_state(connection, "nowhere").verdict is SchemaStatus.MISSING
-    assert schema_state(connection, "public").verdict is SchemaStatus.CURRENT
+    assert schema_state(connection, "o'brien").status is SchemaStatus.FOREIGN
+    assert schema_state(connection, "nowhere").status is SchemaStatus.MISSING
+    assert schema_state(connection, "public").status is SchemaStatus.CURRENT
     with pytest.raises(SchemaMismatch, match="in the schema 'nowhere'"):
         check_schema(connection, "nowhere")
 
@@ -257,16 +257,16 @@ def test_schema_translate_map_is_used(engine: Engine) -> None:
     tenant_engine = engine.execution_options(schema_translate_map={None: "tenant"})
 
     with tenant_engine.connect() as connection:
-        assert schema_state(connection).verdict is SchemaStatus.MISSING
+        assert schema_state(connection).status is SchemaStatus.MISSING
 
 
 def test_search_path_is_used(connection: Connection) -> None:
     connection.exec_driver_sql("CREATE SCHEMA tenant CREATE TABLE job (id int)")
 
     connection.exec_driver_sql("SET search_path = tenant, public")
-    assert schema_state(connection).verdict is SchemaStatus.FOREIGN
+    assert schema_state(connection).status is SchemaStatus.FOREIGN
     connection.exec_driver_sql("SET search_path = nowhere, public")
-    assert schema_state(connection).verdict is SchemaStatus.CURRENT
+    assert schema_state(connection).status is SchemaStatus.CURRENT
 
 
 def assert_one_line(error: SchemaMismatch, *words: str) -> None:

@@ -514,7 +514,7 @@ def test_job_due_now_is_claimed(engine: Engine, topics: str) -> None:
 def test_lease_ending_now_is_not_expired(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, Job("t"))
     parameters = claim_parameters("w1", claim(store))
-    reap_parameters = {"batch": 5, "guard_topic": [], "guard_limit": []}
+    reap_parameters = {"batch": 5, "requeue_topic": [], "requeue_limit": []}
 
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET locked_until = now()"))
@@ -637,9 +637,11 @@ def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqsc
     first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
     expire(engine, third, first, second)
-    reap_parameters = {"batch": 1, "guard_topic": [], "guard_limit": []}
+    reap_parameters = {"batch": 1, "requeue_topic": [], "requeue_limit": []}
 
-    reaped = [seqscan_store._connection.rows(leases_sql.reap(), reap_parameters, limit=10.0)[0].id for _ in range(3)]
+    reaped = [
+        seqscan_store._connection.fetch_all(leases_sql.reap(), reap_parameters, timeout=10.0)[0].id for _ in range(3)
+    ]
 
     assert reaped == [third, first, second]
 
@@ -648,7 +650,7 @@ def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
     jobs = _, target, _ = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
     expire(engine, *jobs)
-    reap_parameters = {"job_id": target, "batch": 10, "guard_topic": [], "guard_limit": []}
+    reap_parameters = {"job_id": target, "batch": 10, "requeue_topic": [], "requeue_limit": []}
 
     with engine.begin() as connection:
         assert [job.id for job in connection.execute(leases_sql.reap_one(), reap_parameters)] == [target]

@@ -105,6 +105,6 @@ def held_by(stranger: Stranger, connection: Connection, rows: Sequence[Row]) -> 
             assert all(brooq.cancel(connection, id_) for id_ in ids)
             return Pending(connection, lambda move: CANCELED if move.id in ids else None)
         case Stranger.REAP:
-            jobs = connection.execute(REAP, {"batch": 3, "guard_topic": [], "guard_limit": []}).all()
+            jobs = connection.execute(REAP, {"batch": 3, "requeue_topic": [], "requeue_limit": []}).all()
             return Pending(connection, reaps=frozenset(job.id for job in jobs))
     return Pending(connection)

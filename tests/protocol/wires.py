@@ -54,11 +54,11 @@ class Wire(PrivateConnection):
         finally:
             self._plan.clear()
 
-    def rows(self, statement: Executable, parameters: Mapping[str, Any], *, limit: float) -> Rows:
+    def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], *, timeout: float) -> Rows:
         self._used_for_rows = True
         fault = self._plan.popleft() if self._plan else None
         if fault is None:
-            return super().rows(statement, parameters, limit=limit)
+            return super().fetch_all(statement, parameters, timeout=timeout)
         connection = self._engine.connect()
         try:
             transaction = connection.begin()
@@ -75,11 +75,11 @@ class Wire(PrivateConnection):
         raise AnswerLost
 
     @contextmanager
-    def transaction(self, *, limit: float) -> Iterator[Connection]:
+    def transaction(self, *, timeout: float) -> Iterator[Connection]:
         if self._used_for_rows:  # by the worker that had it before: a worker's own connection serves one kind of use
             self.drop()
             self._used_for_rows = False
-        with super().transaction(limit=limit) as connection:
+        with super().transaction(timeout=timeout) as connection:
             yield connection
 
     def close(self) -> None:

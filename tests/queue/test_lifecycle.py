@@ -336,7 +336,7 @@ def test_closed_event_loop_stops_claims_and_fails_health_check(engine: Engine, m
     add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
 
     eventually(lambda: (health := queue.health()) is not None and not health.healthy)
-    await_statements(engine, "guard_limit")  # the reaper keeps running
+    await_statements(engine, "requeue_limit")  # the reaper keeps running
     assert count_by_state(engine) == {"pending": 3}
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0

@@ -71,7 +71,7 @@ def capture_notifications(url: URL) -> Iterator[Notifications]:
 def await_statements(engine: Engine, part: str, number: int = 3) -> None:
     """Return once *number* more statements with *part* were sent over *engine*.
 
-    Of a worker's, a claim has ``(want)s``, the write of an outcome ``outcome_id``, and the reaper's ``guard_limit``. So
+    Of a worker's, a claim has ``(want)s``, a settle ``outcome_id``, and the reaper's ``requeue_limit``. So
     much later can be told what the worker has not done.
     """
     with capture_statements(engine) as statements:

@@ -135,7 +135,7 @@ def test_topic_without_handler_is_untouched(engine: Engine, make_queue: MakeQueu
 
     first.start()
     eventually(lambda: job_row(engine, handled)["state"] == "done")
-    for fragment in ("(want)s", "guard_limit"):
+    for fragment in ("(want)s", "requeue_limit"):
         await_statements(engine, fragment)  # wait for claims and for the reaper
 
     assert [job_row(engine, job_id) for job_id in unhandled] == before

@@ -136,10 +136,10 @@ def test_closing_connection_in_child_does_not_affect_parent(engine: Engine) -> N
     private = PrivateConnection(engine)
 
     def child() -> None:
-        private.cut_off()
+        private.detach_after_fork()
         private.drop()
 
-    with private.transaction(limit=10) as connection:
+    with private.transaction(timeout=10) as connection:
         connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
         with forked(child):
             pass

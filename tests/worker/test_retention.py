@@ -155,7 +155,7 @@ def test_many_referenced_jobs_are_skipped_on_private_connection(
     private = PrivateConnection(engine)
 
     service = Retention(
-        partial(private.transaction, limit=10.0), fast_config(retention_batch=20), lambda topic, count: None
+        partial(private.transaction, timeout=10.0), fast_config(retention_batch=20), lambda topic, count: None
     )
     service.run_once()
     service.run_once()

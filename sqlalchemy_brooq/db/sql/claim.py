@@ -69,7 +69,7 @@ BRANCH: Final[dict[str, Any]] = {
 }
 """A branch takes up to ``limit`` jobs of one topic and priority, starting ``skip`` jobs after its cursor."""
 
-LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "sure": Boolean()}
+LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "skip_probe": Boolean()}
 """A priority, and whether to search it without first probing for a ready job."""
 
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
@@ -196,7 +196,7 @@ def ready_priorities() -> AnySelect:
             JOB.c.priority == level.c.priority,
             JOB.c.priority >= literal_column(str(PRIORITIES[0])),  # always true, but the job_ready index requires it
             JOB.c.available_at <= func.now(),
-            ~level.c.sure,
+            ~level.c.skip_probe,
         )
         .order_by(JOB.c.available_at, JOB.c.id)
         .limit(_ONE)
@@ -205,7 +205,7 @@ def ready_priorities() -> AnySelect:
     return (
         select(level.c.priority)
         .select_from(level.outerjoin(first, true()))
-        .where(or_(level.c.sure, first.c.id.is_not(None)))
+        .where(or_(level.c.skip_probe, first.c.id.is_not(None)))
     )
 
 

@@ -17,9 +17,10 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, Insert, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
-from sqlalchemy_brooq.db.sql.common import TIMESTAMP, AnySelect, entering, in_states, leaving
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, entering, leaving
+from sqlalchemy_brooq.db.sql.jobs import insert_replays
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import CHANNEL, TERMINAL, Event
+from sqlalchemy_brooq.states import CHANNEL, Event
 
 #: The parameters of an insert. ``payload`` and ``meta`` are JSON text.
 PARAMETER_TYPES: Final[dict[str, Any]] = {
@@ -119,7 +120,7 @@ def cancel_job() -> Executable:
     """
     return (
         sa.update(JOB)
-        .where(JOB.c.id == bind("job_id", type_=Uuid), leaving(Event.CANCELED))
+        .where(JOB.c.id == JOB_ID, leaving(Event.CANCELED))
         .values(state=entering(Event.CANCELED), updated_at=func.now())
         .returning(JOB.c.updated_at, JOB.c.locked_by)
     )
@@ -128,26 +129,18 @@ def cancel_job() -> Executable:
 @cache
 def find_job() -> Executable:
     """Select (updated_at, state) of a job. Parameter: ``job_id``."""
-    return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == bind("job_id", type_=Uuid))
+    return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == JOB_ID)
 
 
 @cache
 def replay_job() -> Executable:
     """Insert a copy of a terminal job; returns its topic, or no row if it is not terminal or already replayed.
 
-    The payload is copied within the database: decoding it here could change a number. Parameters: ``job_id``, and
-    ``id``, ``key`` and ``meta`` of the new job.
+    Parameters: ``job_id``, and ``id``, ``key`` and ``meta`` of the new job.
     """
-    copied = {
-        "id": bind("id", type_=Uuid),
-        "topic": JOB.c.topic,
-        "priority": JOB.c.priority,
-        "payload": JOB.c.payload,
-        "idempotency_key": bind("key", type_=Text),
-        "meta": cast(bind("meta", type_=Text), JSONB),
-    }
-    original = select(*copied.values()).where(JOB.c.id == bind("job_id", type_=Uuid), in_states(TERMINAL))
-    return _insert(copied, original).returning(JOB.c.topic)
+    original = select(JOB).where(JOB.c.id == JOB_ID)
+    key, meta = bind("key", type_=Text), cast(bind("meta", type_=Text), JSONB)
+    return insert_replays(original, id=bind("id", type_=Uuid), idempotency_key=key, meta=meta).returning(JOB.c.topic)
 
 
 @cache
@@ -159,9 +152,7 @@ def find_replay() -> Executable:
     replay = JOB.alias("replay")
     same = (replay.c.topic == JOB.c.topic) & (replay.c.idempotency_key == bind("key", type_=Text))
     return (
-        select(JOB.c.topic, JOB.c.state, replay.c.id)
-        .select_from(JOB.outerjoin(replay, same))
-        .where(JOB.c.id == bind("job_id", type_=Uuid))
+        select(JOB.c.topic, JOB.c.state, replay.c.id).select_from(JOB.outerjoin(replay, same)).where(JOB.c.id == JOB_ID)
     )
 
 

@@ -9,8 +9,8 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import and_, bindparam, cast, exists, false, func, literal_column, or_, select, tuple_, update
-from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import ColumnElement, Executable
+from sqlalchemy.dialects.postgresql import Insert, insert
+from sqlalchemy.sql.expression import ColumnElement, Executable, Update
 from sqlalchemy.types import Interval, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -128,6 +128,11 @@ def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySel
     return select(jobs.c.state, func.count().label("jobs"), replayed.label("replayed")).group_by(jobs.c.state)
 
 
+def cancel_where(*conditions: ColumnElement[bool]) -> Update:
+    """Cancel the jobs that meet *conditions*, which must exclude finished jobs."""
+    return update(JOB).where(*conditions).values(state=entering(Event.CANCELED), updated_at=func.now())
+
+
 def cancel_batch(states: Iterable[JobState]) -> Executable:
     """Cancel the jobs in the array ``job_id`` that are in *states* and not locked; returns (id, locked_by)."""
     cancelable, _ = TRANSITIONS[Event.CANCELED]
@@ -139,37 +144,27 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
         .cte("locked")
         .prefix_with("MATERIALIZED")
     )
-    return (
-        update(JOB)
-        .where(in_array(JOB.c.id, select(locked.c.id)))
-        .values(state=entering(Event.CANCELED), updated_at=func.now())
-        .returning(JOB.c.id, JOB.c.locked_by)
-    )
+    return cancel_where(in_array(JOB.c.id, select(locked.c.id))).returning(JOB.c.id, JOB.c.locked_by)
+
+
+def insert_replays(originals: AnySelect, **values: ColumnElement[Any]) -> Insert:
+    """Insert a copy of each finished job in *originals*, unless its key exists. *values* sets the other columns.
+
+    The payload is copied on the server, because decoding it in Python could change a number.
+    """
+    values.update(topic=JOB.c.topic, priority=JOB.c.priority, payload=JOB.c.payload)
+    rows = originals.with_only_columns(*values.values()).where(in_states(TERMINAL))
+    return insert(JOB).from_select(list(values), rows, include_defaults=False).on_conflict_do_nothing()
 
 
 @cache
 def replay_batch() -> Executable:
-    """Insert a copy of each finished job that has no replay yet; returns (id, topic) of the copies.
-
-    The payload is copied on the server, because decoding it in Python could change a number. Parameters: the arrays
-    ``copy_job_id`` (the originals) and ``copy_id`` (the new IDs).
-    """
+    """Replay the jobs in the array ``copy_job_id`` with the IDs in ``copy_id``; returns (id, topic) of the new jobs."""
     copy = unnest_params("copy", {"job_id": Uuid(), "id": Uuid()}, numbered=True)
-    values = {
-        "id": copy.c.id,
-        "topic": JOB.c.topic,
-        "priority": JOB.c.priority,
-        "payload": JOB.c.payload,
-        "idempotency_key": _REPLAY_KEY,
-        "meta": func.jsonb_build_object("replays", JOB.c.id),
-    }
-    originals = select(*values.values()).join_from(copy, JOB, JOB.c.id == copy.c.job_id).where(in_states(TERMINAL))
-    return (
-        insert(JOB)
-        .from_select(list(values), originals.order_by(copy.c.n), include_defaults=False)
-        .on_conflict_do_nothing()
-        .returning(JOB.c.id, JOB.c.topic)
-    )
+    originals = select(JOB).where(JOB.c.id == copy.c.job_id).order_by(copy.c.n)
+    meta = func.jsonb_build_object("replays", JOB.c.id)
+    replays = insert_replays(originals, id=copy.c.id, idempotency_key=_REPLAY_KEY, meta=meta)
+    return replays.returning(JOB.c.id, JOB.c.topic)
 
 
 @cache

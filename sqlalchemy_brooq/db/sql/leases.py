@@ -95,8 +95,8 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
 
     Returns the columns `REAPED` and ``held_by``, the worker whose lease it was.
 
-    The arrays ``guard_topic`` and ``guard_limit`` have the ``max_requeues`` of topics: if a job was requeued that often
-    already, it fails with the error "lease expired N times", and is dead.
+    The arrays ``requeue_topic`` and ``requeue_limit`` hold the ``max_requeues`` of each topic. A job that has reached
+    its limit becomes dead instead, with the error "lease expired N times".
     """
     jobs = expired(*conditions).cte("expired")
     return (
@@ -114,8 +114,8 @@ def reap_one() -> Executable:
 
 def expired(*conditions: ColumnElement[bool]) -> AnySelect:
     """Select and lock the jobs to reap: (id, poisoned, held_by). A poisoned job has reached its ``max_requeues``."""
-    guard = unnest_params("guard", {"topic": Text(), "limit": Integer()})
-    limit = select(func.min(guard.c.limit)).where(guard.c.topic == JOB.c.topic).scalar_subquery()
+    limits = unnest_params("requeue", {"topic": Text(), "limit": Integer()})
+    limit = select(func.min(limits.c.limit)).where(limits.c.topic == JOB.c.topic).scalar_subquery()
     return (
         select(JOB.c.id, (JOB.c.requeues >= limit).is_(true()).label("poisoned"), JOB.c.locked_by.label("held_by"))
         .where(leased(), JOB.c.locked_until < func.now(), *conditions)
