@@ -29,7 +29,7 @@ def server(
     caplog.set_level(logging.DEBUG)
     with HealthServer(service_app(FakeQueue(Config(api_token=TOKEN))), "127.0.0.1", 0) as server:
         yield server
-        assert get(server).status_code == 200
+        assert get(server).code == 200
     assert [record for record in caplog.records if record.levelno > logging.DEBUG or record.exc_info] == []
     assert "Traceback" not in caplog.text
     assert capfd.readouterr() == ("", "")
