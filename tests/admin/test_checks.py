@@ -27,7 +27,7 @@ from tests.support.commands import brooq_worker, invoke, render_url
 from tests.support.doc_pages import read_table
 from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
-from tests.support.proxies import deaf
+from tests.support.proxies import without_notifications
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 
@@ -111,7 +111,7 @@ def test_clock_skew(engine: Engine, monkeypatch: pytest.MonkeyPatch, shift: int,
 
 
 def test_undelivered_notifications(database_url: URL) -> None:
-    with deaf(database_url) as url:
+    with without_notifications(database_url) as url:
         engine = create_engine(url, poolclass=NullPool)
 
         assert "set QUEUE_WAKEUP=poll" in single_problem(engine, "wake-up").advice[0]
@@ -119,7 +119,7 @@ def test_undelivered_notifications(database_url: URL) -> None:
 
 
 def test_command_reads_settings_from_environment(database_url: URL) -> None:
-    with deaf(database_url) as url:
+    with without_notifications(database_url) as url:
         assert invoke("check", url=url).code == 1
         assert invoke("check", url=url, QUEUE_WAKEUP="poll").code == 0
     assert invoke("check", url=database_url, QUEUE_WAKEUP="perhaps").code == 2

@@ -17,7 +17,7 @@ _HEADER_SIZE: Final = 5
 
 
 @contextmanager
-def deaf(url: URL) -> Iterator[URL]:
+def without_notifications(url: URL) -> Iterator[URL]:
     """Yield the URL of a proxy that drops notifications. *url* must use a Unix socket."""
     with _proxy(url, _drop_notifications) as proxy_url:
         yield proxy_url

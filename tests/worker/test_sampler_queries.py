@@ -261,6 +261,7 @@ def test_active_job_queries_use_partial_indexes(
         assert count_blocks(history_engine, stats_sql.ready_ages()) < 100
 
 
+@pytest.mark.slow
 def test_large_terminal_count_respects_timeout(history_engine: Engine) -> None:
     assert make_sampler(history_engine).sample(TERMINAL, timeout=0.02) is None
 
