@@ -122,9 +122,8 @@ class Dispatcher(Service):
         self._tracker.reporter.claimed(result.claims)
         if errors := result.decode_errors:
             for attempt in attempts:
-                claim, options = attempt.claim, attempt.handler.options
-                if claim in errors and attempt.conclude():
-                    self._tracker.settle(attempt, retry.decide(claim.attempt, claim.requeues, options, errors[claim]))
+                if attempt.claim in errors and attempt.conclude():
+                    self._tracker.fail(attempt, errors[attempt.claim])
             attempts = [attempt for attempt in attempts if attempt.claim not in errors]
         self._group.submit(attempts)
 

@@ -220,7 +220,7 @@ def test_orphan_search_spares_claims_of_other_dispatcher(engine: Engine, make_qu
         claim.wait(0.5)
 
     def delay(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        if "unknown AS" in statement:
+        if "orphaned AS" in statement:
             searches.append(statement)
             if len(searches) == 1:
                 running.wait(0.5)  # the other dispatcher must not search or claim meanwhile
