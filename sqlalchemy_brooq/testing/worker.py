@@ -257,7 +257,7 @@ class _InlineConnection:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def rows(self, statement: Executable, parameters: Mapping[str, Any], **_options: object) -> Rows:
+    def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], **_options: object) -> Rows:
         with short_transaction(self._engine) as connection:
             return connection.execute(statement, parameters).all()
 

@@ -17,8 +17,8 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, Insert, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, entering, leaving
-from sqlalchemy_brooq.db.sql.jobs import insert_replays
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving
+from sqlalchemy_brooq.db.sql.jobs import cancel_where, insert_replays
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import CHANNEL, Event
 
@@ -118,12 +118,7 @@ def cancel_job() -> Executable:
 
     Parameter: ``job_id``.
     """
-    return (
-        sa.update(JOB)
-        .where(JOB.c.id == JOB_ID, leaving(Event.CANCELED))
-        .values(state=entering(Event.CANCELED), updated_at=func.now())
-        .returning(JOB.c.updated_at, JOB.c.locked_by)
-    )
+    return cancel_where(JOB.c.id == JOB_ID, leaving(Event.CANCELED)).returning(JOB.c.updated_at, JOB.c.locked_by)
 
 
 @cache

@@ -58,8 +58,9 @@ def match_states(states: frozenset[JobState], if_finished: Conditions) -> Condit
     if states == frozenset(JobState) and not if_finished:
         return []
     # One alternative per partial index, so that the planner can combine the indexes.
-    groups = (CLAIMABLE, []), (HELD, [JOB.c.locked_until.is_not(None)]), (TERMINAL, if_finished)
-    return [or_(*(and_(in_states(states & group), *extra) for group, extra in groups if states & group))]
+    is_leased = JOB.c.locked_until.is_not(None)
+    groups: dict[frozenset[JobState], Conditions] = {CLAIMABLE: [], HELD: [is_leased], TERMINAL: if_finished}
+    return [or_(*(and_(in_states(states & group), *extra) for group, extra in groups.items() if states & group))]
 
 
 def match_range(name: str, since: TimeBound | None, until: TimeBound | None, now: datetime | None) -> Conditions:

@@ -11,13 +11,7 @@ from sqlalchemy import and_, bindparam, case, delete, func, select, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Integer, Interval, Uuid
 
-from sqlalchemy_brooq.db.sql.common import (
-    TIMESTAMP,
-    AnySelect,
-    clamp_timestamp,
-    in_array,
-    in_states,
-)
+from sqlalchemy_brooq.db.sql.common import TIMESTAMP, AnySelect, clamp_timestamp, in_array, in_states
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import TERMINAL, JobState
 
