@@ -1,12 +1,11 @@
-"""A stage for the whole protocol, and what must hold on it. What may happen there is in three parts: `surroundings`,
-`statements`, and `play`, which puts all together.
+"""A Hypothesis state machine for the whole lease protocol.
 
-A database remembers every move of every job, connections lose answers, transactions stay open, and the rounds and
-handlers of whole workers are steps of a test.
+It is built in layers: `invariants`, `client_rules`, `store_rules` and `worker_rules`. `harness` provides the database,
+in which a trigger logs every change to a job, and `faults` the connections that lose responses.
 """
 
 import pytest
 
 pytest.register_assert_rewrite(
-    *(f"tests.protocol.{name}" for name in ("promises", "surroundings", "statements", "play"))
+    *(f"tests.protocol.{name}" for name in ("invariants", "client_rules", "store_rules", "worker_rules"))
 )

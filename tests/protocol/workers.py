@@ -1,4 +1,4 @@
-"""Who works: whole workers, as the product builds them, and workers that are nothing but their statements."""
+"""The model's workers: real workers without their threads, and clients that only run statements."""
 
 from __future__ import annotations
 
@@ -16,51 +16,49 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.states import Event, JobState, Outcome
-from sqlalchemy_brooq.worker import worker as engines
 from sqlalchemy_brooq.worker.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.planner import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore
-from tests.protocol.moves import Key, Move, key_of
-from tests.protocol.wires import AnswerLost, Fault, Wire
+from sqlalchemy_brooq.worker.worker import Worker
+from tests.protocol.changes import Change, Key, key_of
+from tests.protocol.faults import Fault, FaultyConnection, ResponseLost
 
 if TYPE_CHECKING:
-    from tests.protocol.stage import Stage
+    from tests.protocol.harness import Harness
 
 LEASE: Final = timedelta(minutes=10)
-PLAIN, TRANSACTIONAL, GUARDED = TOPICS = ("mail", "books", "risky")
-GUARD: Final = {GUARDED: 1}
-"""``max_requeues`` of the topics that have one."""
+REGULAR, TRANSACTIONAL, GUARDED = TOPICS = ("email", "ledger", "risky")
+MAX_REQUEUES: Final = {GUARDED: 1}
 MAX_ATTEMPTS: Final = 2
-ROUND: Final = 0.2
-"""Seconds between two rounds of a pump: more than it pauses before it writes a refused outcome again."""
+ITERATION_SECONDS: Final = 0.2
+"""Simulated time per iteration. It exceeds the dispatcher's delay before it retries an unwritten outcome."""
 UNSTORABLE: Final = "{"
-"""A result that the database refuses."""
-AT_ONCE: Final = timedelta(microseconds=1)
+"""A result that the database rejects."""
+MIN_DELAY: Final = timedelta(microseconds=1)
 RETENTION: Final = timedelta(days=30)
 CONFIG: Final = brooq.Config(
     workers=2,
     prefetch=1,
     lease=LEASE,
-    backoff_base=AT_ONCE,
-    backoff_max=AT_ONCE,
+    backoff_base=MIN_DELAY,
+    backoff_max=MIN_DELAY,
     max_attempts=MAX_ATTEMPTS,
     retention_ttl=RETENTION,
     retention_batch=2,
 )
 
 
-class Stepwise(Executor):
-    """The executor without its threads: a handler runs when `step` is called."""
+class SteppedExecutor(Executor):
+    """An executor without threads. A handler runs when `step` is called."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.handed: list[Attempt] = []
-        """What it was given, in order."""
+        self.submitted: list[Attempt] = []
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
-        self.handed += attempts
+        self.submitted += attempts
         super().submit(attempts)
 
     def step(self, attempt: Attempt) -> None:
@@ -73,13 +71,12 @@ class Stepwise(Executor):
         return None
 
 
-class Ledger(EventReporter):
-    """Keeps what the engine says of its attempts, and logs nothing."""
+class RecordingReporter(EventReporter):
+    """Records finished attempts instead of logging them. A lost attempt has the outcome ``None``."""
 
     def __init__(self, meter: Any, _: object = None) -> None:
         super().__init__(meter)
         self.entries: list[tuple[Claim, Outcome | None]] = []
-        """Each attempt that ended, with its outcome; ``None`` for a lost one."""
 
     def settled(self, claim: Claim, outcome: Outcome) -> None:
         self.entries.append((claim, outcome))
@@ -91,7 +88,7 @@ class Ledger(EventReporter):
         self.entries.append((claim, None))
 
 
-class Act(Enum):
+class Action(Enum):
     """What a handler does."""
 
     RETURN = auto()
@@ -99,166 +96,166 @@ class Act(Enum):
     PRESERVE = auto()
     CANCEL = auto()
     FAIL = auto()
-    OBEY = auto()
-    """Ends with the interruption's cause."""
+    RAISE_INTERRUPTION = auto()
     CHAIN = auto()
-    """Chains jobs, and gives a callback that writes."""
-    CHAIN_BADLY = auto()
-    """The same, and the callback fails after it has written."""
+    """Chain jobs and register a callback that writes a row."""
+    CHAIN_AND_FAIL = auto()
+    """Like ``CHAIN``, but the callback fails after writing."""
     UNSTORABLE = auto()
-    """Returns; its result is one that the database will refuse."""
+    """Return a result that the database rejects."""
 
 
-RAISED: Final[Mapping[Act, Callable[[], Exception]]] = {
-    Act.RETRY: lambda: brooq.RetryLater(timedelta(0)),
-    Act.PRESERVE: brooq.PreserveAttempt,
-    Act.CANCEL: brooq.CancelJob,
-    Act.FAIL: lambda: ValueError("no"),
+EXCEPTIONS: Final[Mapping[Action, Callable[[], Exception]]] = {
+    Action.RETRY: lambda: brooq.RetryLater(timedelta(0)),
+    Action.PRESERVE: brooq.PreserveAttempt,
+    Action.CANCEL: brooq.CancelJob,
+    Action.FAIL: lambda: ValueError("simulated failure"),
 }
 
 
-class Pilot:
-    """A whole worker as the product builds it, with none of its threads: its rounds are steps of the test."""
+class SteppedWorker:
+    """Drives a real worker without threads, one service iteration at a time."""
 
-    def __init__(self, stage: Stage, topics: Sequence[str]) -> None:
+    def __init__(self, harness: Harness, topics: Sequence[str]) -> None:
         self.topics = topics
-        self.guards = {topic: limit for topic, limit in GUARD.items() if topic in topics}
+        self.guards = {topic: limit for topic, limit in MAX_REQUEUES.items() if topic in topics}
+        #: Every attempt that the worker has ever tracked.
         self.attempts: dict[Key, Attempt] = {}
-        """Every attempt that it has heard of."""
+        #: The jobs that each attempt chained, by their original IDs.
         self.chains: dict[Key, dict[UUID, brooq.Job]] = {}
-        """What its handlers chained, by attempt and by the ids that the jobs had at first."""
+        #: The attempts that wrote to ``probe``.
         self.effects: set[Key] = set()
-        """The attempts that wrote to ``probe``."""
-        self.tried: defaultdict[Key, set[JobState]] = defaultdict(set)
-        """What may have been written about an attempt, though nobody answered."""
-        self.doubted: defaultdict[Key, set[JobState]] = defaultdict(set)
-        """The same, as far as the worker knows: it takes a refusal of one outcome for doubt about all."""
+        #: The states sent in statements whose response was lost.
+        self.maybe_written: defaultdict[Key, set[JobState]] = defaultdict(set)
+        #: The states sent in a rejected batch, which the worker also treats as possibly written.
+        self.uncertain: defaultdict[Key, set[JobState]] = defaultdict(set)
+        #: When the response to a claim was last lost, on the worker's clock.
         self.lost_at = 0.0
-        """When it last claimed without an answer, by its own clock."""
+        #: Attempts that the worker abandoned or never received.
         self.dropped: set[Key] = set()
-        """Attempts whose leases it left to themselves, or whose claims it never heard of."""
+        #: The number of reporter entries that have been checked.
         self.counted = 0
-        """How many entries of its ledger have been looked at."""
-        self.act = Act.RETURN
+        self.action = Action.RETURN
+        #: The idempotency key of the second chained job.
         self.chained_key: str | None = None
-        """The key of the second job that a handler chains."""
-        self._stage = stage
-        database = Database(stage.engine, stage.session)
+        self._harness = harness
+        database = Database(harness.engine, harness.session)
         handlers = {topic: self._handler(topic) for topic in topics}
-        self.worker = engines.Worker(database, CONFIG, handlers, stage.metrics)
+        self.real = Worker(database, CONFIG, handlers, harness.metrics)
 
     @property
     def name(self) -> str:
-        return self.worker.name
+        return self.real.name
 
     @property
-    def executor(self) -> Stepwise:
-        assert isinstance(self.worker._executor, Stepwise)
-        return self.worker._executor
+    def executor(self) -> SteppedExecutor:
+        assert isinstance(self.real._executor, SteppedExecutor)
+        return self.real._executor
 
     @property
-    def ledger(self) -> Ledger:
-        assert isinstance(self.worker._tracker.reporter, Ledger)
-        return self.worker._tracker.reporter
+    def reporter(self) -> RecordingReporter:
+        assert isinstance(self.real._tracker.reporter, RecordingReporter)
+        return self.real._tracker.reporter
 
     @property
-    def wires(self) -> Sequence[Wire]:
-        """The pump's and the heartbeat's connection."""
-        pump, heartbeat = self.worker._connections.get("dispatcher"), self.worker._connections.get("heartbeat")
-        assert isinstance(pump, Wire)
-        assert isinstance(heartbeat, Wire)
-        return pump, heartbeat
+    def connections(self) -> Sequence[FaultyConnection]:
+        """The connections of the dispatcher and the heartbeat."""
+        dispatcher, heartbeat = self.real._connections.get("dispatcher"), self.real._connections.get("heartbeat")
+        assert isinstance(dispatcher, FaultyConnection)
+        assert isinstance(heartbeat, FaultyConnection)
+        return dispatcher, heartbeat
 
     def known(self) -> dict[Key, Attempt]:
-        """The attempts whose leases it believes to hold."""
-        known = {key_of(attempt): attempt for attempt in self.worker._tracker.all()}
+        """Return the attempts whose leases the worker believes it holds."""
+        known = {key_of(attempt): attempt for attempt in self.real._tracker.all()}
         self.attempts |= known
         return known
 
-    def round(self, loop: str) -> bool:
-        """Let *loop* make a round, as its thread would; False if that failed for want of an answer."""
-        self._stage.ahead += ROUND
+    def run_service(self, service: str) -> bool:
+        """Run one iteration of *service*. Return false if a response was lost."""
+        self._harness.elapsed += ITERATION_SECONDS
         try:
-            self.worker._services[loop].run_once()
-        except AnswerLost:
-            self.worker._services[loop].recover()
+            self.real._services[service].run_once()
+        except ResponseLost:
+            self.real._services[service].recover()
             return False
         finally:
             self.known()
         return True
 
-    def pump(self, fault: Fault | None = None, after: int = 0) -> bool:
-        """Let the pump make a round, and note what it can't know afterwards."""
-        wire, began = self.wires[0], self._stage.clock()
+    def dispatch(self, fault: Fault | None = None, after: int = 0) -> bool:
+        """Run one dispatcher iteration, and record which outcomes may have been written."""
+        connection, started = self.connections[0], self._harness.clock()
         outcomes = {key: attempt.outcome for key, attempt in self.known().items() if attempt.outcome}
         if any(outcome.result == UNSTORABLE for outcome in outcomes.values()):
             for key, outcome in outcomes.items():
-                self.doubted[key].add(outcome.state)
-        with wire.losing(fault, after):
-            answered = self.round("dispatcher")
-        for key in zip(wire.lost.get("outcome_id", ()), wire.lost.get("outcome_claimed_at", ()), strict=True):
-            self.tried[key].add(outcomes[key].state)
-        if "want" in wire.lost:
-            self.lost_at = began
-        return answered
+                self.uncertain[key].add(outcome.state)
+        with connection.inject(fault, after):
+            responded = self.run_service("dispatcher")
+        for key in zip(
+            connection.lost_parameters.get("outcome_id", ()),
+            connection.lost_parameters.get("outcome_claimed_at", ()),
+            strict=True,
+        ):
+            self.maybe_written[key].add(outcomes[key].state)
+        if "want" in connection.lost_parameters:
+            self.lost_at = started
+        return responded
 
-    def run(self, attempt: Attempt, act: Act) -> None:
-        """Let a handler that has begun do something, and end."""
-        self.act = act
+    def run(self, attempt: Attempt, action: Action) -> None:
+        self.action = action
         self.executor.step(attempt)
-        if act is Act.UNSTORABLE and attempt.outcome == Outcome(Event.DONE):
+        if action is Action.UNSTORABLE and attempt.outcome == Outcome(Event.DONE):
             attempt.outcome = Outcome(Event.DONE, result=UNSTORABLE)
 
-    def outcome(self, move: Move) -> Outcome | None:
-        """Return the outcome that this worker may write by *move*: one that was decided, or the return of what it
-        lost.
-        """
-        if move.old.locked_by != self.name:
+    def outcome(self, change: Change) -> Outcome | None:
+        """Return the outcome that this worker may write in *change*: the handler's, or else a release."""
+        if change.old.locked_by != self.name:
             return None
-        attempt = self.attempts.get(move.key)
+        attempt = self.attempts.get(change.key)
         if attempt is None or attempt.outcome is None:
             return Outcome(Event.REQUEUED, refund=True)
         return attempt.outcome
 
-    def stop(self, *, obeyed: bool) -> None:
-        """Shut down as the engine does when the grace period is over."""
+    def stop(self, *, cooperative: bool) -> None:
+        """Shut down as a worker does at the end of the grace period."""
         self.executor.stop_admitting()
-        self.worker._dispatchers.stop_claiming()
-        self.worker._requeue_waiting()
+        self.real._dispatchers.stop_claiming()
+        self.real._requeue_waiting()
         self.executor.interrupt()
-        for attempt in self.executor.running() if obeyed else ():
-            self.run(attempt, Act.OBEY)
+        for attempt in self.executor.running() if cooperative else ():
+            self.run(attempt, Action.RAISE_INTERRUPTION)
         self.dropped |= {key_of(attempt) for attempt in self.executor.running()}
-        self.worker._abandon()
+        self.real._abandon()
         for _ in range(3):
-            self.pump()
+            self.dispatch()
 
     def close(self) -> None:
-        for connection in self.worker._connections:
+        for connection in self.real._connections:
             connection.close()
 
     def _handler(self, topic: str) -> Handler:
-        options = brooq.HandlerOptions(max_requeues=GUARD.get(topic), transactional=topic == TRANSACTIONAL)
+        options = brooq.HandlerOptions(max_requeues=MAX_REQUEUES.get(topic), transactional=topic == TRANSACTIONAL)
         return Handler(topic, self._handle, options.resolve(CONFIG), is_async=False)
 
     def _handle(self, claim: Claim, session: Session | None = None) -> None:
         key = (claim.id, claim.claimed_at)
         if session is not None:
             self._probe(key, session)
-        if raised := RAISED.get(self.act):
+        if raised := EXCEPTIONS.get(self.action):
             raise raised()
         claim.check()
-        if self.act in (Act.CHAIN, Act.CHAIN_BADLY):
-            jobs = [brooq.Job(PLAIN), brooq.Job(TRANSACTIONAL, idempotency_key=self.chained_key)]
+        if self.action in (Action.CHAIN, Action.CHAIN_AND_FAIL):
+            jobs = [brooq.Job(REGULAR), brooq.Job(TRANSACTIONAL, idempotency_key=self.chained_key)]
             self.chains[key] = {job.id: job for job in jobs}
             claim.chain(*jobs)
-            claim.on_success(lambda session: self._call_back(key, session))
+            claim.on_success(lambda session: self._callback(key, session))
 
-    def _call_back(self, key: Key, session: Session) -> None:
+    def _callback(self, key: Key, session: Session) -> None:
         if key[0] not in session.info:  # the handler may have written already
             self._probe(key, session)
-        if self.act is Act.CHAIN_BADLY:
-            raise ValueError("no")
+        if self.action is Action.CHAIN_AND_FAIL:
+            raise ValueError("simulated failure")
 
     def _probe(self, key: Key, session: Session) -> None:
         session.info[key[0]] = True
@@ -268,12 +265,11 @@ class Pilot:
         )
 
 
-class Bare:
-    """A worker that is nothing but its statements."""
+class StoreClient:
+    """Runs a worker's statements without tracking attempts."""
 
-    def __init__(self, stage: Stage, name: str) -> None:
+    def __init__(self, harness: Harness, name: str) -> None:
         self.name = name
-        self.wire = stage.wire(stage.engine)
-        self.store = JobStore(self.wire, name, LEASE, 10.0)
-        self.beat = JobStore(self.wire, name, LEASE, 10.0)
-        self.turns = RoundRobin(TOPICS)
+        self.connection = harness.connection(harness.engine)
+        self.store = JobStore(self.connection, name, LEASE, 10.0)
+        self.round_robin = RoundRobin(TOPICS)

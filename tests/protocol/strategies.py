@@ -1,4 +1,4 @@
-"""What may be done at each step: who does it, to which jobs, and what gets lost."""
+"""Hypothesis strategies for the arguments of the rules."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.states import Event, Outcome
-from tests.protocol.wires import Fault
+from tests.protocol.faults import Fault
 from tests.protocol.workers import (
     GUARDED,
-    PLAIN,
+    REGULAR,
     TOPICS,
-    Act,
+    Action,
 )
 
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
@@ -29,38 +29,34 @@ OUTCOMES: Final = {
 }
 
 
-class Which(Enum):
-    """Whose claims a worker without a memory takes for its own."""
+class ClaimSource(Enum):
+    """The claims that a `StoreClient` presents as its own."""
 
-    ALIVE = auto()
-    """Its own."""
+    OWN = auto()
     STALE = auto()
-    """Earlier ones, by anybody, of the jobs that it holds now."""
+    """Earlier claims, by any worker, of the jobs that it now holds."""
     OTHERS = auto()
-    """What others hold now."""
+    """Claims that other workers hold."""
     ANY = auto()
-    """All that anybody was ever told of."""
 
 
-class End(Enum):
-    """How a whole worker ends."""
-
-    STOPPED = auto()
-    STOPPED_UNHEARD = auto()
-    """Its handlers ignore it."""
+class Shutdown(Enum):
+    GRACEFUL = auto()
+    UNRESPONSIVE = auto()
+    """The worker is stopped, but its handlers ignore the interruption."""
     KILLED = auto()
 
 
 WORKER = st.sampled_from([0, 1])
 PICK = st.integers(0, 9)
+"""An index into a list of candidates, modulo its length."""
 PICKS = st.lists(PICK, max_size=4)
 ALL: Final = range(1_000)
-LEASES = st.one_of(PICKS, st.just(ALL))
-"""Those that run out."""
+EXPIRING_LEASES = st.one_of(PICKS, st.just(ALL))
 COMMIT = st.sampled_from([True, True, True, False])
 FAULT = st.sampled_from([None, *Fault])
 RARE_FAULT = st.sampled_from([None, None, None, None, None, *Fault])
-CLEAR: Final = (Fault.BEFORE, Fault.AFTER)
+IMMEDIATE_FAULTS: Final = (Fault.BEFORE, Fault.AFTER)
 SPEC = st.tuples(
     st.sampled_from(TOPICS),
     st.sampled_from([None, None, "k1", "k2"]),
@@ -68,20 +64,18 @@ SPEC = st.tuples(
     st.sampled_from([timedelta(0), timedelta(0), timedelta(hours=1)]),
 )
 SPECS = st.lists(SPEC, min_size=1, max_size=4)
-WHICH = st.sampled_from(Which)
-SETTLES = st.lists(st.tuples(WHICH, PICK, st.sampled_from([*OUTCOMES])), max_size=4)
-"""Which claims, and what is to be written about them."""
-CHOICES = st.lists(st.tuples(WHICH, PICK, st.none()), max_size=4)
-ACTS = st.lists(
+CLAIM_SOURCE = st.sampled_from(ClaimSource)
+SETTLEMENTS = st.lists(st.tuples(CLAIM_SOURCE, PICK, st.sampled_from([*OUTCOMES])), max_size=4)
+CLAIM_CHOICES = st.lists(st.tuples(CLAIM_SOURCE, PICK, st.none()), max_size=4)
+HANDLER_STEPS = st.lists(
     st.tuples(
         PICK,
-        st.sampled_from([act for act in Act if act is not Act.OBEY]),
-        st.sampled_from([None, None, *CLEAR]),
+        st.sampled_from([action for action in Action if action is not Action.RAISE_INTERRUPTION]),
+        st.sampled_from([None, None, *IMMEDIATE_FAULTS]),
     ),
     min_size=1,
     max_size=4,
 )
-"""Which of the handlers that run, what it does, and what happens to its commit."""
-Acting = tuple[int, Act, Fault | None]
-SERVED: Final = (TOPICS, (PLAIN, GUARDED))
-"""What the two whole workers serve."""
+HandlerStep = tuple[int, Action, Fault | None]
+"""Which running handler finishes, what it does, and the fault that hits its commit."""
+WORKER_TOPICS: Final = (TOPICS, (REGULAR, GUARDED))

@@ -1,4 +1,4 @@
-"""Everybody but the workers: producers, operators, and strangers who hold rows in open transactions."""
+"""Actions of clients other than workers: producers, operators and transactions that lock rows."""
 
 from __future__ import annotations
 
@@ -14,17 +14,15 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.states import Event, Outcome
 from sqlalchemy_brooq.worker.store import REAP
-from tests.protocol.moves import Row
-from tests.protocol.stage import Pending
+from tests.protocol.changes import Row
+from tests.protocol.harness import OpenTransaction
 
 Spec = tuple[str, str | None, int, timedelta]
-"""A job to hand in: topic, key, priority and delay."""
+"""A job to enqueue: topic, idempotency key, priority and delay."""
 CANCELED: Final = Outcome(Event.CANCELED)
 
 
-class Door(Enum):
-    """The ways in."""
-
+class EntryPoint(Enum):
     ADD = auto()
     ENQUEUE = auto()
     ENQUEUE_MANY = auto()
@@ -33,60 +31,58 @@ class Door(Enum):
 
 
 class Operation(Enum):
-    """What is done to a job from outside."""
+    """An operator's action on a job."""
 
     CANCEL = auto()
-    CANCEL_ON_A_CONNECTION = auto()
+    CANCEL_ON_CONNECTION = auto()
     CANCEL_BY_SQL = auto()
     REPLAY = auto()
     DELETE = auto()
 
 
-class Stranger(Enum):
-    """Who holds rows in an open transaction."""
+class Blocker(Enum):
+    """The kind of statement with which an open transaction locks rows."""
 
     LOCK = auto()
     CANCEL = auto()
     REAP = auto()
 
 
-def handed_in(entry_point: Door, session: Session, specs: Sequence[Spec]) -> list[brooq.Enqueued]:
-    """Hand jobs in by *door*, and return the answers."""
+def enqueue_jobs(entry_point: EntryPoint, session: Session, specs: Sequence[Spec]) -> list[brooq.Enqueued]:
     jobs = [brooq.Job(topic, {"n": 1}, idempotency_key=k, priority=p, delay=d) for topic, k, p, d in specs]
     match entry_point:
-        case Door.ADD:
+        case EntryPoint.ADD:
             session.add_all(jobs)
             session.flush()
             return [brooq.Enqueued(job.id, bool(job.created)) for job in jobs]
-        case Door.ENQUEUE:
+        case EntryPoint.ENQUEUE:
             return [brooq.enqueue(session, job) for job in jobs]
-        case Door.ENQUEUE_MANY:
+        case EntryPoint.ENQUEUE_MANY:
             return brooq.enqueue_many(session, jobs)
-        case Door.CONNECTION:
+        case EntryPoint.CONNECTION:
             return brooq.enqueue_many(session.connection(), jobs)
-        case Door.SQL:
-            return [inserted(session, spec) for spec in specs]
+        case EntryPoint.SQL:
+            return [insert_with_sql(session, spec) for spec in specs]
 
 
-def inserted(session: Session, spec: Spec) -> brooq.Enqueued:
-    """Insert a job as any language could."""
-    given = dict(zip(("topic", "key", "priority", "delay"), spec, strict=True))
+def insert_with_sql(session: Session, spec: Spec) -> brooq.Enqueued:
+    parameters = dict(zip(("topic", "key", "priority", "delay"), spec, strict=True))
     insert = text(
         "INSERT INTO job (topic, idempotency_key, priority, available_at) VALUES (:topic, :key, :priority,"
         " now() + :delay) ON CONFLICT (topic, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"
         " RETURNING id"
     )
-    if created := session.scalar(insert, given):
+    if created := session.scalar(insert, parameters):
         return brooq.Enqueued(created, created=True)
     find = text("SELECT id FROM job WHERE topic = :topic AND idempotency_key = :key")
-    return brooq.Enqueued(session.scalars(find, given).one(), created=False)
+    return brooq.Enqueued(session.scalars(find, parameters).one(), created=False)
 
 
-def called_off(operation: Operation, session: Session, job_id: UUID) -> bool:
-    """Cancel a job in one of the ways, and return whether that did it."""
+def cancel_job(operation: Operation, session: Session, job_id: UUID) -> bool:
+    """Return whether the job was canceled."""
     if operation is Operation.CANCEL:
         return brooq.cancel(session, job_id)
-    if operation is Operation.CANCEL_ON_A_CONNECTION:
+    if operation is Operation.CANCEL_ON_CONNECTION:
         return brooq.cancel(session.connection(), job_id)
     statement = (
         "UPDATE job SET state = 'canceled', updated_at = now()"
@@ -95,16 +91,16 @@ def called_off(operation: Operation, session: Session, job_id: UUID) -> bool:
     return session.execute(text(statement), {"id": job_id}).one_or_none() is not None
 
 
-def held_by(stranger: Stranger, connection: Connection, rows: Sequence[Row]) -> Pending:
-    """Lock rows for a stranger, and return what its commit will bring."""
+def lock_rows(blocker: Blocker, connection: Connection, rows: Sequence[Row]) -> OpenTransaction:
+    """Lock *rows* and leave the transaction open."""
     ids = [row.id for row in rows]
-    match stranger:
-        case Stranger.LOCK:
+    match blocker:
+        case Blocker.LOCK:
             connection.execute(text("SELECT FROM job WHERE id = ANY(:ids) FOR UPDATE"), {"ids": ids})
-        case Stranger.CANCEL:
+        case Blocker.CANCEL:
             assert all(brooq.cancel(connection, id_) for id_ in ids)
-            return Pending(connection, lambda move: CANCELED if move.id in ids else None)
-        case Stranger.REAP:
+            return OpenTransaction(connection, lambda change: CANCELED if change.id in ids else None)
+        case Blocker.REAP:
             jobs = connection.execute(REAP, {"batch": 3, "requeue_topic": [], "requeue_limit": []}).all()
-            return Pending(connection, reaps=frozenset(job.id for job in jobs))
-    return Pending(connection)
+            return OpenTransaction(connection, reaps=frozenset(job.id for job in jobs))
+    return OpenTransaction(connection)

@@ -1,4 +1,4 @@
-"""What is disturbed: connections and sessions whose answers get lost on the way."""
+"""Connections and sessions that lose the server's response."""
 
 from __future__ import annotations
 
@@ -17,38 +17,37 @@ from sqlalchemy_brooq.db.connection import PrivateConnection, Rows
 
 
 class Fault(Enum):
-    """How an answer gets lost."""
+    """When the connection fails, relative to the commit."""
 
     BEFORE = auto()
-    """The statement ran, and was rolled back."""
+    """The statement is rolled back."""
     AFTER = auto()
-    """It committed."""
+    """The statement is committed."""
     LATE = auto()
-    """The server still has it: it commits, or not, while the worker goes on."""
+    """The transaction stays open on the server, and commits or rolls back after the worker has moved on."""
 
 
-class AnswerLost(OperationalError):
+class ResponseLost(OperationalError):
     def __init__(self) -> None:
-        super().__init__("(a statement)", None, psycopg.OperationalError("the answer was lost"))
+        super().__init__("(a statement)", None, psycopg.OperationalError("the response was lost"))
 
 
-class Wire(PrivateConnection):
-    """An engine's own connection, which loses answers as planned."""
+class FaultyConnection(PrivateConnection):
+    """A worker connection that loses responses on request."""
 
-    def __init__(self, engine: Engine, stock: list[Wire]) -> None:
+    def __init__(self, engine: Engine, idle_connections: list[FaultyConnection]) -> None:
         super().__init__(engine)
-        self._stock = stock
+        self._idle_connections = idle_connections
         self._used_for_rows = False
         self._plan: deque[Fault | None] = deque()
-        self.late: Connection | None = None
-        """The transaction of the statement whose answer was lost last, if it is still open."""
-        self.lost: Mapping[str, Any] = {}
-        """That statement's parameters."""
+        #: The transaction that the last `Fault.LATE` left open.
+        self.open_transaction: Connection | None = None
+        self.lost_parameters: Mapping[str, Any] = {}
 
     @contextmanager
-    def losing(self, fault: Fault | None, after: int = 0) -> Iterator[None]:
-        """Lose the answer of the statement after the next *after* ones."""
-        self._plan, self.late, self.lost = deque([*[None] * after, fault]), None, {}
+    def inject(self, fault: Fault | None, after: int = 0) -> Iterator[None]:
+        """Let *after* statements succeed, and lose the response to the next one."""
+        self._plan, self.open_transaction, self.lost_parameters = deque([*[None] * after, fault]), None, {}
         try:
             yield
         finally:
@@ -66,29 +65,29 @@ class Wire(PrivateConnection):
         except BaseException:
             connection.close()
             raise
-        self.lost = parameters
+        self.lost_parameters = parameters
         if fault is Fault.LATE:
-            self.late = connection
+            self.open_transaction = connection
         else:
             transaction.commit() if fault is Fault.AFTER else transaction.rollback()
             connection.close()
-        raise AnswerLost
+        raise ResponseLost
 
     @contextmanager
     def transaction(self, *, timeout: float) -> Iterator[Connection]:
-        if self._used_for_rows:  # by the worker that had it before: a worker's own connection serves one kind of use
+        if self._used_for_rows:  # by a previous worker; a private connection supports one mode at a time
             self.drop()
             self._used_for_rows = False
         with super().transaction(timeout=timeout) as connection:
             yield connection
 
     def close(self) -> None:
-        """Let the next worker have it: connecting takes longer than a step does."""
-        self._stock.append(self)
+        """Keep the connection for the next worker, because connecting takes longer than a step."""
+        self._idle_connections.append(self)
 
 
-class LosingSession(Session):
-    """A consumer's session whose commits may go unanswered."""
+class FaultySession(Session):
+    """An application session that can lose the response to its commit."""
 
     fault: Fault | None = None
 
@@ -98,4 +97,4 @@ class LosingSession(Session):
         else:
             super().commit()
         if self.fault is not None:
-            raise AnswerLost
+            raise ResponseLost

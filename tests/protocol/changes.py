@@ -1,4 +1,4 @@
-"""What is seen: the moves of jobs, and what is committed."""
+"""What the model observes: changes to jobs, and snapshots of the committed data."""
 
 from __future__ import annotations
 
@@ -14,33 +14,32 @@ from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState
 from sqlalchemy_brooq.worker.attempt import Attempt
 
 Key = tuple[UUID, datetime]
-"""What identifies an attempt: by its job's id alone, one process can hold two of one job."""
+"""Identifies an attempt. The job ID is not enough, because a process can hold two attempts of one job."""
 Row = Any
-"""A job as it was read: a named tuple of the table's columns."""
-ENTERED: Final = {enters: event for event, (_, enters) in TRANSITIONS.items()}
+"""A named tuple of the columns of ``job``."""
+EVENT_BY_STATE: Final = {target: event for event, (_, target) in TRANSITIONS.items()}
 
 
 def key_of(attempt: Attempt) -> Key:
-    """Return what identifies *attempt* among all of a process."""
     return attempt.claim.id, attempt.claim.claimed_at
 
 
-class Kind(Enum):
+class ChangeKind(Enum):
     INSERT = auto()
     DELETE = auto()
     RENEWAL = auto()
     CLAIM = auto()
     END = auto()
-    """An outcome, a cancellation, or a job given back."""
+    """An outcome, a cancellation or a release."""
     REAP = auto()
 
 
 @dataclass(frozen=True)
-class Move:
-    """One change of one job, as the trigger saw it."""
+class Change:
+    """One change to a job, as logged by the trigger."""
 
     at: datetime
-    """When its transaction began."""
+    """The start time of the transaction."""
     old: Row
     new: Row
 
@@ -51,48 +50,48 @@ class Move:
 
     @property
     def key(self) -> Key:
-        """The attempt that it ended, or began."""
-        row = self.new if self.kind is Kind.CLAIM else self.old
+        """The attempt that this change started or finished."""
+        row = self.new if self.kind is ChangeKind.CLAIM else self.old
         return row.id, row.claimed_at
 
     @property
     def event(self) -> Event:
-        return ENTERED[self.new.state]
+        return EVENT_BY_STATE[self.new.state]
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> ChangeKind:
         if self.old is None:
-            return Kind.INSERT
+            return ChangeKind.INSERT
         if self.new is None:
-            return Kind.DELETE
+            return ChangeKind.DELETE
         if self.old.state == self.new.state:
-            return Kind.RENEWAL
+            return ChangeKind.RENEWAL
         if self.event is Event.CLAIMED:
-            return Kind.CLAIM
+            return ChangeKind.CLAIM
         poisoned = self.event is Event.DEAD and self.new.last_error.startswith("lease expired")
-        return Kind.REAP if poisoned or self.new.requeues != self.old.requeues else Kind.END
+        return ChangeKind.REAP if poisoned or self.new.requeues != self.old.requeues else ChangeKind.END
 
     def changed(self) -> set[str]:
         return {name for name in self.new._fields if getattr(self.old, name) != getattr(self.new, name)}
 
 
 @dataclass(frozen=True)
-class Scene:
-    """What is committed, and which rows an open transaction has locked."""
+class Snapshot:
+    """The committed data, and the rows that are locked by open transactions."""
 
     now: datetime
     rows: Mapping[UUID, Row]
     locked: frozenset[UUID]
     probes: Sequence[Key]
 
-    def lives(self, claim: Claim | None, worker: str) -> bool:
-        """Whether *claim* owns its row, as a claim of *worker*."""
+    def is_held(self, claim: Claim | None, worker_name: str) -> bool:
+        """Return whether *claim* passes the fence for the given worker."""
         row = self.rows.get(claim.id) if claim else None
         return row is not None and (row.state, row.locked_by, row.claimed_at) == (
             JobState.PROCESSING,
-            worker,
+            worker_name,
             claim and claim.claimed_at,
         )
 
-    def is_free(self, job_id: UUID) -> bool:
+    def is_unlocked(self, job_id: UUID) -> bool:
         return job_id not in self.locked

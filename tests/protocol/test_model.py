@@ -1,0 +1,70 @@
+"""Interleaves workers, producers, other transactions and lost responses, checking the guarantees after every step.
+
+Each step predicts the allowed changes from the committed rows, and compares them with those that a trigger logged. The
+examples are the same in every run. Set ``BROOQ_MODEL_EXAMPLES=2000`` to try that many random ones in the long run.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final, cast
+
+import pytest
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis.stateful import run_state_machine_as_test
+from sqlalchemy import URL, ColumnElement, and_
+
+from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.worker import store
+from tests.protocol.harness import Harness
+from tests.protocol.worker_rules import QueueModel
+
+EXAMPLES: Final = os.environ.get("BROOQ_MODEL_EXAMPLES")
+SETTINGS: Final = settings(
+    max_examples=int(EXAMPLES or 100),
+    stateful_step_count=50,
+    derandomize=not EXAMPLES,
+    database=None,
+    deadline=None,
+    report_multiple_bugs=False,
+    phases=[Phase.generate, Phase.shrink],
+    suppress_health_check=list(HealthCheck),
+)
+
+
+def run_model(harness: Harness, **overrides: Any) -> None:
+    run_state_machine_as_test(cast(Any, partial(QueueModel, harness)), settings=settings(SETTINGS, **overrides))
+
+
+@pytest.fixture
+def harness(database_url: URL, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Iterator[Harness]:
+    caplog.set_level("CRITICAL", "sqlalchemy_brooq.worker")  # the injected faults would log megabytes
+    harness = Harness(database_url)
+    harness.install(monkeypatch)
+    yield harness
+    harness.close()
+
+
+def test_guarantees_hold_in_short_run(harness: Harness) -> None:
+    run_model(harness, max_examples=10)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)  # an example usually takes about a second
+def test_guarantees_hold_in_long_run(harness: Harness) -> None:
+    run_model(harness)
+
+
+def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:  # omits the state
+        return and_(JOB.c.id == job_id, JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)
+
+    monkeypatch.setattr(claim_sql, "held", held)
+    monkeypatch.setattr(store, "SETTLE", claim_sql.settle())
+    monkeypatch.setattr(store, "SETTLE_AND_CLAIM", claim_sql.settle_and_claim())
+
+    with pytest.raises(AssertionError):
+        run_model(harness, phases=[Phase.generate])

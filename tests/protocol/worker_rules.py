@@ -1,0 +1,273 @@
+"""Rules that drive two real workers step by step."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Sequence
+
+from hypothesis import strategies as st
+from hypothesis.stateful import rule
+
+from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.states import TERMINAL, Event, JobState, Outcome
+from sqlalchemy_brooq.worker.attempt import Attempt
+from tests.protocol.changes import Change, ChangeKind, Key, Snapshot, key_of
+from tests.protocol.faults import Fault
+from tests.protocol.harness import Harness, OpenTransaction
+from tests.protocol.invariants import check_claim_order, check_returned_claims
+from tests.protocol.store_rules import StoreRules
+from tests.protocol.strategies import (
+    ALL,
+    EXPIRING_LEASES,
+    FAULT,
+    HANDLER_STEPS,
+    IMMEDIATE_FAULTS,
+    WORKER,
+    WORKER_TOPICS,
+    ClaimSource,
+    HandlerStep,
+    Shutdown,
+)
+from tests.protocol.workers import (
+    LEASE,
+    MAX_ATTEMPTS,
+    TOPICS,
+    TRANSACTIONAL,
+    UNSTORABLE,
+    Action,
+    SteppedWorker,
+)
+
+
+def expected_outcome(action: Action, claim: Claim) -> tuple[Event, bool]:
+    """Return the event that *action* leads to, and whether the attempt is refunded."""
+    match action:
+        case Action.PRESERVE:
+            return Event.FAILED, True
+        case Action.CANCEL:
+            return Event.CANCELED, False
+        case Action.RAISE_INTERRUPTION:
+            return Event.REQUEUED, True
+        case Action.RETURN | Action.CHAIN | Action.UNSTORABLE:
+            return Event.DONE, False
+    last = claim.attempt - claim.requeues >= MAX_ATTEMPTS
+    return Event.DEAD if last else Event.FAILED, False
+
+
+class QueueModel(StoreRules):
+    """The complete state machine."""
+
+    def __init__(self, harness: Harness) -> None:
+        harness.clear()
+        super().__init__(harness, [SteppedWorker(harness, topics) for topics in WORKER_TOPICS])
+
+    @rule(index=WORKER, actions=HANDLER_STEPS, settles=st.booleans())
+    def work(self, index: int, actions: list[HandlerStep], settles: bool) -> None:
+        """Claim jobs, finish some handlers, and optionally settle their outcomes."""
+        self.dispatch(index, hint=True)
+        for action in actions:
+            self.handle(index, *action)
+        if settles:
+            self.dispatch(index, hint=False)
+
+    @rule(index=WORKER, actions=HANDLER_STEPS, leases=EXPIRING_LEASES, fault=FAULT, after=st.sampled_from([0, 0, 1]))
+    def work_with_faults(
+        self, index: int, actions: list[HandlerStep], leases: Iterable[int], fault: Fault | None, after: int
+    ) -> None:
+        """Finish handlers that may have lost their leases, then lose a response to the dispatcher."""
+        if not self.workers[index].executor.running():
+            self.dispatch(index, hint=True)
+        self.reap(None, guarded=False, batch=3, leases=leases)
+        for action in actions:
+            self.handle(index, *action)
+        self.dispatch(index, hint=True, fault=fault, after=after)
+
+    def dispatch(self, index: int, *, hint: bool, fault: Fault | None = None, after: int = 0) -> None:
+        """Run one dispatcher iteration, which settles outcomes and claims jobs for the free slots."""
+        worker, snapshot = self.workers[index], self.snapshot
+        known, free, ready = worker.known(), worker.executor.free(), self.ready(worker.topics)
+        decided = {key: attempt.outcome for key, attempt in known.items() if attempt.outcome}
+        unstorable = {attempt for attempt in known.values() if attempt.outcome and attempt.outcome.result == UNSTORABLE}
+        if hint:
+            worker.real._dispatchers.planner.hint()
+        worker.executor.submitted.clear()
+        responded = worker.dispatch(fault, after)
+
+        if worker.connections[0].open_transaction is not None and not responded:
+            self.harness.open.append(
+                OpenTransaction(worker.connections[0].open_transaction, worker.outcome, worker.name, holder=worker)
+            )
+        changes = self.observe_worker(worker, known)
+        if not responded:
+            return
+        self.check_settled(worker, snapshot, {known[key] for key in decided} - unstorable, changes[ChangeKind.END])
+        released = [
+            change.new
+            for change in changes[ChangeKind.END]
+            if change.event is Event.REQUEUED and change.key not in known
+        ]
+        released = [row for row in released if row.topic in worker.topics]
+        if changes[ChangeKind.CLAIM] or (hint and not unstorable):
+            check_claim_order([change.old for change in changes[ChangeKind.CLAIM]], [*ready, *released], free)
+        claims = [attempt.claim for attempt in worker.executor.submitted]
+        check_returned_claims(claims, changes[ChangeKind.CLAIM], worker.name)
+        self.claims += claims
+
+    def observe_worker(self, worker: SteppedWorker, known: Collection[Key]) -> dict[ChangeKind, list[Change]]:
+        """Check and return a worker's changes, which may only be claims, outcomes and releases."""
+        changes = self.observe()
+        assert not any(
+            changes[kind] for kind in (ChangeKind.INSERT, ChangeKind.DELETE, ChangeKind.RENEWAL, ChangeKind.REAP)
+        )
+        self.record(changes, worker.outcome, worker.name)
+        tracked = worker.known()
+        worker.dropped |= {change.key for change in changes[ChangeKind.CLAIM]} - tracked.keys()
+        for change in changes[ChangeKind.END]:
+            attempt = worker.attempts.get(change.key)
+            assert change.key not in known or (attempt and attempt.outcome)  # a running job is never released
+        self.check_reported_outcomes(worker)
+        return changes
+
+    def check_settled(
+        self, worker: SteppedWorker, snapshot: Snapshot, attempts: Collection[Attempt], ends: Sequence[Change]
+    ) -> None:
+        """Writable outcomes are written, lost ones are dropped, and those of locked rows are kept."""
+        written, known = {change.key for change in ends}, worker.known()
+        for attempt in attempts:
+            is_held, is_unlocked = snapshot.is_held(attempt.claim, worker.name), snapshot.is_unlocked(attempt.claim.id)
+            assert (key_of(attempt) in written) == (is_held and is_unlocked)
+            assert (key_of(attempt) in known) == (is_held and not is_unlocked)
+
+    def handle(self, index: int, pick: int, action: Action, commit_fault: Fault | None) -> None:
+        """Run a handler to completion. If it has transactional effects, this also settles the attempt."""
+        worker = self.workers[index]
+        running: list[Attempt] = worker.executor.running()
+        if not running:
+            return
+        attempt = running[pick % len(running)]
+        in_time = key_of(attempt) in worker.known()
+        can_write = self.snapshot.is_held(attempt.claim, worker.name) and self.snapshot.is_unlocked(attempt.claim.id)
+        if not self.snapshot.is_unlocked(attempt.claim.id):
+            attempt.lease_end = 0.0  # otherwise it would wait for the row lock
+        self.harness.commit_fault = commit_fault
+        worker.chained_key = None if self.is_changing(TRANSACTIONAL, "chained") else "chained"
+        worker.run(attempt, action)
+
+        event, refund = expected_outcome(action, attempt.claim)
+        has_effects = event is Event.DONE and (action is Action.CHAIN or attempt.claim.topic == TRANSACTIONAL)
+        if has_effects and in_time:
+            self.check_effects(worker, attempt, can_write)
+        else:
+            self.expect()
+            assert (attempt.outcome is not None) == in_time
+        if attempt.outcome and not has_effects:
+            assert (attempt.outcome.event, attempt.outcome.refund) == (event, refund)
+
+    def check_effects(self, worker: SteppedWorker, attempt: Attempt, can_write: bool) -> None:
+        """The effects and the outcome are committed together or not at all."""
+        committed = can_write and self.harness.commit_fault is not Fault.BEFORE
+        chained = worker.chains.get(key_of(attempt), {}).values() if committed else ()
+        rows = self.snapshot.rows.values()
+        taken = {(row.topic, row.idempotency_key) for row in rows if row.idempotency_key}
+        created = {job.id for job in chained if (job.topic, job.idempotency_key) not in taken}
+        changes = self.expect(ends={attempt.claim.id: Outcome(Event.DONE)} if committed else {}, insert=created)
+        assert all(change.new.meta == {"chained_by": str(attempt.claim.id)} for change in changes[ChangeKind.INSERT])
+        responded = committed and self.harness.commit_fault is None
+        assert (key_of(attempt) in worker.known()) == (not responded)
+        if not responded:  # recorded as a failure, which the fence rejects if the commit succeeded
+            assert attempt.outcome
+            assert attempt.outcome.event is expected_outcome(Action.FAIL, attempt.claim)[0]
+        if committed and not responded:
+            worker.maybe_written[key_of(attempt)].add(JobState.DONE)
+        self.check_reported_outcomes(worker)
+
+    @rule(index=WORKER, leases=EXPIRING_LEASES, woken=st.booleans(), fault=st.sampled_from([None, *IMMEDIATE_FAULTS]))
+    def heartbeat(self, index: int, leases: Iterable[int], woken: bool, fault: Fault | None) -> None:
+        """Expire some leases, then run one heartbeat iteration."""
+        if not self.workers[index].known():
+            self.dispatch(index, hint=True)
+        self.expire_leases(leases)
+        worker, snapshot = self.workers[index], self.snapshot
+        known = worker.known()
+        due, lost = set(), set()
+        for key, attempt in known.items():
+            if not snapshot.is_held(attempt.claim, worker.name) or snapshot.rows[key[0]].locked_until < snapshot.now:
+                lost.add(key)
+            elif snapshot.is_unlocked(key[0]):
+                due.add(key[0])
+        if not woken:
+            self.harness.heartbeat_elapsed += LEASE.total_seconds()
+        with worker.connections[1].inject(fault):
+            responded = worker.run_service("heartbeat")
+
+        changes = self.observe()
+        renewed = {change.id for change in changes[ChangeKind.RENEWAL]}
+        assert renewed == (due if fault is not Fault.BEFORE else set()) or (woken and not renewed)
+        assert not any(changes[kind] for kind in ChangeKind if kind is not ChangeKind.RENEWAL)
+        if not responded:
+            return
+        for change in changes[ChangeKind.RENEWAL]:
+            assert known[change.key].claim.lease.until == change.new.locked_until
+        forgotten = known.keys() - worker.known().keys()
+        assert forgotten == {key for key in lost if known[key].outcome is None}
+        assert all(known[key].claim.interrupted for key in forgotten)
+        self.check_reported_outcomes(worker)
+
+    @rule(index=WORKER, end=st.sampled_from(Shutdown), actions=HANDLER_STEPS, fault=FAULT)
+    def restart(self, index: int, end: Shutdown, actions: list[HandlerStep], fault: Fault | None) -> None:
+        """Stop or kill a busy worker, and replace it."""
+        self.dispatch(index, hint=True)
+        for action in actions[1:]:
+            self.handle(index, *action)
+        self.dispatch(index, hint=True, fault=fault)
+        if end is not Shutdown.KILLED:
+            while self.harness.open:  # locked rows could not be settled
+                self.end_transaction(0, commit=True)
+            self.stop(index, cooperative=end is Shutdown.GRACEFUL)
+        self.replace(index)
+
+    def stop(self, index: int, *, cooperative: bool) -> None:
+        """Stop a worker. All its jobs must be settled, except those whose handlers ignore the interruption."""
+        worker = self.workers[index]
+        known, running = worker.known(), worker.executor.running()
+        unresponsive = {key_of(attempt) for attempt in running if key_of(attempt) in known and not cooperative}
+        worker.stop(cooperative=cooperative)
+        changes = self.observe_worker(worker, unresponsive)
+        assert not changes[ChangeKind.CLAIM]
+        assert worker.known().keys() <= unresponsive
+        for key in known:
+            assert self.snapshot.is_held(known[key].claim, worker.name) == (
+                key in unresponsive and key not in self.final_states
+            )
+        self.check_orphans(worker, unresponsive)
+
+    def replace(self, index: int) -> None:
+        self.stopped_workers.append(self.workers[index])
+        self.workers[index].close()
+        self.workers[index] = SteppedWorker(self.harness, WORKER_TOPICS[index])
+
+    def teardown(self) -> None:
+        try:
+            if sys.exception() is None:
+                self.finish()
+        finally:
+            for worker in self.workers:
+                worker.close()
+            for client in self.store_clients:
+                client.connection.close()
+
+    def finish(self) -> None:
+        """Once the faults stop, every job must reach a terminal state."""
+        while self.harness.open:
+            self.end_transaction(0, commit=True)
+        self.advance_time([], [], advance_clock=True)
+        for index, worker in enumerate(self.workers):
+            self.dispatch(index, hint=False)
+            self.check_orphans(worker)
+            self.stop(index, cooperative=True)
+        self.advance_time(ALL, ALL, advance_clock=True)
+        self.reap(None, guarded=True, batch=1_000, leases=[])
+        while ready := len(self.ready(TOPICS)):
+            self.settle_and_claim(0, ready, [], None)
+            self.settle_and_claim(0, 0, [(ClaimSource.OWN, pick, "done") for pick in range(ready)], None)
+        assert {row.state for row in self.snapshot.rows.values()} <= TERMINAL
