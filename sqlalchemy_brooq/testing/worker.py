@@ -133,7 +133,9 @@ class InlineWorker:
                     f"jobs are still ready after {limit} attempts: check whether {self._records[-1].topic!r} chains"
                     " itself, or pass a higher limit"
                 )
-        for topic, count in self._connection.rows(statements.unhandled_counts(), {"served": list(self._queue.topics)}):
+        for topic, count in self._connection.fetch_all(
+            statements.unhandled_counts(), {"served": list(self._queue.topics)}
+        ):
             log.warning("drain: skipped %s of %s: %r has no handler", pluralize(count, "ready job"), topic, self._queue)
         return self._records
 
@@ -161,7 +163,7 @@ class InlineWorker:
 
     def find(self, job_id: UUID) -> tuple[JobState | None, str]:
         """Return the state and topic of a job, or ``(None, "")`` if it does not exist."""
-        for state, topic in self._connection.rows(statements.job_state(), {"job_id": job_id}):
+        for state, topic in self._connection.fetch_all(statements.job_state(), {"job_id": job_id}):
             return JobState(state), topic
         return None, ""
 

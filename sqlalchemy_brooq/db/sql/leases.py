@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import and_, bindparam, case, cast, exists, func, null, select, true, update
+from sqlalchemy import bindparam, case, cast, exists, func, null, select, true, update
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import BigInteger, Integer, Text
 
 from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.db.sql.claim import claim_statuses
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
     JOB_ID,
@@ -55,10 +56,8 @@ def still_held() -> AnySelect:
 
     This distinguishes rows that `renew` skipped from lost leases. Parameters: those of `renew`, except ``lease``.
     """
-    claim = unnest_params("claim", CLAIM_KEY, numbered=True)
-    return (
-        select(claim.c.n).select_from(claim).join(JOB, and_(held(claim.c.id, WORKER, claim.c.claimed_at), _unexpired()))
-    )
+    statuses = claim_statuses()
+    return statuses.with_only_columns(statuses.selected_columns.n).where(statuses.selected_columns.held, _unexpired())
 
 
 def release() -> Executable:
