@@ -41,7 +41,7 @@ maximum_signature_line_length = 80
 nitpicky = True
 nitpick_ignore_regex = [
     # What type checkers read, and people don't need a page for: the signature says the rest.
-    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|decorating\.\w+|queue\.Function|service\.Served)"),
+    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function|service\.Served)"),
     ("py:class", r"sqlalchemy_brooq\.(migrations\.revising\.Op|testing\.idempotency\.Outside)"),
     ("py:class", r"sqlalchemy_brooq\.worker\.signals\.StopSignals"),
     # The names of events, which are texts for everybody else.

@@ -24,8 +24,8 @@ MAX_INTEGER: Final = 2**31 - 1
 """The largest value of PostgreSQL's ``integer`` type."""
 MAX_DURATION: Final = timedelta(days=36_500)
 """A century. Much longer durations overflow thread timeouts and ``datetime``."""
-PREFIX: Final = "QUEUE_"
-TOKEN: Final = "QUEUE_API_TOKEN"  # noqa: S105 - the name of a variable
+ENV_PREFIX: Final = "QUEUE_"
+TOKEN_VARIABLE: Final = "QUEUE_API_TOKEN"  # noqa: S105 - the name of a variable
 
 _MAX_TOKEN_LENGTH: Final = 4_096  # HTTP servers reject longer headers
 _MAX_PORT: Final = 65_535
@@ -66,7 +66,7 @@ class Derived(NamedTuple):
     """A default that is computed from the settings declared before it. *text* is the documented formula."""
 
     text: str
-    of: Callable[[Mapping[str, Any]], timedelta]
+    compute: Callable[[Mapping[str, Any]], timedelta]
 
 
 def _check_integer(value: object) -> int:
@@ -160,7 +160,7 @@ class Setting(Generic[_Stored, _Given]):
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = name
-        self.variable = PREFIX + name.upper()
+        self.variable = ENV_PREFIX + name.upper()
 
     if TYPE_CHECKING:
 
@@ -182,16 +182,16 @@ class Setting(Generic[_Stored, _Given]):
         text = text.strip()
         return None if self.default is None and text.lower() == "none" else self.kind.parse(text)
 
-    def accept(self, value: object) -> object:
+    def validate(self, value: object) -> object:
         """Return the value to store for *value*, or raise ``ValueError``."""
         if value is None and self.default is None:
             return None
         value = self.kind.check(value)
         if not self.rule.test(value):
-            raise ValueError(f"must be {self.rule.text}, got {short_repr(self.plain(value))}")
+            raise ValueError(f"must be {self.rule.text}, got {short_repr(self.display(value))}")
         return value
 
-    def plain(self, value: object) -> object:
+    def display(self, value: object) -> object:
         """Return a stored value for display, with durations as strings and secrets masked."""
         return None if value is None else self.kind.display(value)
 
@@ -217,7 +217,7 @@ class _Settings:
         vars(self).update(self._load(settings))
 
     def __repr__(self) -> str:
-        values = (f"{name}={setting.plain(getattr(self, name))!r}" for name, setting in _declared(self).items())
+        values = (f"{name}={setting.display(getattr(self, name))!r}" for name, setting in _declared(self).items())
         return f"{type(self).__name__}({', '.join(values)})"
 
     def _load(self, given: dict[str, object]) -> dict[str, Any]:
@@ -326,7 +326,7 @@ class Config(_Settings):
         environ = os.environ if environ is None else environ
         _warn_about_unknown_variables(environ)
         given, problems = dict(overrides), []
-        for name, origin in origins(environ).items():
+        for name, origin in find_origins(environ).items():
             if name not in overrides:
                 try:
                     given[name] = _read_setting(SETTINGS[name], origin, environ)
@@ -355,8 +355,8 @@ class Config(_Settings):
         values = _validate(SETTINGS, given)
         derived = []
         for name, setting in SETTINGS.items():
-            if setting.derived and values[name] == setting.accept(setting.default):
-                values[name] = setting.derived.of(values)
+            if setting.derived and values[name] == setting.validate(setting.default):
+                values[name] = setting.derived.compute(values)
                 derived.append(name)
         return values | {"_derived": frozenset(derived)}
 
@@ -457,7 +457,7 @@ def _validate(
     problems = [f"{name}: unknown {noun}{suggest(name, settings)}" for name in given if name not in settings]
     for name, setting in settings.items():
         try:
-            values[name] = setting.accept(given.get(name, setting.default))
+            values[name] = setting.validate(given.get(name, setting.default))
         except ValueError as error:
             problems.append(f"{label(name)}: {error}")
     problems += _find_conflicts(values, given, "default", label)
@@ -498,19 +498,19 @@ class Origin(NamedTuple):
     """The name of the variable, or the path of the file."""
 
 
-def origins(environ: Mapping[str, str]) -> dict[str, Origin]:
+def find_origins(environ: Mapping[str, str]) -> dict[str, Origin]:
     """Return the origin of each setting that *environ* defines."""
     found = {}
     for name, setting in SETTINGS.items():
         # A systemd credential applies to the whole service, so a variable overrides it.
         if environ.get(setting.variable, "").strip():
             found[name] = Origin("environment", setting.variable)
-        elif setting.kind is SECRET and (file := secret_file(environ, setting.variable)):
+        elif setting.kind is SECRET and (file := find_secret_file(environ, setting.variable)):
             found[name] = file
     return found
 
 
-def secret_file(environ: Mapping[str, str], variable: str) -> Origin | None:
+def find_secret_file(environ: Mapping[str, str], variable: str) -> Origin | None:
     """Return the file that holds a secret: the path in ``<variable>_FILE``, or else a systemd credential."""
     if path := environ.get(f"{variable}_FILE", "").strip():
         return Origin("file", path)
@@ -542,10 +542,10 @@ def _read_token(path: str) -> str:
 def _warn_about_unknown_variables(environ: Mapping[str, str]) -> None:
     known = ["API_TOKEN_FILE", *map(str.upper, SETTINGS)]
     for variable in sorted(environ.keys() - _warned_variables):
-        name = variable.removeprefix(PREFIX)
+        name = variable.removeprefix(ENV_PREFIX)
         if name != variable and name not in known and environ[variable]:
             _warned_variables.add(variable)
-            _logger.warning("%s: unknown setting, it has no effect%s", variable, suggest(name, known, PREFIX))
+            _logger.warning("%s: unknown setting, it has no effect%s", variable, suggest(name, known, ENV_PREFIX))
 
 
 # Conversions

@@ -16,7 +16,7 @@ import click
 from sqlalchemy import URL, Engine, create_engine, event
 
 from sqlalchemy_brooq.cli.errors import UsageError
-from sqlalchemy_brooq.config import PREFIX, SETTINGS, TOKEN, Config, Origin, origins, secret_file
+from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
@@ -138,12 +138,12 @@ def read_overrides(config: Config, options: Mapping[str, str | None]) -> dict[st
         if value:
             environ[SETTINGS[name].variable] = value
             flags[SETTINGS[name].variable] = SETTING_FLAGS[name][0]
-    overridden = origins(environ)
+    overridden = find_origins(environ)
     # Some rules compare two settings, so validation needs the application's values too.
     from_application = {
         name: getattr(config, name)
         for name, setting in SETTINGS.items()
-        if name not in overridden and not setting.derived and getattr(config, name) != setting.accept(setting.default)
+        if name not in overridden and not setting.derived and getattr(config, name) != setting.validate(setting.default)
     }
     try:
         merged = Config.from_env(environ, **from_application)
@@ -190,9 +190,9 @@ def _parse_dotenv(path: Path) -> Mapping[str, str | None]:
 
 def _is_set(name: str) -> bool:
     """Return whether the environment defines *name*. This library's variables count as unset when empty."""
-    if (secret := name.removesuffix("_FILE")) in (URL_VARIABLE, TOKEN):
+    if (secret := name.removesuffix("_FILE")) in (URL_VARIABLE, TOKEN_VARIABLE):
         return secret_origin(secret) is not None
-    return bool(_getenv(name)) if name.startswith(PREFIX) else name in os.environ
+    return bool(_getenv(name)) if name.startswith(ENV_PREFIX) else name in os.environ
 
 
 def _getenv(name: str) -> str:
@@ -201,7 +201,7 @@ def _getenv(name: str) -> str:
 
 def secret_origin(variable: str) -> Origin | None:
     """Return where a secret is defined: in *variable*, in a file or in a systemd credential."""
-    return Origin("environment", variable) if _getenv(variable) else secret_file(os.environ, variable)
+    return Origin("environment", variable) if _getenv(variable) else find_secret_file(os.environ, variable)
 
 
 def read_secret(path: str) -> str:

@@ -31,7 +31,7 @@ from sqlalchemy_brooq.cli.options import (
 )
 from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
-from sqlalchemy_brooq.config import SETTINGS, Config, origins
+from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
@@ -177,10 +177,10 @@ def config_command(target: str | None, app_dir: Path, as_json: bool, **settings:
 
 
 def _setting_rows(config: Config, options: Mapping[str, str | None], target: str | None) -> Iterator[_SettingRow]:
-    from_environment = origins(os.environ)
+    from_environment = find_origins(os.environ)
     for name, setting in SETTINGS.items():
         value = getattr(config, name)
-        default = setting.derived.of(vars(config)) if setting.derived else setting.accept(setting.default)
+        default = setting.derived.compute(vars(config)) if setting.derived else setting.validate(setting.default)
         if options.get(name):
             source = "option", SETTING_FLAGS[name][0]
         elif name in from_environment:
@@ -189,7 +189,7 @@ def _setting_rows(config: Config, options: Mapping[str, str | None], target: str
             source = "program", target or ""
         else:
             source = "default", setting.derived.text if setting.derived else ""
-        yield _SettingRow(setting.variable, setting.plain(value), *source)
+        yield _SettingRow(setting.variable, setting.display(value), *source)
 
 
 def _url_row() -> _SettingRow:

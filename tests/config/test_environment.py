@@ -111,7 +111,7 @@ def test_every_setting_has_a_variable() -> None:
 
 @pytest.mark.parametrize("setting", SETTINGS.values(), ids=lambda setting: setting.name)
 @pytest.mark.parametrize("text", ["", "  "])
-def test_empty_variable_is_unset(setting: Setting, text: str) -> None:
+def test_empty_variable_is_unset(setting: Setting[object, object], text: str) -> None:
     assert Config.from_env({setting.variable: text, "QUEUE_API_TOKEN_FILE": text}) == Config()
 
 

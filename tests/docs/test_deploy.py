@@ -20,7 +20,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.cli.errors import EXIT_USAGE
 from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE
-from sqlalchemy_brooq.config import SETTINGS, TOKEN
+from sqlalchemy_brooq.config import SETTINGS, TOKEN_VARIABLE
 from sqlalchemy_brooq.worker.worker import FLUSH_TIMEOUT, INTERRUPT_TIMEOUT, JOIN_TIMEOUT
 from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
 from tests.support.doc_pages import blocks
@@ -99,7 +99,13 @@ def settings(given: Mapping[str, str]) -> brooq.Config:
 
 @pytest.mark.parametrize("file", FILES, ids=name)
 def test_variables_exist(file: Path) -> None:
-    known = {URL_VARIABLE, URL_FILE_VARIABLE, TOKEN, f"{TOKEN}_FILE", *(row.variable for row in SETTINGS.values())}
+    known = {
+        URL_VARIABLE,
+        URL_FILE_VARIABLE,
+        TOKEN_VARIABLE,
+        f"{TOKEN_VARIABLE}_FILE",
+        *(row.variable for row in SETTINGS.values()),
+    }
 
     named = set(re.findall(r"\b(?:QUEUE|DATABASE)_[A-Z_]+", file.read_text()))
 
@@ -137,7 +143,7 @@ def test_stop_timeouts_exceed_shutdown_time() -> None:
 
 
 def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> None:
-    assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE, TOKEN]
+    assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE, TOKEN_VARIABLE]
     assert unit_values("RestartPreventExitStatus") == [str(EXIT_USAGE)]
     assert unit_values("KillMode") == ["mixed"]
 

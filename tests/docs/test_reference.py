@@ -33,7 +33,7 @@ def test_settings_table() -> None:
     assert read_table(page, "option") == [[f"`{row.name}`", *setting_cells(row)] for row in OPTIONS.values()]
 
 
-def setting_cells(row: Setting) -> list[str]:
+def setting_cells(row: Setting[object, object]) -> list[str]:
     return [row.kind.name, row.default_text, row.rule.text, row.help]
 
 
