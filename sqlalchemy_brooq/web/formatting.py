@@ -136,7 +136,7 @@ def sanitize(value: object) -> Markup:
         for character in set(string)
         if _is_invisible(character)
     }
-    return escape(string).translate(replacements)
+    return Markup(str(escape(string)).translate(replacements))  # noqa: S704 - escaped first
 
 
 def _is_invisible(character: str) -> bool:

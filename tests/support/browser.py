@@ -67,7 +67,7 @@ def save_screenshot(page: Page, name: str, height: int) -> None:
     width = (page.viewport_size or DESKTOP)["width"]
     page.screenshot(path=path, full_page=True, clip={"x": 0, "y": 0, "width": width, "height": height})
     with Image.open(path) as image:
-        reduced = image.convert("RGB").quantize(256, method=Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE)
+        reduced = image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, kmeans=1000, dither=Image.Dither.NONE)
     reduced.save(path, optimize=True)
 
 
