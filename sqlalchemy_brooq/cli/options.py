@@ -41,7 +41,7 @@ _Command = Callable[..., Any]
 _Decorator = Callable[[_Command], _Command]
 
 
-class Parsed(click.ParamType):
+class Parsed(click.ParamType):  # type: ignore[type-arg, unused-ignore]  # generic only in recent click versions
     """A parameter type that calls *parse*, and reports its ``ValueError`` as a `UsageError`."""
 
     def __init__(self, name: str, parse: Callable[[str], object]) -> None:

@@ -209,8 +209,8 @@ def _print_settings(rows: list[_SettingRow]) -> None:
 
 @click.command("demo", short_help="Watch an example shop process its jobs.")
 @click.option("--database-url", "url", metavar="URL", help="Use a temporary schema here instead of an embedded server.")
-@click.option("--seed", type=int, metavar="N", help="Random seed for the generated orders.")
-def demo_command(url: str | None, seed: int | None) -> None:
+@click.option("--seed", type=int, default=1, metavar="N", help="Random seed for the generated orders.")
+def demo_command(url: str | None, seed: int) -> None:
     """Run an example shop that enqueues jobs in its transactions, on an embedded PostgreSQL server.
 
     Two worker processes run the jobs, and one of them is killed. The demo takes less than a minute and cleans up after
@@ -220,4 +220,4 @@ def demo_command(url: str | None, seed: int | None) -> None:
         url = resolve_url(url).render_as_string(hide_password=False)
     with requires_extra("demo"):
         from sqlalchemy_brooq.demo.runner import run_demo
-    sys.exit(run_demo(url) if seed is None else run_demo(url, seed=seed))
+    sys.exit(run_demo(url, seed=seed))

@@ -141,7 +141,9 @@ def _serve(app: WSGIApplication, host: str, port: int, prefix: str, proxy: str |
     with requires_extra("web"):
         from waitress.server import create_server
 
-    options = _WAITRESS_OPTIONS | ({"trusted_proxy": proxy, "trusted_proxy_headers": _PROXY_HEADERS} if proxy else {})
+    options = dict(_WAITRESS_OPTIONS)
+    if proxy:
+        options.update(trusted_proxy=proxy, trusted_proxy_headers=_PROXY_HEADERS)
     try:
         server: Any = create_server(app, host=host, port=port, url_prefix=prefix, **options)
     except (OSError, ValueError) as error:

@@ -498,7 +498,7 @@ def test_demo_forwards_options_and_exit_code(monkeypatch: pytest.MonkeyPatch) ->
     external = invoke("demo", "--database-url", "postgres://db/shop", "--seed", "7")
 
     assert (embedded.code, external.code) == (3, 3)
-    assert run_demo.mock_calls == [call(None), call("postgresql+psycopg://db/shop", seed=7)]
+    assert run_demo.mock_calls == [call(None, seed=1), call("postgresql+psycopg://db/shop", seed=7)]
 
 
 def test_demo_without_extra(monkeypatch: pytest.MonkeyPatch) -> None:
