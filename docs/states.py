@@ -1,7 +1,6 @@
-"""Draws the states of a job and the moves between them, from the one table of moves that the code has.
+"""Draw the state diagram from `TRANSITIONS`. ``python docs/states.py`` regenerates ``images/states.svg``.
 
-Where boxes and arrows are is written here; what leads where is not. A move without an arrow, an arrow without a move,
-and one that ends at the wrong box are errors. ``python docs/states.py`` writes ``images/states.svg`` anew.
+Only the layout is defined here. A missing, surplus or misplaced arrow is an error.
 """
 
 from __future__ import annotations
@@ -18,23 +17,23 @@ Point = tuple[int, int]
 
 
 class Box(NamedTuple):
-    """Where a state stands."""
+    """The position and size of a state."""
 
     left: int
     top: int
     width: int = 130
     height: int = 56
 
-    def has_on_its_edge(self, point: Point) -> bool:
+    def touches(self, point: Point) -> bool:
         x, y = point[0] - self.left, point[1] - self.top
         is_inside = 0 <= x <= self.width and 0 <= y <= self.height
         return is_inside and (x in {0, self.width} or y in {0, self.height})
 
 
 class Arrow(NamedTuple):
-    """The way of a move, from its beginning to its end, and where its label stands."""
+    """The path of a transition, and the position of its label."""
 
-    way: tuple[Point, ...]
+    path: tuple[Point, ...]
     label: Point | None = None
 
 
@@ -65,15 +64,15 @@ LABELS: Final = {
     Event.CANCELED: "cancel",
     Event.REQUEUED: "requeue",
 }
-# The picture brings its own background, in either scheme: it is readable on a page that has chosen the other one.
+# The image has its own background, so it stays readable if the page uses the other color scheme.
 STYLE: Final = """
 .page { fill: #ffffff; } .line { stroke: #57606a; } .tip { fill: #57606a; } text { fill: #1f2328; }
-.waits { fill: #fff4d6; stroke: #b58105; } .held { fill: #dbeafe; stroke: #2563a8; }
-.over { fill: #e7e9ec; stroke: #57606a; }
+.waiting { fill: #fff4d6; stroke: #b58105; } .held { fill: #dbeafe; stroke: #2563a8; }
+.finished { fill: #e7e9ec; stroke: #57606a; }
 @media (prefers-color-scheme: dark) {
 .page { fill: #16191d; } .line { stroke: #9aa4af; } .tip { fill: #9aa4af; } text { fill: #e6e9ec; }
-.waits { fill: #3b3011; stroke: #d8a521; } .held { fill: #16304f; stroke: #6aa5e8; }
-.over { fill: #2a2f35; stroke: #9aa4af; }
+.waiting { fill: #3b3011; stroke: #d8a521; } .held { fill: #16304f; stroke: #6aa5e8; }
+.finished { fill: #2a2f35; stroke: #9aa4af; }
 }
 """
 TIP: Final = (
@@ -82,29 +81,29 @@ TIP: Final = (
 )
 
 
-def moves() -> Iterator[tuple[Event, JobState, JobState]]:
-    """Yield each event with a state that it leaves and the one that it enters, in the order of the code."""
-    for event, (leaves, enters) in TRANSITIONS.items():
+def transitions() -> Iterator[tuple[Event, JobState, JobState]]:
+    """Yield ``(event, source, target)`` for each transition."""
+    for event, (sources, target) in TRANSITIONS.items():
         for state in JobState:
-            if state in leaves:
-                yield event, state, enters
+            if state in sources:
+                yield event, state, target
 
 
-def drawn() -> str:
-    """Return the picture as SVG."""
-    lines = [*map(_box, JobState), *(_arrow(*move) for move in moves())]
-    missing = ARROWS.keys() - {(event, state) for event, state, _ in moves()}
-    if missing:
-        raise ValueError(f"these arrows are of no move: {sorted(missing)}")
-    told = "; ".join(f"{state} to {enters} by {event}" for event, state, enters in moves())
+def render() -> str:
+    """Return the diagram as SVG."""
+    lines = [*map(_box, JobState), *(_arrow(*transition) for transition in transitions())]
+    surplus = ARROWS.keys() - {(event, state) for event, state, _ in transitions()}
+    if surplus:
+        raise ValueError(f"these arrows match no transition: {sorted(surplus)}")
+    description = "; ".join(f"{state} to {target} by {event}" for event, state, target in transitions())
     return "\n".join(
         [
             '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 750 385" role="img" font-family="sans-serif">',
-            f"<title>The states of a job</title>\n<desc>{told}</desc>\n<style>{STYLE}</style>",
+            f"<title>The states of a job</title>\n<desc>{description}</desc>\n<style>{STYLE}</style>",
             f"<defs>{TIP}</defs>",
             '<rect class="page" width="750" height="385" rx="6"/>',
-            '<text x="80" y="38" font-size="12">waits</text><text x="330" y="38" font-size="12">has a lease</text>',
-            '<text x="600" y="38" font-size="12">over, for good</text>',
+            '<text x="80" y="38" font-size="12">waiting</text><text x="330" y="38" font-size="12">has a lease</text>',
+            '<text x="600" y="38" font-size="12">finished</text>',
             *lines,
             "</svg>\n",
         ]
@@ -113,7 +112,7 @@ def drawn() -> str:
 
 def _box(state: JobState) -> str:
     box = BOXES[state]
-    kind = "waits" if state in CLAIMABLE else "held" if state in HELD else "over"
+    kind = "waiting" if state in CLAIMABLE else "held" if state in HELD else "finished"
     x, y = box.left + box.width // 2, box.top + box.height // 2 + 5
     return (
         f'<rect class="{kind}" x="{box.left}" y="{box.top}" width="{box.width}" height="{box.height}" rx="8"'
@@ -122,12 +121,12 @@ def _box(state: JobState) -> str:
     )
 
 
-def _arrow(event: Event, leaves: JobState, enters: JobState) -> str:
-    arrow = ARROWS[event, leaves]
-    for state, point in ((leaves, arrow.way[0]), (enters, arrow.way[-1])):
-        if not BOXES[state].has_on_its_edge(point):
-            raise ValueError(f"the arrow for {event} from {leaves} should touch {state}, and {point} doesn't")
-    points = " ".join(f"{x},{y}" for x, y in arrow.way)
+def _arrow(event: Event, source: JobState, target: JobState) -> str:
+    arrow = ARROWS[event, source]
+    for state, point in ((source, arrow.path[0]), (target, arrow.path[-1])):
+        if not BOXES[state].touches(point):
+            raise ValueError(f"the arrow for {event} from {source} should touch {state}, and {point} doesn't")
+    points = " ".join(f"{x},{y}" for x, y in arrow.path)
     line = f'<polyline class="line" points="{points}" fill="none" stroke-width="1.5" marker-end="url(#tip)"/>'
     if arrow.label is None:
         return line
@@ -136,4 +135,4 @@ def _arrow(event: Event, leaves: JobState, enters: JobState) -> str:
 
 
 if __name__ == "__main__":
-    FILE.write_text(drawn())
+    FILE.write_text(render())

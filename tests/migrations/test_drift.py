@@ -1,4 +1,4 @@
-"""The comparison with this version finds whatever somebody changed by hand, and nothing in a table as it was made."""
+"""Detecting manual changes to the job table."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import drift, run_sql
 
 
-def found(engine: Engine, schema: str | None = None) -> list[str]:
+def get_drift(engine: Engine, schema: str | None = None) -> list[str]:
     with engine.connect() as connection:
         return drift(connection, schema)
 
 
-def test_a_migrated_table_has_none(engine: Engine) -> None:
-    assert found(engine) == []
+def test_migrated_table_has_no_drift(engine: Engine) -> None:
+    assert get_drift(engine) == []
 
 
-def test_nor_has_one_that_other_tables_refer_to(engine: Engine) -> None:
+def test_incoming_foreign_key_is_not_drift(engine: Engine) -> None:
     run_sql(engine, "CREATE TABLE order_ (job_id uuid REFERENCES job ON DELETE CASCADE)")
 
-    assert found(engine) == []
+    assert get_drift(engine) == []
 
 
-def test_nor_has_one_in_use(engine: Engine) -> None:
+def test_rows_and_statistics_are_not_drift(engine: Engine) -> None:
     run_sql(engine, "INSERT INTO job (topic) SELECT 'a' FROM generate_series(1, 1000)")
     run_sql(engine, "VACUUM (ANALYZE) job")
 
-    assert found(engine) == []
+    assert get_drift(engine) == []
 
 
 @pytest.mark.parametrize(
@@ -44,14 +44,14 @@ def test_nor_has_one_in_use(engine: Engine) -> None:
         ("ALTER TABLE job RESET (fillfactor)", ("setting", "fillfactor")),
     ],
 )
-def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: str, part: Part) -> None:
+def test_missing_definition_is_reported(engine: Engine, change: str, part: Part) -> None:
     run_sql(engine, change)
 
-    assert found(engine) == [f"the {' '.join(part)} is missing, expected {expected_definitions()[part]}"]
+    assert get_drift(engine) == [f"the {' '.join(part)} is missing, expected {expected_definitions()[part]}"]
 
 
 @pytest.mark.parametrize(
-    ("change", "part", "now"),
+    ("change", "part", "actual"),
     [
         (
             "DROP INDEX job_terminal; CREATE INDEX job_terminal ON job (updated_at) WHERE state = 'done'",
@@ -85,10 +85,10 @@ def test_a_part_that_is_gone_is_told_with_what_it_was(engine: Engine, change: st
         ("ALTER TABLE job ENABLE ROW LEVEL SECURITY", ("property", "row security"), "true"),
     ],
 )
-def test_a_part_that_was_changed_is_told_with_both(engine: Engine, change: str, part: Part, now: str) -> None:
+def test_changed_definition_is_reported(engine: Engine, change: str, part: Part, actual: str) -> None:
     run_sql(engine, change)
 
-    assert found(engine) == [f"the {' '.join(part)} is {now}, expected {expected_definitions()[part]}"]
+    assert get_drift(engine) == [f"the {' '.join(part)} is {actual}, expected {expected_definitions()[part]}"]
 
 
 @pytest.mark.parametrize(
@@ -112,50 +112,50 @@ def test_a_part_that_was_changed_is_told_with_both(engine: Engine, change: str, 
         ("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'", "the table job is at revision brooq9999; "),
     ],
 )
-def test_what_is_not_ours_is_one_line(engine: Engine, change: str, line: str) -> None:
+def test_unexpected_object_is_reported_in_one_line(engine: Engine, change: str, line: str) -> None:
     run_sql(engine, change)
 
-    (said,) = found(engine)
+    (message,) = get_drift(engine)
 
-    assert said.startswith(line)
-    assert "\n" not in said
+    assert message.startswith(line)
+    assert "\n" not in message
 
 
-def test_all_changes_are_told_at_once(engine: Engine) -> None:
+def test_all_differences_are_reported(engine: Engine) -> None:
     run_sql(engine, "DROP INDEX job_ready; DROP INDEX job_leased; ALTER TABLE job RESET (fillfactor)")
 
-    assert [line.split(" is missing")[0] for line in found(engine)] == [
+    assert [line.split(" is missing")[0] for line in get_drift(engine)] == [
         "the index job_leased",
         "the index job_ready",
         "the setting fillfactor",
     ]
 
 
-def test_the_table_of_the_schema_that_is_meant_is_compared(engine: Engine) -> None:
-    elsewhere = engine.execution_options(schema_translate_map={None: "Queue 1"})
+def test_selected_schema_is_compared(engine: Engine) -> None:
+    translated = engine.execution_options(schema_translate_map={None: "Queue 1"})
     with engine.begin() as connection:
         connection.execute(CreateSchema("Queue 1"))
-    metadata.create_all(elsewhere)
+    metadata.create_all(translated)
     run_sql(engine, 'DROP INDEX "Queue 1".job_ready')
 
-    assert found(engine) == []
-    for lines in (found(elsewhere), found(engine, "Queue 1")):
+    assert get_drift(engine) == []
+    for lines in (get_drift(translated), get_drift(engine, "Queue 1")):
         assert [line.split(" is missing")[0] for line in lines] == ["the index job_ready"]
 
 
-def test_the_models_table_has_none(empty_database_url: URL) -> None:
+def test_create_all_has_no_drift(empty_database_url: URL) -> None:
     engine = create_engine(empty_database_url)
     metadata.create_all(engine)
-    assert found(engine) == []
+    assert get_drift(engine) == []
     engine.dispose()
 
 
-def test_a_copy_without_its_parts_is_told_part_by_part(engine: Engine) -> None:
+def test_bare_copy_reports_each_missing_definition(engine: Engine) -> None:
     table = Table("job", MetaData(), autoload_with=engine)
     run_sql(engine, "CREATE SCHEMA copy; CREATE TABLE copy.job AS SELECT * FROM job")
     run_sql(engine, f"COMMENT ON TABLE copy.job IS '{VERSION_MARK}{REVISION}'")
 
-    lines = found(engine, "copy")
+    lines = get_drift(engine, "copy")
 
     assert sum(line.startswith("the index ") for line in lines) == len(table.indexes)
     assert sum(line.startswith("the constraint ") for line in lines) == 4

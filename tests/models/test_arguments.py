@@ -1,4 +1,4 @@
-"""What may be said about a job: each argument's rule, and an error that names the value, the rule and the way out."""
+"""Validation of the arguments of `Job`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, InvalidJob, Job
 from tests.support.recording import committed_jobs
 
-topics = st.from_regex(r"[a-z0-9][a-z0-9._-]{0,254}", fullmatch=True)
+ALPHANUMERIC = "abcdefghijklmnopqrstuvwxyz0123456789"
+topics = st.tuples(st.sampled_from(ALPHANUMERIC), st.text(ALPHANUMERIC + "._-", max_size=254)).map("".join)
 
 
 class Topic(StrEnum):
@@ -28,19 +29,19 @@ class Level(IntEnum):
     HIGH = 2
 
 
-def test_a_job_is_what_was_said() -> None:
-    moment = datetime(2030, 1, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
+def test_constructor_sets_attributes() -> None:
+    timestamp = datetime(2030, 1, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
 
-    job = Job("email.send", {"to": "ada"}, idempotency_key="42", available_at=moment, priority=-2)
+    job = Job("email.send", {"to": "ada"}, idempotency_key="42", available_at=timestamp, priority=-2)
 
     assert (job.topic, job.payload, job.idempotency_key, job.priority) == ("email.send", {"to": "ada"}, "42", -2)
-    assert job.available_at == moment
+    assert job.available_at == timestamp
     assert job.available_at.tzinfo is UTC
     assert job.created is None
     assert inspect(job).transient
 
 
-def test_enumerations_are_taken_by_their_values() -> None:
+def test_enums_are_converted_to_values() -> None:
     job = Job(Topic.SEND, idempotency_key=Topic.SEND, priority=Level.HIGH)
 
     assert [type(value) for value in (job.topic, job.idempotency_key, job.priority)] == [str, str, int]
@@ -48,20 +49,20 @@ def test_enumerations_are_taken_by_their_values() -> None:
 
 
 @given(topics)
-def test_every_topic_of_the_grammar_is_taken(topic: str) -> None:
+def test_valid_topic_is_accepted(topic: str) -> None:
     assert Job(topic).topic == topic
 
 
 @given(st.text())
-def test_a_topic_is_taken_if_and_only_if_it_follows_the_grammar(topic: str) -> None:
-    grammar = set("abcdefghijklmnopqrstuvwxyz0123456789.-_")
-    follows = 0 < len(topic) <= 255 and set(topic) <= grammar and topic[0] not in ".-_"
+def test_topic_validation_matches_grammar(topic: str) -> None:
+    grammar = set(ALPHANUMERIC + ".-_")
+    is_valid = 0 < len(topic) <= 255 and set(topic) <= grammar and topic[0] not in ".-_"
     try:
         assert Job(topic).topic == topic
     except InvalidJob:
-        assert not follows
+        assert not is_valid
     else:
-        assert follows
+        assert is_valid
 
 
 BAD_TOPICS: list[Any] = [
@@ -88,7 +89,7 @@ BAD_TOPICS: list[Any] = [
 
 
 @pytest.mark.parametrize("topic", BAD_TOPICS, ids=range(len(BAD_TOPICS)))
-def test_a_bad_topic_is_refused_in_a_short_line(topic: Any) -> None:
+def test_invalid_topic_is_rejected(topic: Any) -> None:
     with pytest.raises(InvalidJob, match=r"topic must be 1 to 255 characters of a-z 0-9 \. - _ ") as caught:
         Job(topic)
 
@@ -97,13 +98,13 @@ def test_a_bad_topic_is_refused_in_a_short_line(topic: Any) -> None:
     assert len(str(caught.value)) < 300
 
 
-def test_a_topic_that_is_cut_in_its_refusal_is_told_with_its_length() -> None:
+def test_long_topic_error_includes_length() -> None:
     with pytest.raises(InvalidJob, match="10000 characters"):
         Job("x" * 10_000)
 
 
 @pytest.mark.parametrize("key", ["k\x00", "\ud800", "k" * 256, 5, b"k", object(), 10**5_000], ids=range(7))
-def test_a_bad_key_is_refused(key: Any) -> None:
+def test_invalid_key_is_rejected(key: Any) -> None:
     with pytest.raises(InvalidJob, match=r"idempotency_key must .*, got "):
         Job("t", idempotency_key=key)
 
@@ -111,18 +112,18 @@ def test_a_bad_key_is_refused(key: Any) -> None:
 @pytest.mark.parametrize(
     ("given", "kept"), [(None, None), ("", None), (" ", " "), ("ü" * 255, "ü" * 255), ("'%s", "'%s")]
 )
-def test_a_key_is_kept_and_the_empty_one_is_none(given: str | None, kept: str | None) -> None:
+def test_empty_key_becomes_none(given: str | None, kept: str | None) -> None:
     assert Job("t", idempotency_key=given).idempotency_key == kept
 
 
 @pytest.mark.parametrize("priority", [3, -3, True, 1.0, "1", None, 10**5_000], ids=range(7))
-def test_a_bad_priority_is_refused(priority: Any) -> None:
+def test_invalid_priority_is_rejected(priority: Any) -> None:
     with pytest.raises(InvalidJob, match=r"priority must be (an integer|between -2 and 2), got "):
         Job("t", priority=priority)
 
 
 @pytest.mark.parametrize(
-    ("moment", "fault"),
+    ("timestamp", "message"),
     [
         (datetime(2030, 1, 1), "must have a time zone"),  # noqa: DTZ001
         (date(2030, 1, 1), "a datetime with a time zone"),
@@ -130,25 +131,25 @@ def test_a_bad_priority_is_refused(priority: Any) -> None:
         (0, "a datetime with a time zone"),
     ],
 )
-def test_a_bad_moment_is_refused(moment: Any, fault: str) -> None:
-    with pytest.raises(InvalidJob, match=f"available_at .*{fault}"):
-        Job("t", available_at=moment)
+def test_invalid_available_at_is_rejected(timestamp: Any, message: str) -> None:
+    with pytest.raises(InvalidJob, match=f"available_at .*{message}"):
+        Job("t", available_at=timestamp)
 
 
-def test_a_moment_and_a_delay_exclude_each_other() -> None:
+def test_available_at_and_delay_are_exclusive() -> None:
     with pytest.raises(InvalidJob, match="mutually exclusive"):
         Job("t", available_at=datetime.now(UTC), delay="1s")
 
 
-def test_names_at_their_limits_are_stored_as_they_are(engine: Engine, session: Session) -> None:
+def test_maximum_length_names_are_stored(engine: Engine, session: Session) -> None:
     topic, key = "a" * 255, "\U0001f600" * 255
     brooq.enqueue(session, Job(topic, idempotency_key=key))
     session.commit()
 
-    assert [(one.topic, one.idempotency_key) for one in committed_jobs(engine)] == [(topic, key)]
+    assert [(row.topic, row.idempotency_key) for row in committed_jobs(engine)] == [(topic, key)]
 
 
-def test_an_unknown_argument_is_pythons_own_error() -> None:
+def test_unknown_argument_raises_type_error() -> None:
     with pytest.raises(TypeError, match="unexpected keyword argument 'retries'"):
         Job("t", retries=5)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="positional"):

@@ -1,4 +1,4 @@
-"""What ORM code may write in the row of a job, and what is the engine's alone."""
+"""Which columns of a stored job ORM code can change."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import flag_modified
 
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, ProtectedColumn
-from tests.support.producer_app import Order, keyed
+from tests.support.producer_app import Order, keyed_job
 from tests.support.recording import capture_statements, committed_jobs
 from tests.support.waiting import job_row
 
 pytestmark = pytest.mark.usefixtures("shop")
 
 
-ENGINE_VALUES = {
+PROTECTED_VALUES = {
     "state": "done",
     "attempts": 1,
     "requeues": 1,
@@ -34,8 +34,8 @@ ENGINE_VALUES = {
 }
 
 
-@pytest.mark.parametrize("column", ENGINE_VALUES)
-def test_engine_columns_cannot_be_assigned_once_there_is_a_row(session: Session, column: str) -> None:
+@pytest.mark.parametrize("column", PROTECTED_VALUES)
+def test_protected_columns_are_read_only(session: Session, column: str) -> None:
     job = Job("t")
     session.add(job)
     session.commit()
@@ -43,13 +43,13 @@ def test_engine_columns_cannot_be_assigned_once_there_is_a_row(session: Session,
     for stage in ("persistent", "detached"):
         assert getattr(inspect(job), stage)
         with pytest.raises(ProtectedColumn, match=rf"job\.{column} is read-only .* cancel.* replay"):
-            setattr(job, column, ENGINE_VALUES[column])
+            setattr(job, column, PROTECTED_VALUES[column])
         with pytest.raises(ProtectedColumn, match=column):
             delattr(job, column)
         session.close()
 
 
-def test_a_merged_older_copy_never_brings_back_its_state(shop: Engine, session: Session) -> None:
+def test_merging_stale_copy_keeps_state(shop: Engine, session: Session) -> None:
     job = Job("t")
     session.add(job)
     session.commit()
@@ -67,16 +67,16 @@ def test_a_merged_older_copy_never_brings_back_its_state(shop: Engine, session: 
     assert (found["state"], found["attempts"], found["priority"]) == ("done", 1, 2)
 
 
-def test_a_new_job_can_be_merged(shop: Engine, session: Session) -> None:
-    merged = session.merge(keyed(payload=5))
-    again = session.merge(keyed(payload=6))
+def test_new_job_can_be_merged(shop: Engine, session: Session) -> None:
+    merged = session.merge(keyed_job(payload=5))
+    again = session.merge(keyed_job(payload=6))
     session.flush()
     late = session.merge(Job("t", 7, delay="1h"))
     session.commit()
 
     assert merged.created
     assert again.created is False
-    assert [one.payload for one in committed_jobs(shop)] == [5, 7]
+    assert [row.payload for row in committed_jobs(shop)] == [5, 7]
     assert late.available_at - late.created_at == timedelta(hours=1)
     moved = Job("t", 8, delay="2h")
     moved.id = late.id
@@ -98,7 +98,7 @@ def test_a_new_job_can_be_merged(shop: Engine, session: Session) -> None:
         ("available_at", None),
     ],
 )
-def test_producer_columns_are_checked_where_they_are_assigned(session: Session, column: str, value: Any) -> None:
+def test_assignment_is_validated(session: Session, column: str, value: Any) -> None:
     job = Job("t")
     session.add(job)
     session.commit()
@@ -122,30 +122,30 @@ def in_place(value: Any) -> Callable[[Job], None]:
     return change
 
 
-@pytest.mark.parametrize("seen", [True, False])
+@pytest.mark.parametrize("same_session", [True, False])
 @pytest.mark.parametrize(
-    ("change", "what"),
+    ("change", "message"),
     [
         (lambda job: setattr(job, "payload", {"when": datetime.now(UTC)}), "the payload is not JSON"),
         (lambda job: setattr(job, "meta", {"what": object()}), "the meta is not JSON"),
         (in_place(datetime.now(UTC)), "the payload is not JSON"),
-        (in_place("\x00"), "the payload has a string with a NUL"),
+        (in_place("\x00"), "the payload contains a NUL"),
         (in_place(float("nan")), "the payload is not JSON"),
     ],
 )
-def test_a_change_that_no_update_could_write_is_refused_before_any_sql(
-    shop: Engine, session: Session, change: Callable[[Job], None], what: str, seen: bool
+def test_invalid_change_is_rejected_before_sql(
+    shop: Engine, session: Session, change: Callable[[Job], None], message: str, same_session: bool
 ) -> None:
     job = Job("t", {"n": 1})
     session.add(job)
     session.commit()
-    with session if seen else Session(shop) as later:
+    with session if same_session else Session(shop) as later:
         job = later.get_one(Job, job.id)
         later.add(Order())
         job.priority = 2
         change(job)
 
-        with capture_statements(shop) as statements, pytest.raises(PayloadError, match=what):
+        with capture_statements(shop) as statements, pytest.raises(PayloadError, match=message):
             later.flush()
 
         assert statements == []
@@ -154,7 +154,7 @@ def test_a_change_that_no_update_could_write_is_refused_before_any_sql(
         assert (job.priority, job.payload, job.meta) == (2, {"n": 1}, None)
 
 
-def test_the_engines_serializer_decides_about_a_changed_payload_too(database_url: URL, shop: Engine) -> None:
+def test_changed_payload_uses_engine_serializer(database_url: URL, shop: Engine) -> None:
     engine = create_engine(database_url, json_serializer=lambda value: json.dumps(value, default=datetime.isoformat))
     with Session(engine) as session:
         job = Job("t")
@@ -163,13 +163,11 @@ def test_the_engines_serializer_decides_about_a_changed_payload_too(database_url
         job.payload = {"when": datetime(2030, 5, 17, tzinfo=UTC)}
         session.commit()
 
-    assert [one.payload for one in committed_jobs(shop)] == [{"when": "2030-05-17T00:00:00+00:00"}]
+    assert [row.payload for row in committed_jobs(shop)] == [{"when": "2030-05-17T00:00:00+00:00"}]
     engine.dispose()
 
 
-def test_a_job_that_is_deleted_and_a_foreign_row_that_fails_are_the_consumers_own(
-    shop: Engine, session: Session
-) -> None:
+def test_delete_and_foreign_key_errors_work_as_usual(shop: Engine, session: Session) -> None:
     job = Job("t")
     session.add(job)
     session.commit()

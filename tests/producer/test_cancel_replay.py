@@ -1,4 +1,4 @@
-"""Calling jobs off, and running them once more."""
+"""``cancel()`` and ``replay()``."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from tests.support.waiting import job_row
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "processing"])
-def test_cancel_calls_off_what_is_not_over(engine: Engine, place: Any, state: str) -> None:
+def test_cancel_unfinished_job(engine: Engine, session_like: Any, state: str) -> None:
     job_id = create_job_in_state(engine, state)
 
-    assert brooq.cancel(place, job_id) is True
-    assert brooq.cancel(place, str(job_id)) is False
-    commit(place)
+    assert brooq.cancel(session_like, job_id) is True
+    assert brooq.cancel(session_like, str(job_id)) is False
+    commit(session_like)
 
     found = job_row(engine, job_id)
     assert found["state"] == "canceled"
     assert found["updated_at"] > found["created_at"]
-    assert found["locked_by"] == ("w1" if state == "processing" else None)  # a trace
+    assert found["locked_by"] == ("w1" if state == "processing" else None)  # kept for diagnosis
 
 
 @pytest.mark.parametrize("state", ["done", "dead", "canceled"])
-def test_cancel_never_overwrites_what_is_over(engine: Engine, session: Session, state: str) -> None:
+def test_cancel_leaves_finished_job_unchanged(engine: Engine, session: Session, state: str) -> None:
     job_id = create_job_in_state(engine, state)
     before = job_row(engine, job_id)
 
@@ -41,12 +41,12 @@ def test_cancel_never_overwrites_what_is_over(engine: Engine, session: Session, 
     assert job_row(engine, job_id) == before
 
 
-def test_cancel_and_replay_say_that_there_is_no_such_job(session: Session) -> None:
-    nowhere = UUID(int=1)
+def test_unknown_or_invalid_id_raises(session: Session) -> None:
+    unknown_id = UUID(int=1)
     for entry_point in (brooq.cancel, brooq.replay):
-        with pytest.raises(JobNotFound, match=str(nowhere)) as caught:
-            entry_point(session, nowhere)
-        assert caught.value.job_id == nowhere
+        with pytest.raises(JobNotFound, match=str(unknown_id)) as caught:
+            entry_point(session, unknown_id)
+        assert caught.value.job_id == unknown_id
         with pytest.raises(InvalidJob, match="job id must be a UUID, got 'order-42'"):
             entry_point(session, "order-42")
         with pytest.raises(InvalidJob, match="must be a UUID"):
@@ -54,52 +54,50 @@ def test_cancel_and_replay_say_that_there_is_no_such_job(session: Session) -> No
     session.execute(text("SELECT 1"))
 
 
-def keep_out(engine: Engine, command: str) -> None:
+def install_skip_trigger(engine: Engine, command: str) -> None:
     """Have a trigger skip each row that *command* is about to write."""
     with engine.begin() as connection:
         connection.execute(text("CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"))
         connection.execute(text(f"CREATE TRIGGER keep BEFORE {command} ON job FOR EACH ROW EXECUTE FUNCTION keep()"))
 
 
-def test_a_cancel_that_a_trigger_keeps_out_is_not_taken_for_a_job_that_is_over(
-    engine: Engine, session: Session
-) -> None:
+def test_cancel_skipped_by_trigger_raises(engine: Engine, session: Session) -> None:
     job_id = create_job_in_state(engine, "pending")
-    keep_out(engine, "UPDATE")
+    install_skip_trigger(engine, "UPDATE")
 
     with pytest.raises(BrooqError, match=f"could not cancel job {job_id} after 50 tries; check triggers"):
         brooq.cancel(session, job_id)
     assert session.scalar(text("SELECT state FROM job")) == "pending"
 
 
-def test_a_replay_that_a_trigger_keeps_out_is_an_error_that_names_the_job(engine: Engine, session: Session) -> None:
+def test_replay_skipped_by_trigger_raises(engine: Engine, session: Session) -> None:
     job_id = create_job_in_state(engine, "dead")
-    keep_out(engine, "INSERT")
+    install_skip_trigger(engine, "INSERT")
 
     with pytest.raises(BrooqError, match=f"could not insert or find the replay of job {job_id} after 50 tries"):
         brooq.replay(session, job_id)
     assert session.scalar(text("SELECT count(*) FROM job")) == 1
 
 
-def test_cancel_shows_in_the_sessions_object(engine: Engine, session: Session) -> None:
+def test_cancel_updates_loaded_objects(engine: Engine, session: Session) -> None:
     job_id = create_job_in_state(engine, "pending")
-    held, another = session.get_one(Job, job_id), session.get_one(LoggedJob, job_id)
+    loaded, another = session.get_one(Job, job_id), session.get_one(LoggedJob, job_id)
 
     for _ in range(2):
         with session.begin_nested() as savepoint:
             brooq.cancel(session, job_id)
-            assert held.state == another.state == session.get_one(Job, job_id).state == "canceled"
-            assert held.updated_at == session.scalar(text("SELECT updated_at FROM job")) > held.created_at
+            assert loaded.state == another.state == session.get_one(Job, job_id).state == "canceled"
+            assert loaded.updated_at == session.scalar(text("SELECT updated_at FROM job")) > loaded.created_at
             savepoint.rollback()
-        assert held.state == another.state == "pending"
+        assert loaded.state == another.state == "pending"
 
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET state = 'done'"))
     assert brooq.cancel(session, job_id) is False
-    assert held.state == "done"
+    assert loaded.state == "done"
 
 
-def test_cancel_finds_a_job_that_was_only_added(session: Session) -> None:
+def test_cancel_autoflushes_pending_job(session: Session) -> None:
     job = Job("t")
     session.add(job)
 
@@ -108,12 +106,12 @@ def test_cancel_finds_a_job_that_was_only_added(session: Session) -> None:
 
 
 @pytest.mark.parametrize("state", ["done", "dead", "canceled"])
-def test_a_replay_is_a_new_job_like_the_one_that_is_over(engine: Engine, place: Any, state: str) -> None:
+def test_replay_copies_finished_job(engine: Engine, session_like: Any, state: str) -> None:
     job_id = create_job_in_state(engine, state)
 
-    first = brooq.replay(place, job_id)
-    second = brooq.replay(place, str(job_id))
-    commit(place)
+    first = brooq.replay(session_like, job_id)
+    second = brooq.replay(session_like, str(job_id))
+    commit(session_like)
 
     found = job_row(engine, first.id)
     assert first.created
@@ -125,24 +123,24 @@ def test_a_replay_is_a_new_job_like_the_one_that_is_over(engine: Engine, place: 
         assert set(connection.scalars(text("SELECT payload::text FROM job"))) == {'{"n": 1.00000000000000000001}'}
 
 
-def test_of_several_jobs_the_one_that_is_meant_is_canceled_and_replayed(engine: Engine, session: Session) -> None:
+def test_cancel_and_replay_affect_only_given_job(engine: Engine, session: Session) -> None:
     others = [create_job_in_state(engine, state) for state in ("done", "pending", "dead")]
-    waiting, over = create_job_in_state(engine, "pending"), create_job_in_state(engine, "done")
+    waiting, finished = create_job_in_state(engine, "pending"), create_job_in_state(engine, "done")
     with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET topic = 'meant', payload = '2' WHERE id = :id"), {"id": over})
+        connection.execute(text("UPDATE job SET topic = 'meant', payload = '2' WHERE id = :id"), {"id": finished})
 
     assert brooq.cancel(session, waiting) is True
-    answer = brooq.replay(session, over)
+    result = brooq.replay(session, finished)
     session.commit()
 
-    assert answer.created
-    assert (job_row(engine, answer.id)["topic"], job_row(engine, answer.id)["payload"]) == ("meant", 2)
+    assert result.created
+    assert (job_row(engine, result.id)["topic"], job_row(engine, result.id)["payload"]) == ("meant", 2)
     assert job_row(engine, waiting)["state"] == "canceled"
     assert [job_row(engine, other)["state"] for other in others] == ["done", "pending", "dead"]
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "processing"])
-def test_only_what_is_over_can_be_replayed(engine: Engine, session: Session, state: str) -> None:
+def test_replay_rejects_unfinished_job(engine: Engine, session: Session, state: str) -> None:
     job_id = create_job_in_state(engine, state)
 
     with pytest.raises(InvalidJob, match=f"job {job_id} is {state}: only a job that is done, dead or canceled"):

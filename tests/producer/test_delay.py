@@ -1,6 +1,4 @@
-"""When a job is due: the longest delay and the outermost moments, of which every one that is taken can be stored and
-read.
-"""
+"""The limits of ``delay`` and ``available_at``: every accepted value can be stored and read back."""
 
 from __future__ import annotations
 
@@ -23,14 +21,12 @@ MICROSECOND = timedelta(microseconds=1)
 WEST, EAST = timezone(-timedelta(hours=23, minutes=59)), timezone(timedelta(hours=23, minutes=59))
 FIRST = datetime(2, 1, 1, tzinfo=EAST)  # the year 1 in UTC
 LAST = datetime(9998, 12, 31, 23, 59, 59, 999_999, tzinfo=WEST)  # the year 9999 in UTC
-BEYOND = r"^available_at must be in the years 2 to 9998, got "
-
-# -- delays
+OUT_OF_RANGE = r"^available_at must be in the years 2 to 9998, got "
 
 
 @pytest.mark.parametrize("delay", ["36500d", "876000h", CENTURY])
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_a_delay_of_a_century_is_stored(
+def test_maximum_delay_is_stored(
     engine: Engine, session: Session, entry_point: EntryPoint, delay: str | timedelta
 ) -> None:
     job = Job("t", delay=delay)
@@ -43,15 +39,15 @@ def test_a_delay_of_a_century_is_stored(
 
 
 @pytest.mark.parametrize("delay", ["36501d", "999999999d", "876000h1ms", CENTURY + MICROSECOND, timedelta.max])
-def test_a_longer_delay_is_refused_before_it_reaches_the_server(delay: str | timedelta) -> None:
-    with pytest.raises(InvalidJob, match=r"^delay must be at most 36500 days, got ") as refusal:
+def test_excessive_delay_is_rejected(delay: str | timedelta) -> None:
+    with pytest.raises(InvalidJob, match=r"^delay must be at most 36500 days, got ") as raised:
         Job("t", delay=delay)
 
-    assert repr(delay) in str(refusal.value)
+    assert repr(delay) in str(raised.value)
 
 
 @pytest.mark.parametrize(
-    ("delay", "fault"),
+    ("delay", "message"),
     [
         ("-1s", "'-1s' is negative"),
         (-MICROSECOND, "-0.001ms is negative"),
@@ -62,18 +58,18 @@ def test_a_longer_delay_is_refused_before_it_reaches_the_server(delay: str | tim
         ("1000000000d", "'1000000000d' is too long"),
     ],
 )
-def test_what_is_no_delay_is_refused_in_the_words_of_durations(delay: Any, fault: str) -> None:
-    with pytest.raises(InvalidJob) as refusal:
+def test_invalid_duration_is_rejected(delay: Any, message: str) -> None:
+    with pytest.raises(InvalidJob) as raised:
         Job("t", delay=delay)
 
-    assert str(refusal.value).startswith(f"invalid delay: {fault}")
+    assert str(raised.value).startswith(f"invalid delay: {message}")
 
 
-def test_a_refused_delay_leaves_the_transaction_as_it_was(engine: Engine, session: Session) -> None:
+def test_invalid_delay_keeps_transaction_usable(engine: Engine, session: Session) -> None:
     brooq.enqueue(session, Job("before"))
 
     with capture_statements(engine) as statements, pytest.raises(InvalidJob):
-        brooq.enqueue(session, Job("refused", delay="999999999d"))
+        brooq.enqueue(session, Job("invalid", delay="999999999d"))
     brooq.enqueue(session, Job("after"))
     session.commit()
 
@@ -81,42 +77,39 @@ def test_a_refused_delay_leaves_the_transaction_as_it_was(engine: Engine, sessio
     assert [job.topic for job in committed_jobs(engine)] == ["before", "after"]
 
 
-# -- moments
-
-
-@pytest.mark.parametrize("moment", [FIRST, LAST])
+@pytest.mark.parametrize("timestamp", [FIRST, LAST])
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_the_first_and_the_last_moment_are_stored(
-    engine: Engine, session: Session, entry_point: EntryPoint, moment: datetime
+def test_extreme_timestamps_are_stored(
+    engine: Engine, session: Session, entry_point: EntryPoint, timestamp: datetime
 ) -> None:
-    job = Job("t", available_at=moment)
+    job = Job("t", available_at=timestamp)
 
     entry_point(session, job)
     session.commit()
 
-    assert job_row(engine, job.id)["available_at"] == moment
+    assert job_row(engine, job.id)["available_at"] == timestamp
 
 
 @pytest.mark.parametrize("zone", ["Etc/GMT+12", "UTC", "Etc/GMT-14"])
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_the_first_and_the_last_moment_are_read_in_every_time_zone(
+def test_extreme_timestamps_are_readable_in_any_time_zone(
     session: Session, database_url: URL, driver: str, zone: str
 ) -> None:
-    brooq.enqueue_many(session, [Job("t", available_at=moment) for moment in (FIRST, LAST)])
+    brooq.enqueue_many(session, [Job("t", available_at=timestamp) for timestamp in (FIRST, LAST)])
     session.commit()
-    elsewhere = create_engine(
+    reader_engine = create_engine(
         database_url.set(drivername=f"postgresql+{driver}"),
         poolclass=NullPool,
         connect_args={"options": f"-c TimeZone={zone}"},
     )
 
-    with Session(elsewhere) as reader:
+    with Session(reader_engine) as reader:
         found = list(reader.scalars(select(Job.available_at).order_by(Job.available_at)))
 
     assert found == [FIRST, LAST]
 
 
-def test_a_job_that_is_due_since_the_first_moment_runs(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+def test_job_with_earliest_timestamp_runs(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     seen: list[datetime] = []
     queue.register("t", lambda claim: seen.append(claim.available_at))
@@ -131,7 +124,7 @@ def test_a_job_that_is_due_since_the_first_moment_runs(engine: Engine, session: 
 
 
 @pytest.mark.parametrize(
-    "moment",
+    "timestamp",
     [
         datetime.min.replace(tzinfo=UTC),
         datetime(1, 12, 31, 23, tzinfo=WEST),
@@ -140,10 +133,10 @@ def test_a_job_that_is_due_since_the_first_moment_runs(engine: Engine, session: 
         datetime.max.replace(tzinfo=WEST),
     ],
 )
-def test_a_moment_beyond_them_is_refused_also_where_it_is_assigned(moment: datetime) -> None:
+def test_out_of_range_timestamp_is_rejected(timestamp: datetime) -> None:
     job = Job("t")
 
-    with pytest.raises(InvalidJob, match=BEYOND):
-        Job("t", available_at=moment)
-    with pytest.raises(InvalidJob, match=BEYOND):
-        job.available_at = moment
+    with pytest.raises(InvalidJob, match=OUT_OF_RANGE):
+        Job("t", available_at=timestamp)
+    with pytest.raises(InvalidJob, match=OUT_OF_RANGE):
+        job.available_at = timestamp

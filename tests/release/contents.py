@@ -13,7 +13,7 @@ ROOT: Final = Path(__file__).parents[2]
 """The checkout. ``tests.support.processes`` knows it too, but needs pytest, which the release's environment doesn't
 have."""
 PACKAGE: Final = "sqlalchemy_brooq"
-BESIDE: Final = (f"{PACKAGE}/testing/plugin/",)
+BESIDE: Final = (f"{PACKAGE}/plugins/", f"{PACKAGE}/testing/plugin/")
 """What lies in these folders is installed beside the package."""
 NEEDED: Final = frozenset({f"{PACKAGE}/py.typed", f"{PACKAGE}/migrations/versions/brooq0001_job.py", "pytest_brooq.py"})
 """What everything depends on, said once more: a list that is made of files can't miss a file."""
@@ -35,7 +35,7 @@ def problems_of_wheel(names: Iterable[str], files: Iterable[str]) -> list[str]:
     there = frozenset(names)
     about = frozenset(name.partition(".dist-info/")[2] for name in there if ".dist-info/" in name)
     code = frozenset(name for name in there if ".dist-info/" not in name)
-    expected = frozenset(name.removeprefix(BESIDE[0]) for name in files)
+    expected = frozenset(Path(name).name if name.startswith(BESIDE) else name for name in files)
     return [
         *_differences(code, expected | NEEDED, "the wheel"),
         *_differences(about, ABOUT, "the wheel's dist-info"),

@@ -1,6 +1,4 @@
-"""Chains of revisions of a consumer's, ours among them, run in this process: where it is not the command that
-matters.
-"""
+"""Minimal alembic environments with an application's revisions, run through alembic's Python API."""
 
 from __future__ import annotations
 
@@ -11,16 +9,9 @@ from typing import Any, Final
 
 from alembic import command
 from alembic.config import Config
-from sqlalchemy import (
-    Column,
-    Connection,
-    Engine,
-    Integer,
-    MetaData,
-    Table,
-)
+from sqlalchemy import Column, Connection, Engine, Integer, MetaData, Table
 
-from tests.support.alembic_projects import NEWEST, OURS
+from tests.support.alembic_projects import LIBRARY_LOCATIONS, NEWEST
 from tests.support.catalogs import run_sql
 
 CUSTOMER: Final = """
@@ -79,48 +70,47 @@ CONVENTION: Final = {
     "ck": "ck_%(table_name)s_%(constraint_name)s",
     "pk": "pk_%(table_name)s",
 }
-"""How a consumer may name its own constraints."""
+"""An application's naming convention."""
 
 _ENV: Final = """
     from alembic import context
     from sqlalchemy import Connection
 
-    given = context.config.attributes
+    attributes = context.config.attributes
 
 
-    def run(**how):
-        context.configure(**how, **given["options"])
+    def run(**arguments):
+        context.configure(**arguments, **attributes["options"])
         with context.begin_transaction():
             context.run_migrations()
 
 
     if context.is_offline_mode():
         run(dialect_name="postgresql", literal_binds=True, dialect_opts={"paramstyle": "named"})
-    elif isinstance(given["database"], Connection):
-        run(connection=given["database"])
+    elif isinstance(attributes["database"], Connection):
+        run(connection=attributes["database"])
     else:
-        with given["database"].connect() as connection:
+        with attributes["database"].connect() as connection:
             run(connection=connection)
     """
 
 
-def fill(engine: Engine, jobs: int = 500) -> None:
-    """Store jobs for a migration to keep."""
+def add_jobs(engine: Engine, jobs: int = 500) -> None:
     run_sql(
         engine, f"INSERT INTO job (topic, idempotency_key) SELECT 'a', n::text FROM generate_series(1, {jobs}) AS n"
     )
 
 
 class Chain:
-    """An environment with revisions of its own.
+    """An alembic environment with the attributes revisions.
 
     Args:
-        folder: Where to make it.
-        database: An ``Engine``, or a ``Connection`` that is handed over as it is.
-        revisions: The text of each revision of the consumer's.
-        locations: What ``version_locations`` lists after the folder of these.
-        options: For ``context.configure()``.
-        config: Options of alembic's configuration.
+        directory: Where to create it.
+        database: An ``Engine``, or a ``Connection`` to use directly.
+        revisions: The source of each of the application's revisions.
+        locations: Additional ``version_locations``.
+        options: Arguments for ``context.configure()``.
+        config: Alembic configuration options.
     """
 
     def __init__(
@@ -128,7 +118,7 @@ class Chain:
         directory: Path,
         database: Engine | Connection,
         *revisions: str,
-        locations: tuple[str, ...] = OURS,
+        locations: tuple[str, ...] = LIBRARY_LOCATIONS,
         options: dict[str, Any] | None = None,
         config: dict[str, str] | None = None,
     ) -> None:
@@ -137,7 +127,6 @@ class Chain:
         (directory / "env.py").write_text(textwrap.dedent(_ENV))
         for number, revision in enumerate(revisions):
             (self._versions / f"r{number}.py").write_text(textwrap.dedent(revision))
-        self._folder = directory
         self.database = database
         self.options = options or {}
         self._config = {
@@ -148,7 +137,6 @@ class Chain:
         }
 
     def config(self) -> Config:
-        """Return its configuration, ready for a command."""
         config = Config(output_buffer=StringIO())
         for name, value in self._config.items():
             config.set_main_option(name, value)
@@ -168,7 +156,7 @@ class Chain:
         command.check(self.config())
 
     def sql(self, to: str = "head") -> str:
-        """Return what ``--sql`` prints about an upgrade, or for ``start:end`` about a downgrade."""
+        """Return the offline SQL for an upgrade, or for a downgrade if *to* is a ``start:end`` range."""
         config = self.config()
         (command.downgrade if ":" in to else command.upgrade)(config, to, sql=True)
         buffer = config.output_buffer
@@ -176,15 +164,15 @@ class Chain:
         return buffer.getvalue()
 
 
-def customers(metadata: MetaData | None = None) -> MetaData:
-    """Return the metadata of the consumer whose chain is that of `tests.support.alembic_chains`."""
+def customer_metadata(metadata: MetaData | None = None) -> MetaData:
+    """Return the application's metadata, which matches the `CUSTOMER` revision."""
     metadata = metadata if metadata is not None else MetaData()
     Table("customer", metadata, Column("id", Integer, primary_key=True))
     return metadata
 
 
-def adopted(directory: Path, engine: Engine, targets: Any, options: dict[str, Any], **config: str) -> Chain:
-    """Return a chain with ours in it, upgraded to its head."""
+def merged_chain(directory: Path, engine: Engine, targets: Any, options: dict[str, Any], **config: str) -> Chain:
+    """Return a chain that includes the library's revisions, upgraded to its head."""
     chain = Chain(directory, engine, CUSTOMER, MERGE, options={"target_metadata": targets, **options}, config=config)
     chain.upgrade()
     return chain

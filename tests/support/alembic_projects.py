@@ -1,43 +1,42 @@
-"""Consumers of the library with alembic projects of their own: made with ``alembic init``, changed as a user changes
-them, and run by command.
-"""
+"""Alembic projects that are created with ``alembic init``, edited as a user would, and run through alembic's CLI."""
 
 from __future__ import annotations
 
-import contextlib
+import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable, Iterator
+from contextlib import chdir, redirect_stdout
 from importlib.util import find_spec
+from io import StringIO
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
-from alembic.config import main as alembic
+from alembic.config import Config, main
+from alembic.util import CommandError
 from sqlalchemy import URL
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import REVISIONS, version_location
-from tests.support.commands import CommandResult, environment, render_url
+from tests.support.commands import environment, render_url
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT
 
-Template = Literal["generic", "async", "pyproject", "pyproject_async"]
-
-#: The library's newest revision, and the name of the one after it, which tests make up.
 NEWEST: Final = REVISIONS[-1]
 NEXT: Final = f"brooq{len(REVISIONS) + 1:04}"
-#: What a consumer lists to have all of the library's revisions.
-OURS: Final = tuple(map(version_location, REVISIONS))
-THEIRS: Final = "%(here)s/alembic/versions"
-#: From 1.18 on. With an older alembic a consumer has to name our filter.
+"""The name of a simulated future revision."""
+LIBRARY_LOCATIONS: Final = tuple(map(version_location, REVISIONS))
+PROJECT_LOCATION: Final = "%(here)s/alembic/versions"
+BOTH_TARGETS: Final = "[brooq.metadata, Base.metadata]"
 HAS_PLUGINS: Final = find_spec("alembic.runtime.plugins") is not None
-FILTER: Final = "include_object=__import__('sqlalchemy_brooq').include_object"
-BOTH: Final = "[brooq.metadata, Base.metadata]"
+PLUGIN: Final = "alembic.autogenerate.brooq"
+PLUGIN_DISABLED: Final = {"autogenerate_plugins": ["alembic.autogenerate.*", f"~{PLUGIN}"]}
 
-MODELS: Final = """\
+_MODELS: Final = """\
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 
@@ -51,116 +50,99 @@ class Customer(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     name: Mapped[str]
 """
-#: An environment often takes its address from a variable.
-ENVIRONMENT: Final = """\
+_ENV_SETUP: Final = """\
+import os
+
+import sqlalchemy_brooq as brooq
+from models import Base
+
 config = context.config
 config.set_main_option("sqlalchemy.url", os.environ["DATABASE_URL"].replace("%", "%%"))
 """
-PLUGIN = "alembic.autogenerate.brooq"
-HIDDEN = {"autogenerate_plugins": ["alembic.autogenerate.*", f"~{PLUGIN}"]}
+_RUN_COMMANDS: Final = """\
+import sys
+from alembic.config import main
+
+for command in sys.argv[1:]:
+    main(command.split())
+"""
+
+
+def run_alembic(command: str, directory: Path, url: str | None = None) -> str:
+    """Run an alembic command line in this process. Return its output, or raise ``CommandError``."""
+    output = StringIO()
+    with (
+        chdir(directory),
+        redirect_stdout(output),
+        patch.object(Config, "print_stdout", lambda _, text, *args: print(text % args if args else text, file=output)),
+        patch.dict(os.environ, environment({} if url is None else {"DATABASE_URL": url}), clear=True),
+        patch.multiple(sys, path=[str(directory), *sys.path], dont_write_bytecode=True),
+        patch.dict(sys.path_importer_cache, clear=True),  # its entry for "." is tied to one directory
+        patch("logging.config.fileConfig"),  # env.py would disable the loggers of this process
+    ):
+        try:
+            main(["--raiseerr", *command.split()])
+        finally:
+            sys.modules.pop("models", None)
+    return output.getvalue()
 
 
 class Project:
-    """A folder with an alembic project in it.
+    """An application directory with an alembic project."""
 
-    Args:
-        folder: Where it is.
-        database: What ``DATABASE_URL`` is for its commands.
-        path: Where Python finds the library, and what pip would have installed beside it.
-    """
-
-    def __init__(self, directory: Path, database: URL, path: tuple[Path, ...]) -> None:
+    def __init__(self, directory: Path, database: URL) -> None:
         self.directory = directory
         self.database = database
-        self.path = path
+        self.library = ROOT
+        """The directory from which the project imports ``sqlalchemy_brooq``."""
 
-    def init(self, template: Template = "generic", targets: str = BOTH) -> Project:
-        """Make the project with a model in it, and list our revisions."""
-        with contextlib.chdir(self.directory):
-            alembic(["init", "--template", template, "alembic"])
-        self.write("models.py", MODELS)
-        self.change("alembic/env.py", "from alembic import context\n", "import os\n\nfrom alembic import context\n")
-        self.change("alembic/env.py", "config = context.config\n", ENVIRONMENT)
-        self.target(targets)
+    def init(self, template: str = "generic") -> None:
+        """Create the alembic project, with one model and without the library's revisions."""
+        self.alembic(f"init --template {template} alembic")
+        self.write("models.py", _MODELS)
+        self._substitute("alembic/env.py", r"^config = context.config\n", _ENV_SETUP)
+        self.set_targets("Base.metadata")
         if not HAS_PLUGINS:
-            self.substitute("alembic/env.py", r"(target_metadata=target_metadata)", f"\\1, {FILTER}")
-        self.locate(THEIRS, *OURS)
-        return self
+            self._substitute("alembic/env.py", "=target_metadata", r"\g<0>, include_object=brooq.include_object")
 
-    def target(self, targets: str) -> None:
-        """Make *targets* the ``target_metadata``."""
-        imports = "import sqlalchemy_brooq as brooq\n" if "brooq" in targets else ""
-        imports += "from models import Base\n"
-        self.substitute(
-            "alembic/env.py",
-            r"^(import sqlalchemy_brooq as brooq\n)?(from models import Base\n)?target_metadata = .*\n",
-            f"{imports}target_metadata = {targets}\n",
-        )
+    def set_targets(self, expression: str) -> None:
+        self._substitute("alembic/env.py", r"^target_metadata = .*", f"target_metadata = {expression}")
 
-    def locate(self, *locations: str) -> None:
-        """Make *locations* the ``version_locations``."""
-        if self._has_toml:
-            self.option("version_locations", str(list(locations)), quoted=False)
+    def add_library_revisions(self) -> None:
+        locations = [PROJECT_LOCATION, *LIBRARY_LOCATIONS]
+        if (self.directory / "pyproject.toml").exists():
+            self._substitute("pyproject.toml", r"^script_location = .*", rf"\g<0>\nversion_locations = {locations}")
         else:
-            self.option("path_separator", "newline")
-            self.option("version_locations", "".join(f"\n    {location}" for location in locations))
+            options = "\n    ".join(["path_separator = newline\nversion_locations =", *locations])
+            self._substitute("alembic.ini", r"^path_separator = .*", options)
 
-    def option(self, name: str, value: str, *, quoted: bool = True) -> None:
-        """Set an option of alembic's, in the file that this project has them in."""
-        file = "pyproject.toml" if self._has_toml else "alembic.ini"
-        line = f"{name} = '{value}'" if self._has_toml and quoted else f"{name} = {value}"
-        self.substitute(file, rf"^{name} =.*\n(?:    .*\n)*", "", at_least=0)
-        self.substitute(file, r"^(script_location = .*\n)", rf"\g<1>{line}\n")
+    def alembic(self, *commands: str) -> str:
+        """Run alembic command lines. Return their output, or raise ``CommandError``."""
+        if self.library == ROOT:
+            return "".join(run_alembic(command, self.directory, render_url(self.database)) for command in commands)
+        # Another version of the library needs its own process.
+        process = self._run_python("-c", _RUN_COMMANDS, *commands)
+        assert "Traceback" not in process.stderr, process.stderr
+        if process.returncode:
+            raise CommandError(process.stderr.splitlines()[-1])
+        return process.stdout
 
-    def alembic(self, *arguments: str, code: int = 0) -> CommandResult:
-        """Run the command, and expect it to end with *code*."""
-        answer = self.run("-m", "alembic", *arguments)
-        assert answer.code == code, f"alembic {' '.join(arguments)}: {answer}"
-        assert "Traceback" not in answer.err, answer.err
-        return answer
+    def brooq_worker(self, *arguments: str) -> str:
+        """Run ``brooq-worker``, which must succeed, and return its output."""
+        process = self._run_python("-m", "sqlalchemy_brooq", *arguments)
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
-    def refused(self, *arguments: str) -> str:
-        """Run the command, expect it to fail, and return the one line that says why."""
-        answer = self.alembic(*arguments, code=255)
-        lines = [line for line in (answer.out + answer.err).splitlines() if not line.startswith("INFO ")]
-        *_, last = lines
-        return last
-
-    def brooq_worker(self, *arguments: str) -> CommandResult:
-        """Run ``brooq-worker`` in the folder, and expect it to succeed."""
-        answer = self.run("-m", "sqlalchemy_brooq", *arguments)
-        assert answer.code == 0, answer
-        return answer
-
-    def run(self, *arguments: str) -> CommandResult:
-        """Run Python in the folder."""
-        given = {"DATABASE_URL": render_url(self.database), "PYTHONPATH": ":".join(map(str, self.path))}
-        done = subprocess.run(
-            [sys.executable, "-W", "error", *arguments],
-            cwd=self.directory,
-            env=environment(given),
-            capture_output=True,
-            text=True,
-            timeout=WAIT_TIMEOUT,
-            check=False,
-        )
-        return CommandResult(done.returncode, done.stdout, done.stderr)
-
-    def revise(self, message: str) -> Path:
-        """Let autogenerate write a revision of the project's, and return its file."""
+    def autogenerate(self, message: str) -> str:
+        """Autogenerate a revision and return its source."""
         before = self.revisions
-        self.alembic("revision", "--autogenerate", "-m", message)
+        self.alembic(f"revision --autogenerate -m {message}")
         (path,) = self.revisions - before
-        return path
+        return path.read_text()
 
     @property
     def revisions(self) -> set[Path]:
-        """The files of the project's own revisions."""
         return set((self.directory / "alembic/versions").glob("*.py"))
-
-    @property
-    def _has_toml(self) -> bool:
-        return (self.directory / "pyproject.toml").exists()
 
     def write(self, file: str, text: str) -> None:
         (self.directory / file).write_text(text)
@@ -168,70 +150,53 @@ class Project:
     def append(self, file: str, text: str) -> None:
         self.write(file, (self.directory / file).read_text() + text)
 
-    def change(self, file: str, old: str, new: str) -> None:
-        """Replace *old*, which a file has once."""
-        text = (self.directory / file).read_text()
-        assert text.count(old) == 1, f"{file} has {old!r} {text.count(old)} times"
-        self.write(file, text.replace(old, new))
-
-    def substitute(self, file: str, pattern: str, replacement: str, at_least: int = 1) -> None:
-        text = (self.directory / file).read_text()
-        text, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)
-        assert count >= at_least, f"{file} has no {pattern}"
+    def _substitute(self, file: str, pattern: str, replacement: str) -> None:
+        text, count = re.subn(pattern, replacement, (self.directory / file).read_text(), flags=re.MULTILINE)
+        assert count, f"{pattern} not found in {file}"
         self.write(file, text)
 
-
-MakeProject = Callable[..., Project]
+    def _run_python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, "-W", "error", *arguments],
+            cwd=self.directory,
+            env=environment({"DATABASE_URL": render_url(self.database), "PYTHONPATH": str(self.library)}),
+            capture_output=True,
+            text=True,
+            timeout=WAIT_TIMEOUT,
+            check=False,
+        )
 
 
 @pytest.fixture(scope="session")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What pip writes beside the package, so that a checkout's entry points are found as well."""
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
+    """A directory with what pip installs beside the package: the plugins and their entry points."""
+    groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
     directory = tmp_path_factory.mktemp("installed")
-    about = directory / "sqlalchemy_brooq-0.dist-info"
-    about.mkdir()
-    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: sqlalchemy-brooq\nVersion: 0\n")
-    groups = ("\n".join([f"[{group}]", *(f"{k} = {v}" for k, v in names.items())]) for group, names in declared.items())
-    (about / "entry_points.txt").write_text("\n".join(groups))
+    shutil.copytree(ROOT / "sqlalchemy_brooq/plugins", directory, dirs_exist_ok=True)
+    dist_info = directory / "sqlalchemy_brooq-0.dist-info"
+    dist_info.mkdir()
+    (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: sqlalchemy-brooq\nVersion: 0\n")
+    sections = ("\n".join([f"[{group}]", *(f"{k} = {v}" for k, v in names.items())]) for group, names in groups.items())
+    (dist_info / "entry_points.txt").write_text("\n".join(sections))
     return directory
 
 
 @pytest.fixture
-def make_project(tmp_path: Path, empty_database_url: URL, installed: Path) -> MakeProject:
-    """Return a function that makes an empty folder for a project on the test's own database, which has nothing in
-    it.
-    """
-
-    def make(name: str = "shop", *, database: URL = empty_database_url, library: Path = ROOT) -> Project:
-        directory = tmp_path / name
-        directory.mkdir()
-        return Project(directory, database, (installed, library))
-
-    return make
+def project(tmp_path: Path, empty_database_url: URL) -> Project:
+    """An empty project directory with an empty database."""
+    return Project(tmp_path, empty_database_url)
 
 
 @pytest.fixture
-def registered() -> Iterator[None]:
-    """The plugin, also where we are a checkout, and nothing has installed its entry point."""
+def alembic_plugin() -> None:
     if not HAS_PLUGINS:
-        pytest.skip("alembic has plugins from 1.18 on")
-    from alembic.runtime import plugins
-
-    from sqlalchemy_brooq.migrations import plugin
-
-    if PLUGIN in plugins._all_plugins:
-        yield
-        return
-    plugins.Plugin.setup_plugin_from_module(plugin, PLUGIN)
-    yield
-    plugins._all_plugins[PLUGIN].remove()
+        pytest.skip("plugins require alembic 1.18")
 
 
 @pytest.fixture(params=["plugin", "include_object"])
 def protection(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Options of an environment in which our table is protected, in either way."""
+    """Options for ``context.configure()``, for each way of protecting the job table from autogenerate."""
     if request.param == "plugin":
-        request.getfixturevalue("registered")
+        request.getfixturevalue("alembic_plugin")
         return {}
-    return {"include_object": brooq.include_object, **HIDDEN}
+    return {"include_object": brooq.include_object, **PLUGIN_DISABLED}

@@ -1,4 +1,4 @@
-"""What is in a database, as its catalog tells: everything, or all that distinguishes one table ``job`` from another."""
+"""Inspect the system catalogs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, inspect
 from sqlalchemy_brooq import metadata
 from sqlalchemy_brooq.db.schema import schema_state, table_differences
 
-#: Everything in a database that a migration might have made, but for what is PostgreSQL's own.
+#: All objects that a migration might create.
 _CONTENTS: Final = text("""
     WITH own AS (SELECT oid, nspname FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema')
     SELECT 'relation', relname::text FROM pg_class WHERE relnamespace IN (SELECT oid FROM own)
@@ -24,7 +24,7 @@ _CONTENTS: Final = text("""
         SELECT oid FROM pg_class WHERE relnamespace IN (SELECT oid FROM own))
     ORDER BY 1, 2""")
 
-#: Everything that tells one table from another, as PostgreSQL itself prints it.
+#: The complete definition of the job table.
 _CATALOG: Final = {
     "columns": """
         SELECT attnum, attname, format_type(atttypid, atttypmod), attnotnull, attstorage, attcollation, attidentity,
@@ -42,19 +42,19 @@ _CATALOG: Final = {
 }
 
 
-def contents(engine: Engine) -> list[tuple[str, str]]:
+def list_objects(engine: Engine) -> list[tuple[str, str]]:
     """Return the kind and the name of everything in the database."""
     with engine.connect() as connection:
         return [(kind, name) for kind, name in connection.execute(_CONTENTS)]
 
 
 def catalog(connection: Connection) -> dict[str, list[tuple[Any, ...]]]:
-    """Return what PostgreSQL prints about the table ``job`` that the connection's ``search_path`` finds."""
+    """Return the definition of the job table on the connection's ``search_path``."""
     return {part: [tuple(row) for row in connection.execute(text(query))] for part, query in _CATALOG.items()}
 
 
 def models_catalog(engine: Engine) -> dict[str, list[tuple[Any, ...]]]:
-    """Return the same about the model's table, which is made for that and dropped again."""
+    """Return the `catalog` of a temporary job table created from the model."""
     metadata.create_all(engine)
     with engine.connect() as connection:
         found = catalog(connection)
@@ -63,9 +63,7 @@ def models_catalog(engine: Engine) -> dict[str, list[tuple[Any, ...]]]:
 
 
 def drift(connection: Connection, schema: str | None = None) -> list[str]:
-    """Return the differences between the table ``job`` and the one that this version creates, or why it can't be
-    compared.
-    """
+    """Return the differences between the job table and its definition, or the reason why it cannot be compared."""
     state = schema_state(connection, schema)
     return [state.problem] if state.problem else list(map(str, table_differences(connection, state.schema)))
 
@@ -76,7 +74,7 @@ def tables(database: Engine | URL, schema: str | None = None) -> set[str]:
 
 
 def run_sql(database: Engine | URL, sql: str) -> None:
-    """Execute statements, each in a transaction of its own."""
+    """Execute *sql* in autocommit mode."""
     with _engine(database).connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         connection.exec_driver_sql(sql)
 

@@ -1,4 +1,4 @@
-"""The doors by which jobs come in, and the places that a producer may work in."""
+"""The entry points that enqueue a job, and the kinds of transaction they can run in."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def via_enqueue_many(session: Any, job: Job) -> Enqueued:
 
 
 ENTRY_POINTS = [brooq.enqueue, via_enqueue_many]
-"""Those that also take a bare connection."""
+"""The entry points that also accept a ``Connection``."""
 SESSION_ENTRY_POINTS = [via_add, *ENTRY_POINTS]
 TRANSACTION_KINDS = ["session", "savepoint", "scoped_session", "connection", "autocommit"]
 
 
 @contextmanager
 def open_transaction(kind: str, engine: Engine) -> Iterator[Any]:
-    """Everything that a producer may work in; what was done there is committed at the end."""
+    """Yield a session or connection of the given *kind*, and commit on exit."""
     if kind == "connection":
         with engine.begin() as connection:
             yield connection
@@ -59,23 +59,23 @@ def open_transaction(kind: str, engine: Engine) -> Iterator[Any]:
             yield session
 
 
-def commit(place: Any) -> None:
-    """Commit, also where a context manager would: with what is left to do, that works."""
-    if isinstance(place, Connection):
-        place.get_transaction().commit()  # type: ignore[union-attr]
+def commit(session_like: Any) -> None:
+    """Commit early, inside `open_transaction`."""
+    if isinstance(session_like, Connection):
+        session_like.get_transaction().commit()  # type: ignore[union-attr]
     else:
-        place.commit()
+        session_like.commit()
 
 
 def create_probe_table(engine: Engine) -> Engine:
-    """Give the database the consumer's own table ``probe``."""
+    """Create an application table for checking that a transaction is still usable."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE probe (n int PRIMARY KEY)"))
     return engine
 
 
-def insert_probe(place: Any, n: int) -> None:
-    place.execute(text("INSERT INTO probe VALUES (:n)"), {"n": n})
+def insert_probe(session_like: Any, n: int) -> None:
+    session_like.execute(text("INSERT INTO probe VALUES (:n)"), {"n": n})
 
 
 def committed_probes(engine: Engine) -> set[int]:
@@ -84,36 +84,36 @@ def committed_probes(engine: Engine) -> set[int]:
 
 
 def create_job_in_state(engine: Engine, state: str) -> UUID:
-    """Store a job in *state* whose payload has a number that Python can't hold."""
+    """Insert a job in *state*, with a number in its payload that a float cannot represent."""
     (job_id,) = insert_jobs(engine, state, payload="'{\"n\": 1.00000000000000000001}'", priority="1")
     return job_id
 
 
 @pytest.fixture(params=TRANSACTION_KINDS)
-def place(request: pytest.FixtureRequest, engine: Engine) -> Iterator[Any]:
-    """Lets a test run once in each place that a producer may work in."""
-    with open_transaction(request.param, engine) as place:
-        yield place
+def session_like(request: pytest.FixtureRequest, engine: Engine) -> Iterator[Any]:
+    """Run the test once for each kind of transaction."""
+    with open_transaction(request.param, engine) as session_like:
+        yield session_like
 
 
 @pytest.fixture
-def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Slices of 200 jobs, so that a few hundred are several, and still go by COPY."""
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use batches of 200 jobs, which is still enough for COPY."""
     monkeypatch.setattr(api, "MAX_BATCH_JOBS", 200)
 
 
 def invalid_job() -> Job:
-    """Return a job that is refused only when it is written."""
+    """Return a job that fails validation only when it is inserted."""
     job = Job("t")
     job.payload["late"] = "\x00"
     return job
 
 
-def ids(answers: list[Enqueued]) -> list[Any]:
-    return [answer.id for answer in answers]
+def ids(results: list[Enqueued]) -> list[Any]:
+    return [result.id for result in results]
 
 
 @pytest.fixture
-def probed(engine: Engine) -> Engine:
-    """The test's engine, with the consumer's table ``probe``."""
+def probe_engine(engine: Engine) -> Engine:
+    """The test's engine, with the probe table."""
     return create_probe_table(engine)

@@ -1,4 +1,4 @@
-"""A consumer's own models, which point at jobs, and what its tests do all the time."""
+"""Application models that reference jobs, and helpers for the producer tests."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Entry(Base):
 
 
 class Parcel(Base):
-    """A row that can't be without its job, which knows of it."""
+    """A child of a job, with a delete-orphan cascade."""
 
     __tablename__ = "parcel"
 
@@ -61,7 +61,7 @@ class Parcel(Base):
 
 
 class LoggedJob(Job):
-    """A job with a relationship of its own, which the other side doesn't know of."""
+    """A subclass of `Job` with its own relationships."""
 
     entries: Mapped[list[Entry]] = relationship(Entry)
     receipt: Mapped[Entry | None] = relationship(Entry, overlaps="entries")
@@ -70,19 +70,19 @@ class LoggedJob(Job):
 
 @pytest.fixture
 def shop(engine: Engine) -> Engine:
-    """The test's database with the consumer's tables, which point at ours."""
+    """The test's engine, with the application's tables."""
     Base.metadata.create_all(engine)
     return engine
 
 
-def keyed(key: str = "K", payload: Any = None) -> Job:
+def keyed_job(key: str = "K", payload: Any = None) -> Job:
     return Job("t", payload, idempotency_key=key)
 
 
-def committed(engine: Engine, key: str = "K") -> UUID:
+def commit_keyed_job(engine: Engine, key: str = "K") -> UUID:
     with Session(engine) as session, session.begin():
-        return brooq.enqueue(session, keyed(key, "theirs")).id
+        return brooq.enqueue(session, keyed_job(key, "existing")).id
 
 
-def listen(session: Session, name: str, make: Callable[[], None]) -> None:
-    event.listen(session, name, lambda *_: make(), once=True)
+def listen_once(session: Session, name: str, listener: Callable[[], None]) -> None:
+    event.listen(session, name, lambda *_: listener(), once=True)

@@ -1,4 +1,4 @@
-"""Recording what was sent to the server, and what producers told their process and others."""
+"""Capture SQL statements, commits and notifications."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ def capture_statements(engine: Engine) -> Iterator[list[str]]:
     """Collect the statements that are sent over *engine*."""
     statements: list[str] = []
 
-    def note(*arguments: Any) -> None:
+    def record(*arguments: Any) -> None:
         statements.append(arguments[2])
 
-    event.listen(engine, "before_cursor_execute", note)
+    event.listen(engine, "before_cursor_execute", record)
     try:
         yield statements
     finally:
-        event.remove(engine, "before_cursor_execute", note)
+        event.remove(engine, "before_cursor_execute", record)
 
 
 @contextmanager
 def capture_commits() -> Iterator[list[CommittedChanges]]:
-    """Collect what this process's commits tell."""
-    notes: list[CommittedChanges] = []
-    unsubscribe = subscribe(notes.append)
+    """Collect the changes that are published to subscribers."""
+    commits: list[CommittedChanges] = []
+    unsubscribe = subscribe(commits.append)
     try:
-        yield notes
+        yield commits
     finally:
         unsubscribe()
 
@@ -50,29 +50,29 @@ def committed_jobs(engine: Engine) -> list[Row[*tuple[Any, ...]]]:
 
 @contextmanager
 def capture_notifications(url: URL) -> Iterator[Notifications]:
-    """Listen as a worker would; the function returns what has come since it was last called."""
+    """Listen on the workers' channel. Yield a function that returns the payloads received since its last call."""
     conninfo = url.set(drivername="postgresql").render_as_string(hide_password=False)
-    # Two connections: psycopg 3.2.1 loses what comes together with the answer to a statement.
+    # Two connections, because psycopg 3.2.1 loses notifications that arrive with a statement's result.
     with psycopg.connect(conninfo, autocommit=True) as connection, psycopg.connect(conninfo, autocommit=True) as other:
         connection.execute(f"LISTEN {CHANNEL}")
 
-        def heard() -> list[str]:
-            other.execute(f"NOTIFY {CHANNEL}, 'end of what was sent before'")
+        def notifications() -> list[str]:
+            other.execute(f"NOTIFY {CHANNEL}, 'end marker'")
             messages: list[str] = []
             for notification in connection.notifies(timeout=WAIT_TIMEOUT):
-                if notification.payload == "end of what was sent before":
+                if notification.payload == "end marker":
                     break
                 messages.append(notification.payload)
             return messages
 
-        yield heard
+        yield notifications
 
 
 def await_statements(engine: Engine, part: str, number: int = 3) -> None:
-    """Return once *number* more statements with *part* were sent over *engine*.
+    """Wait until *engine* has executed *number* more statements that contain *part*.
 
-    Of a worker's, a claim has ``(want)s``, a settle ``outcome_id``, and the reaper's ``requeue_limit``. So
-    much later can be told what the worker has not done.
+    Use it before asserting that a worker has not done something. A claim contains ``(want)s``, a settle ``outcome_id``,
+    and the reaper's statement ``requeue_limit``.
     """
     with capture_statements(engine) as statements:
-        eventually(lambda: sum(part in one for one in statements) >= number)
+        eventually(lambda: sum(part in sql for sql in statements) >= number)

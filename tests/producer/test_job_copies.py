@@ -1,6 +1,4 @@
-"""Copies of `Job` objects, which are one job, and SQLAlchemy's bulk interfaces, which go past the doors: as
-documented.
-"""
+"""Copied `Job` objects, and SQLAlchemy's bulk methods, which bypass the enqueue path."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from sqlalchemy_brooq import Job
 from tests.support.queues import count_rows
 from tests.support.recording import capture_notifications
 
-Door = Callable[[Session, Sequence[Job]], list[bool | None]]
+EnqueueAll = Callable[[Session, Sequence[Job]], list[bool | None]]
 
 
 def unpickled(job: Job) -> Job:
@@ -36,69 +34,64 @@ def enqueue(session: Session, jobs: Sequence[Job]) -> list[bool | None]:
 
 
 def enqueue_many(session: Session, jobs: Sequence[Job]) -> list[bool | None]:
-    return [answer.created for answer in brooq.enqueue_many(session, jobs)]
+    return [result.created for result in brooq.enqueue_many(session, jobs)]
 
 
 def connection(session: Session, jobs: Sequence[Job]) -> list[bool | None]:
     return [brooq.enqueue(session.connection(), job).created for job in jobs]
 
 
-copiers = pytest.mark.parametrize("copied", [copy.deepcopy, unpickled])
-doors = pytest.mark.parametrize("entry_point", [add, enqueue, enqueue_many, connection])
+each_copier = pytest.mark.parametrize("copier", [copy.deepcopy, unpickled])
+each_entry_point = pytest.mark.parametrize("entry_point", [add, enqueue, enqueue_many, connection])
 
 
-@copiers
-@doors
+@each_copier
+@each_entry_point
 @pytest.mark.parametrize("key", [None, "K"])
-def test_a_copy_keeps_its_id_and_is_no_second_job(
-    engine: Engine, copied: Callable[[Job], Job], entry_point: Door, key: str | None
+def test_copy_is_same_job(
+    engine: Engine, copier: Callable[[Job], Job], entry_point: EnqueueAll, key: str | None
 ) -> None:
     job = Job("t", {"a": 1}, idempotency_key=key)
-    twin = copied(job)
+    duplicate = copier(job)
 
     with Session(engine) as session, session.begin():
-        assert entry_point(session, [job, twin]) == [True, False]
-        assert twin.id == job.id
+        assert entry_point(session, [job, duplicate]) == [True, False]
+        assert duplicate.id == job.id
 
     assert count_rows(engine, "job") == 1
 
 
-@copiers
-@doors
-def test_a_copy_that_is_enqueued_in_a_later_transaction_is_no_second_job(
-    engine: Engine, copied: Callable[[Job], Job], entry_point: Door
+@each_copier
+@each_entry_point
+def test_copy_is_same_job_in_later_transaction(
+    engine: Engine, copier: Callable[[Job], Job], entry_point: EnqueueAll
 ) -> None:
     job = Job("t")
-    twin = copied(job)
+    duplicate = copier(job)
 
     with Session(engine) as session, session.begin():
         assert entry_point(session, [job]) == [True]
     with Session(engine) as session, session.begin():
-        assert entry_point(session, [twin]) == [False]
+        assert entry_point(session, [duplicate]) == [False]
 
     assert count_rows(engine, "job") == 1
 
 
-@copiers
-def test_a_copy_of_an_object_that_stands_for_a_row_stands_for_it_too(
-    engine: Engine, copied: Callable[[Job], Job]
-) -> None:
+@each_copier
+def test_copy_of_stored_job_is_not_inserted(engine: Engine, copier: Callable[[Job], Job]) -> None:
     job = Job("t")
     with Session(engine, expire_on_commit=False) as session, session.begin():
         session.add(job)
-    twin = copied(job)
+    duplicate = copier(job)
 
     with Session(engine) as session, session.begin():
-        session.add(twin)
+        session.add(duplicate)
         session.flush()
 
     assert count_rows(engine, "job") == 1
 
 
-# -- past the doors
-
-
-def test_bulk_save_objects_writes_a_job_and_tells_nothing(engine: Engine) -> None:
+def test_bulk_save_objects_does_not_deduplicate(engine: Engine) -> None:
     job = Job("t", idempotency_key="K")
     with Session(engine) as session, session.begin():
         session.bulk_save_objects([job])
@@ -108,12 +101,12 @@ def test_bulk_save_objects_writes_a_job_and_tells_nothing(engine: Engine) -> Non
         session.bulk_save_objects([Job("t", idempotency_key="K")])
 
 
-def test_bulk_save_objects_cant_write_a_delay(engine: Engine) -> None:
+def test_bulk_save_objects_rejects_delay(engine: Engine) -> None:
     with pytest.raises(ProgrammingError), Session(engine) as session, session.begin():
         session.bulk_save_objects([Job("t", delay="1h")])
 
 
-def test_insert_checks_neither_topic_nor_key(engine: Engine) -> None:
+def test_core_insert_skips_validation(engine: Engine) -> None:
     with Session(engine) as session, session.begin():
         session.execute(insert(Job), [{"topic": "No Topic", "idempotency_key": ""}])
         job = session.scalars(select(Job)).one()
@@ -125,12 +118,12 @@ def test_insert_checks_neither_topic_nor_key(engine: Engine) -> None:
         session.execute(insert(Job), [{"topic": "t", "priority": 3}])
 
 
-def test_what_goes_past_the_doors_wakes_nobody(engine: Engine) -> None:
-    with capture_notifications(engine.url) as heard:
+def test_bulk_methods_do_not_notify(engine: Engine) -> None:
+    with capture_notifications(engine.url) as notifications:
         with Session(engine) as session, session.begin():
             session.bulk_save_objects([Job("t")])
             session.execute(insert(Job), [{"topic": "t"}])
-        assert heard() == []
+        assert notifications() == []
         with Session(engine) as session, session.begin():
             session.add(Job("t"))
-        assert heard() == ["t"]
+        assert notifications() == ["t"]

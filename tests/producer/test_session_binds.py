@@ -1,6 +1,4 @@
-"""Sessions that read from other servers than they write to, as SQLAlchemy's documentation shows under "Custom
-Vertical Partitioning".
-"""
+"""Sessions with a custom ``get_bind()``, such as those that read from a replica."""
 
 from __future__ import annotations
 
@@ -23,16 +21,16 @@ from tests.support.waiting import eventually, job_row
 
 
 @pytest.fixture
-def split(engine: Engine, empty_engine: Engine) -> Callable[[], Session]:
-    """Sessions on two databases: the one that they read from has the consumer's tables, and no table of ours."""
+def routing_session(engine: Engine, empty_engine: Engine) -> Callable[[], Session]:
+    """A factory for sessions that read from a second database, which has no job table."""
 
-    class SplitSession(Session):
+    class RoutingSession(Session):
         def get_bind(self, *_: Any, clause: Any = None, **__: Any) -> Engine:
             return engine if self._flushing or isinstance(clause, Update | Delete) else empty_engine
 
     Base.metadata.create_all(engine)
     Base.metadata.create_all(empty_engine)
-    return sessionmaker(class_=SplitSession)
+    return sessionmaker(class_=RoutingSession)
 
 
 def added_before_a_query(session: Session) -> None:
@@ -40,7 +38,7 @@ def added_before_a_query(session: Session) -> None:
     session.scalars(select(Note)).all()
 
 
-WAYS: dict[str, Callable[[Session], Any]] = {
+ENQUEUE_METHODS: dict[str, Callable[[Session], Any]] = {
     "added": lambda session: session.add(Job("t")),
     "added before a query": added_before_a_query,
     "enqueued": lambda session: brooq.enqueue(session, Job("t")),
@@ -48,50 +46,48 @@ WAYS: dict[str, Callable[[Session], Any]] = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_job_is_written_where_the_note_is(
-    engine: Engine, database_url: URL, split: Callable[[], Session], way: str
+@pytest.mark.parametrize("method", ENQUEUE_METHODS)
+def test_job_is_written_to_primary(
+    engine: Engine, database_url: URL, routing_session: Callable[[], Session], method: str
 ) -> None:
-    with capture_notifications(database_url) as heard, split() as session:
+    with capture_notifications(database_url) as notifications, routing_session() as session:
         session.scalars(select(Note)).all()
         session.add(Note(n=1))
-        WAYS[way](session)
+        ENQUEUE_METHODS[method](session)
         session.commit()
 
-        assert heard() == ["t"]
+        assert notifications() == ["t"]
     with Session(engine) as session:
         assert session.get(Note, 1) is not None
     assert [job.topic for job in committed_jobs(engine)] == ["t"]
 
 
-@pytest.mark.parametrize("way", ["added", "enqueued", "many"])
-def test_a_session_that_chooses_a_database_for_each_class_is_told_the_class(
-    engine: Engine, empty_engine: Engine, way: str
-) -> None:
+@pytest.mark.parametrize("method", ["added", "enqueued", "many"])
+def test_get_bind_receives_job_mapper(engine: Engine, empty_engine: Engine, method: str) -> None:
     class ByClass(Session):
         def get_bind(self, mapper: Any = None, **_: Any) -> Engine:
             return engine if mapper is not None and mapper.class_ is Job else empty_engine
 
     with ByClass() as session, session.begin():
-        WAYS[way](session)
+        ENQUEUE_METHODS[method](session)
 
     assert [job.topic for job in committed_jobs(engine)] == ["t"]
 
 
-def test_operators_change_the_jobs_that_are_written(engine: Engine, split: Callable[[], Session]) -> None:
+def test_cancel_and_replay_use_primary(engine: Engine, routing_session: Callable[[], Session]) -> None:
     pending, dead = create_job_in_state(engine, "pending"), create_job_in_state(engine, "dead")
 
-    with split() as session, session.begin():
+    with routing_session() as session, session.begin():
         assert brooq.cancel(session, pending)
         assert brooq.replay(session, dead).created
 
     assert job_row(engine, pending)["state"] == "canceled"
 
 
-def test_an_effect_is_written_with_its_outcome(
-    engine: Engine, make_queue: MakeQueue, split: Callable[[], Session]
+def test_transactional_handler_uses_primary(
+    engine: Engine, make_queue: MakeQueue, routing_session: Callable[[], Session]
 ) -> None:
-    queue = make_queue(engine, options={"session_factory": split})
+    queue = make_queue(engine, options={"session_factory": routing_session})
 
     @queue.handler("t", transactional=True)
     def handle(claim: brooq.Claim, session: Session) -> None:
@@ -107,9 +103,9 @@ def test_an_effect_is_written_with_its_outcome(
     assert {job.topic for job in committed_jobs(engine)} == {"t", "next"}
 
 
-@pytest.mark.parametrize("way", ["added", "enqueued", "many"])
-def test_the_bind_key_of_our_metadata_names_the_database_of_the_jobs_to_flask_sqlalchemy(
-    engine: Engine, empty_engine: Engine, monkeypatch: pytest.MonkeyPatch, way: str
+@pytest.mark.parametrize("method", ["added", "enqueued", "many"])
+def test_flask_sqlalchemy_bind_key(
+    engine: Engine, empty_engine: Engine, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     monkeypatch.setitem(brooq.metadata.info, "bind_key", "shop")
     app, db = Flask("shop"), SQLAlchemy()
@@ -117,10 +113,10 @@ def test_the_bind_key_of_our_metadata_names_the_database_of_the_jobs_to_flask_sq
     db.init_app(app)
 
     with app.app_context():
-        WAYS[way](db.session())
+        ENQUEUE_METHODS[method](db.session())
         assert db.session.scalars(select(Job.topic)).all() == ["t"]
         db.session.commit()
-        for one in db.engines.values():
-            one.dispose()
+        for item in db.engines.values():
+            item.dispose()
 
     assert [job.topic for job in committed_jobs(engine)] == ["t"]

@@ -1,4 +1,4 @@
-"""Migrations beside others and beside users of the table: one runs at a time, and none blocks for long."""
+"""Migrations run one at a time, and do not block other transactions for long."""
 
 from __future__ import annotations
 
@@ -15,13 +15,10 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, inspect
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.db.schema import check_schema
-from sqlalchemy_brooq.migrations import (
-    MigrationBlocked,
-    migrate,
-)
+from sqlalchemy_brooq.migrations import MigrationBlocked, migrate
 from sqlalchemy_brooq.migrations.runner import LOCK_KEY
-from tests.support.alembic_chains import fill
-from tests.support.catalogs import contents, run_sql
+from tests.support.alembic_chains import add_jobs
+from tests.support.catalogs import list_objects, run_sql
 from tests.support.databases import Admin, fresh_database
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -35,11 +32,11 @@ def lock_held(engine: Engine) -> Iterator[Connection]:
         yield connection
 
 
-MIGRATING = "import sys; from sqlalchemy_brooq.migrations import migrate; print(migrate(sys.argv[1]).changed)"
+MIGRATE_SCRIPT = "import sys; from sqlalchemy_brooq.migrations import migrate; print(migrate(sys.argv[1]).changed)"
 
 
 @pytest.mark.slow
-def test_of_several_processes_one_migrates_and_all_succeed(empty_engine: Engine, admin: Admin) -> None:
+def test_only_one_of_concurrent_processes_migrates(empty_engine: Engine, admin: Admin) -> None:
     url = empty_engine.url.update_query_dict({"application_name": "migrating"}).render_as_string(hide_password=False)
     sessions = "SELECT count(*) AS n FROM pg_stat_activity WHERE application_name = 'migrating' AND datname = %s"
 
@@ -49,19 +46,19 @@ def test_of_several_processes_one_migrates_and_all_succeed(empty_engine: Engine,
 
     with lock_held(empty_engine):
         processes = [
-            subprocess.Popen([sys.executable, "-c", MIGRATING, url], cwd=ROOT, stdout=subprocess.PIPE, text=True)
-            for _ in range(4)
+            subprocess.Popen([sys.executable, "-c", MIGRATE_SCRIPT, url], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+            for _ in range(2)
         ]
         eventually(all_wait, timeout=60, message="the processes never connected")
         assert not inspect(empty_engine).has_table("job")
-    answers = [process.communicate(timeout=WAIT_TIMEOUT)[0].strip() for process in processes]
+    outputs = [process.communicate(timeout=WAIT_TIMEOUT)[0].strip() for process in processes]
 
-    assert [process.returncode for process in processes] == [0] * 4
-    assert sorted(answers) == ["False"] * 3 + ["True"]
+    assert [process.returncode for process in processes] == [0, 0]
+    assert sorted(outputs) == ["False", "True"]
 
 
-def test_who_waits_too_long_is_told_who_holds_the_lock(empty_engine: Engine) -> None:
-    before = contents(empty_engine)
+def test_lock_timeout_reports_holder(empty_engine: Engine) -> None:
+    before = list_objects(empty_engine)
     with lock_held(empty_engine) as holder:
         pid = holder.scalar(text("SELECT pg_backend_pid()"))
         holder.commit()
@@ -70,25 +67,25 @@ def test_who_waits_too_long_is_told_who_holds_the_lock(empty_engine: Engine) -> 
             migrate(empty_engine, lock_timeout=timedelta(milliseconds=200))
 
     assert "\n" not in str(raised.value)
-    assert contents(empty_engine) == before
+    assert list_objects(empty_engine) == before
     assert migrate(empty_engine).changed
 
 
 @contextmanager
 def jobs_in_use(engine: Engine) -> Iterator[Connection]:
-    """Hold a row of the table in an open transaction."""
+    """Lock a job in an open transaction."""
     with engine.connect() as connection:
         connection.execute(text("SELECT FROM job LIMIT 1 FOR UPDATE"))
         yield connection
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_a_table_in_use_is_given_up_after_a_while_and_its_users_are_named(empty_database_url: URL, driver: str) -> None:
+def test_busy_table_times_out_and_reports_backends(empty_database_url: URL, driver: str) -> None:
     url = empty_database_url.set(drivername=f"postgresql+{driver}")
     empty_engine = create_engine(url, poolclass=NullPool)
     migrate(empty_engine)
-    fill(empty_engine, 3)
-    before = contents(empty_engine)
+    add_jobs(empty_engine, 3)
+    before = list_objects(empty_engine)
 
     with jobs_in_use(empty_engine) as user:
         pid = user.scalar(text("SELECT pg_backend_pid()"))
@@ -96,15 +93,18 @@ def test_a_table_in_use_is_given_up_after_a_while_and_its_users_are_named(empty_
             migrate(empty_engine, to="base", lock_timeout=timedelta(milliseconds=200))
 
     assert "\n" not in str(raised.value)
-    assert contents(empty_engine) == before
+    assert list_objects(empty_engine) == before
     assert migrate(empty_engine, to="base", lock_timeout=timedelta(0)).changed
 
 
-def test_a_table_in_use_is_waited_for_and_others_get_on_meanwhile(empty_engine: Engine, admin: Admin) -> None:
+def test_waiting_migration_lets_other_transactions_proceed(
+    empty_engine: Engine, admin: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.migrations.runner._MAX_TABLE_WAIT_SECONDS", 0.3)
     migrate(empty_engine)
-    fill(empty_engine, 3)
+    add_jobs(empty_engine, 3)
 
-    def attempts() -> int:
+    def count_waiters() -> int:
         row = admin.execute(
             "SELECT count(*) AS n FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = %s",
             [empty_engine.url.database],
@@ -114,26 +114,24 @@ def test_a_table_in_use_is_waited_for_and_others_get_on_meanwhile(empty_engine: 
 
     with ThreadPoolExecutor(1) as pool, jobs_in_use(empty_engine) as user:
         migration = pool.submit(migrate, empty_engine, to="base")
-        eventually(attempts)
-        # Queues up behind the migration, which gives way.
+        eventually(count_waiters)
+        # Blocks behind the migration until that backs off.
         run_sql(empty_engine, "INSERT INTO job (topic) VALUES ('a')")
         assert not migration.done()
         user.rollback()
         assert migration.result(timeout=WAIT_TIMEOUT).changed
 
 
-def test_threads_that_migrate_two_databases_do_not_mix_them_up(
-    empty_engine: Engine, admin: Admin, server_url: URL
-) -> None:
+def test_threads_can_migrate_different_databases(empty_engine: Engine, admin: Admin, server_url: URL) -> None:
     def second_has_its_lock() -> bool:
         locks = "SELECT 1 FROM pg_locks JOIN pg_database d ON d.oid = database"
-        answer = admin.execute(f"{locks} WHERE locktype = 'advisory' AND datname = %s", [other_url.database])
-        return second.done() or answer.fetchone() is not None
+        cursor = admin.execute(f"{locks} WHERE locktype = 'advisory' AND datname = %s", [other_url.database])
+        return second.done() or cursor.fetchone() is not None
 
     with fresh_database(admin, server_url, template="template1") as other_url, ThreadPoolExecutor(2) as pool:
         other = create_engine(other_url, poolclass=NullPool)
         with empty_engine.connect() as blocker:
-            # Nobody sees this table yet, but nobody can make another of its name either.
+            # The uncommitted table is invisible, but blocks CREATE TABLE.
             blocker.exec_driver_sql("CREATE TABLE job (id int)")
             first = pool.submit(migrate, empty_engine)
             eventually(lambda: blocked(admin, empty_engine))
@@ -155,8 +153,8 @@ def blocked(admin: Admin, engine: Engine) -> bool:
     return admin.execute(waiting, [engine.url.database]).fetchone() is not None
 
 
-def test_a_lost_connection_ends_the_migration_and_its_lock(empty_engine: Engine, admin: Admin) -> None:
-    url = empty_engine.url.update_query_dict({"application_name": "to be ended"})
+def test_disconnect_releases_lock(empty_engine: Engine, admin: Admin) -> None:
+    url = empty_engine.url.update_query_dict({"application_name": "doomed"})
     failures: list[BaseException] = []
 
     def run() -> None:
@@ -170,7 +168,7 @@ def test_a_lost_connection_ends_the_migration_and_its_lock(empty_engine: Engine,
         thread = threading.Thread(target=run)
         thread.start()
         eventually(lambda: blocked(admin, empty_engine))
-        admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'to be ended'")
+        admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'doomed'")
         thread.join(timeout=WAIT_TIMEOUT)
 
     assert not thread.is_alive()

@@ -1,4 +1,4 @@
-"""The doors of async producers: the same outcomes, on the event loop and on async drivers."""
+"""The async entry points, on both async drivers."""
 
 from __future__ import annotations
 
@@ -40,25 +40,25 @@ def run(request: pytest.FixtureRequest, database_url: URL) -> Run:
     return lambda work: asyncio.run(main(work))
 
 
-def test_a_job_comes_in_by_every_async_door(run: Run, engine: Engine) -> None:
+def test_async_entry_points_enqueue_jobs(run: Run, engine: Engine) -> None:
     async def work(async_engine: AsyncEngine) -> None:
         async with AsyncSession(async_engine) as session, session.begin():
-            answer = await brooq.aenqueue(session, Job("enqueued", {"n": 1}, delay="1h"))
+            result = await brooq.aenqueue(session, Job("enqueued", {"n": 1}, delay="1h"))
             many = await brooq.aenqueue_many(session, (Job("many", idempotency_key=key) for key in ("a", "a", "b")))
             session.add(Job("added", idempotency_key="K"))
-        assert answer.created
-        assert [one.created for one in many] == [True, False, True]
+        assert result.created
+        assert [item.created for item in many] == [True, False, True]
 
-    with capture_commits() as notes:
+    with capture_commits() as commits:
         run(work)
 
-    assert [one.topic for one in committed_jobs(engine)] == ["enqueued", "many", "many", "added"]
-    assert [dict(note.counts) for note in notes] == [
+    assert [row.topic for row in committed_jobs(engine)] == ["enqueued", "many", "many", "added"]
+    assert [dict(changes.counts) for changes in commits] == [
         {("enqueued", True): 1, ("many", True): 2, ("many", False): 1, ("added", True): 1}
     ]
 
 
-def test_a_key_that_exists_leaves_an_async_transaction_usable(run: Run, engine: Engine) -> None:
+def test_duplicate_key_keeps_transaction_usable(run: Run, engine: Engine) -> None:
     with Session(engine) as earlier, earlier.begin():
         first = brooq.enqueue(earlier, Job("t", idempotency_key="K"))
         earlier.execute(text("CREATE TABLE probe (n int PRIMARY KEY)"))
@@ -79,19 +79,19 @@ def test_a_key_that_exists_leaves_an_async_transaction_usable(run: Run, engine: 
 
     run(work)
 
-    assert [one.id for one in committed_jobs(engine)] == [first.id]
+    assert [row.id for row in committed_jobs(engine)] == [first.id]
 
 
-def test_what_is_known_of_a_new_job_needs_no_await(run: Run) -> None:
+def test_new_job_attributes_need_no_lazy_load(run: Run) -> None:
     async def work(async_engine: AsyncEngine) -> None:
         async with AsyncSession(async_engine, expire_on_commit=False) as session:
-            job, twin = Job("t"), Job("t", idempotency_key="K")
+            job, duplicate = Job("t"), Job("t", idempotency_key="K")
             session.add(job)
             await session.flush()
-            await brooq.aenqueue(session, twin)
+            await brooq.aenqueue(session, duplicate)
             await session.commit()
-            shown = [(one.state, one.attempts, one.result, one.available_at is None) for one in (job, twin)]
-            assert shown == [("pending", 0, None, False)] * 2
+            values = [(item.state, item.attempts, item.result, item.available_at is None) for item in (job, duplicate)]
+            assert values == [("pending", 0, None, False)] * 2
             assert await brooq.acancel(session, job.id)
             assert job.state == "canceled"
             assert job.updated_at is not None
@@ -99,13 +99,13 @@ def test_what_is_known_of_a_new_job_needs_no_await(run: Run) -> None:
         async with AsyncSession(async_engine) as session:
             known = Job("t", idempotency_key="K")
             await brooq.aenqueue(session, known)
-            assert (known.id, known.topic, known.idempotency_key, known.created) == (twin.id, "t", "K", False)
+            assert (known.id, known.topic, known.idempotency_key, known.created) == (duplicate.id, "t", "K", False)
             assert inspect(known).persistent
 
     run(work)
 
 
-def test_cancel_and_replay_from_async_code(run: Run, engine: Engine) -> None:
+def test_acancel_and_areplay(run: Run, engine: Engine) -> None:
     async def work(async_engine: AsyncEngine) -> None:
         registry = async_scoped_session(async_sessionmaker(async_engine), scopefunc=asyncio.current_task)
         job_id = (await brooq.aenqueue(registry, Job("t", [1]))).id
@@ -121,10 +121,10 @@ def test_cancel_and_replay_from_async_code(run: Run, engine: Engine) -> None:
 
     run(work)
 
-    assert [(one.state, one.payload) for one in committed_jobs(engine)] == [("canceled", [1]), ("pending", [1])]
+    assert [(row.state, row.payload) for row in committed_jobs(engine)] == [("canceled", [1]), ("pending", [1])]
 
 
-def test_what_was_rolled_back_is_inserted_when_added_again(run: Run, engine: Engine) -> None:
+def test_rolled_back_job_can_be_added_again(run: Run, engine: Engine) -> None:
     async def work(async_engine: AsyncEngine) -> None:
         job = Job("t", idempotency_key="K")
         async with AsyncSession(async_engine) as session:
@@ -140,7 +140,7 @@ def test_what_was_rolled_back_is_inserted_when_added_again(run: Run, engine: Eng
 
 
 @pytest.mark.parametrize("entry_point", [brooq.aenqueue, brooq.aenqueue_many, brooq.acancel, brooq.areplay])
-def test_an_async_door_says_what_it_takes(session: Session, entry_point: Callable[..., Any]) -> None:
+def test_wrong_session_type_raises_type_error(session: Session, entry_point: Callable[..., Any]) -> None:
     name = entry_point.__name__
     takes = rf"{name}\(\) takes an AsyncSession, async_scoped_session or AsyncConnection, not "
     with pytest.raises(TypeError, match=rf"{takes}Session: call {name[1:]}\(\) instead"):
@@ -148,12 +148,12 @@ def test_an_async_door_says_what_it_takes(session: Session, entry_point: Callabl
     with pytest.raises(TypeError, match=rf"{takes}NoneType"):
         asyncio.run(entry_point(None, Job("t")))
     sync: Callable[..., Any] = getattr(brooq, name[1:])
-    for theirs in (AsyncSession(), async_scoped_session(async_sessionmaker(), scopefunc=lambda: 1)):
-        with pytest.raises(TypeError, match=rf"not {type(theirs).__name__}: await {name}\(\) instead"):
-            sync(theirs, Job("t"))
+    for other in (AsyncSession(), async_scoped_session(async_sessionmaker(), scopefunc=lambda: 1)):
+        with pytest.raises(TypeError, match=rf"not {type(other).__name__}: await {name}\(\) instead"):
+            sync(other, Job("t"))
 
 
-def test_a_job_that_was_there_shows_its_row_with_nothing_to_await(run: Run, engine: Engine) -> None:
+def test_existing_job_attributes_need_no_lazy_load(run: Run, engine: Engine) -> None:
     async def work(async_engine: AsyncEngine) -> None:
         async with AsyncSession(async_engine) as session:
             added, enqueued = (Job("t", payload, idempotency_key=str(payload)) for payload in (1, 2))

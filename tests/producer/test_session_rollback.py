@@ -1,4 +1,4 @@
-"""What was rolled back, in any way: the objects are as they were, and can be added again."""
+"""After any kind of rollback, jobs are restored and can be added again."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.support.producer_app import Batch, Entry, LoggedJob, Order, committed, keyed
+from tests.support.producer_app import Batch, Entry, LoggedJob, Order, commit_keyed_job, keyed_job
 from tests.support.recording import capture_statements, committed_jobs
 
 pytestmark = pytest.mark.usefixtures("shop")
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.usefixtures("shop")
 @pytest.fixture(
     params=["rollback", "close", "savepoint", "released savepoint", "failed flush", "failed flush in a savepoint"]
 )
-def undone(request: pytest.FixtureRequest, session: Session) -> Callable[[Callable[[], None]], None]:
-    """Every way in which what was done in a session comes to nothing."""
+def run_and_roll_back(request: pytest.FixtureRequest, session: Session) -> Callable[[Callable[[], None]], None]:
+    """A function that runs its argument and rolls it back, for each kind of rollback."""
 
     def undo(work: Callable[[], None]) -> None:
         if request.param == "savepoint":
@@ -56,42 +56,42 @@ def undone(request: pytest.FixtureRequest, session: Session) -> Callable[[Callab
 @pytest.mark.filterwarnings("ignore:New instance .* with identity key:sqlalchemy.exc.SAWarning")
 @pytest.mark.parametrize("entry_point", ["add", "enqueue"])
 @pytest.mark.parametrize("exists", [False, True])
-def test_what_was_rolled_back_is_inserted_when_added_again(
-    shop: Engine, session: Session, undone: Callable[..., None], entry_point: str, exists: bool
+def test_rolled_back_job_can_be_added_again(
+    shop: Engine, session: Session, run_and_roll_back: Callable[..., None], entry_point: str, exists: bool
 ) -> None:
-    there = committed(shop) if exists else None
-    plain, unique, twin = Job("t", 1, delay="1h"), keyed(payload=2), keyed(payload=3)
-    given = [plain, unique, twin]
-    before = [{**job.__dict__, "_sa_instance_state": None} for job in given]
+    existing = commit_keyed_job(shop) if exists else None
+    plain, unique, duplicate = Job("t", 1, delay="1h"), keyed_job(payload=2), keyed_job(payload=3)
+    jobs = [plain, unique, duplicate]
+    before = [{**job.__dict__, "_sa_instance_state": None} for job in jobs]
 
     def work() -> None:
         if entry_point == "add":
-            session.add_all(given)
+            session.add_all(jobs)
             session.flush()
         else:
-            for job in given:
+            for job in jobs:
                 brooq.enqueue(session, job)
         assert plain.state == "pending"
-        assert twin.created is False
+        assert duplicate.created is False
         session.expire_all()
 
-    undone(work)
+    run_and_roll_back(work)
 
-    assert all(inspect(job).transient for job in given)
-    assert [{**job.__dict__, "_sa_instance_state": None} for job in given] == before
-    session.add_all(given)
+    assert all(inspect(job).transient for job in jobs)
+    assert [{**job.__dict__, "_sa_instance_state": None} for job in jobs] == before
+    session.add_all(jobs)
     session.commit()
     if exists:
         with shop.begin() as connection:
-            connection.execute(text("DELETE FROM job WHERE id = :id"), {"id": there})
-        assert [one.payload for one in committed_jobs(shop)] == [1]
+            connection.execute(text("DELETE FROM job WHERE id = :id"), {"id": existing})
+        assert [row.payload for row in committed_jobs(shop)] == [1]
     else:
-        assert [(one.id, one.payload) for one in committed_jobs(shop)] == [(plain.id, 1), (unique.id, 2)]
+        assert [(row.id, row.payload) for row in committed_jobs(shop)] == [(plain.id, 1), (unique.id, 2)]
 
 
-def test_a_released_savepoint_is_no_rollback(shop: Engine, session: Session) -> None:
+def test_released_savepoint_keeps_job(shop: Engine, session: Session) -> None:
     with session.begin_nested():
-        job = keyed()
+        job = keyed_job()
         session.add(job)
     with session.begin_nested() as other:
         session.add(Job("t"))
@@ -100,10 +100,10 @@ def test_a_released_savepoint_is_no_rollback(shop: Engine, session: Session) -> 
 
     assert inspect(job).persistent
     session.commit()
-    assert [one.id for one in committed_jobs(shop)] == [job.id]
+    assert [row.id for row in committed_jobs(shop)] == [job.id]
 
 
-def test_what_was_changed_between_two_rollbacks_stays_changed(session: Session) -> None:
+def test_change_between_rollbacks_is_kept(session: Session) -> None:
     job = Job("t", "first")
     with session.begin_nested() as savepoint:
         session.add(job)
@@ -118,7 +118,7 @@ def test_what_was_changed_between_two_rollbacks_stays_changed(session: Session) 
     assert job.payload == "second"
 
 
-def test_after_a_commit_that_failed_the_session_begins_anew(shop: Engine, session: Session) -> None:
+def test_failed_commit_resets_session_state(shop: Engine, session: Session) -> None:
     brooq.enqueue(session, Job("t"))
     session.commit()
     session.add_all([Order(id=1), Order(id=1)])
@@ -131,11 +131,11 @@ def test_after_a_commit_that_failed_the_session_begins_anew(shop: Engine, sessio
         brooq.enqueue(session, job)
         assert job.created_at is not None
 
-    assert len(statements) == 1  # as long as no commit has begun, nobody is woken, and what is written can be read
+    assert len(statements) == 1  # no NOTIFY and no lazy load
 
 
-def test_a_relationship_survives_the_rollback_of_its_job(shop: Engine, session: Session) -> None:
-    order = Order(job=keyed())
+def test_relationship_survives_rollback(shop: Engine, session: Session) -> None:
+    order = Order(job=keyed_job())
     session.add(order)
     session.flush()
     session.rollback()
@@ -147,12 +147,10 @@ def test_a_relationship_survives_the_rollback_of_its_job(shop: Engine, session: 
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_what_points_at_a_job_follows_it_when_the_row_that_it_stood_for_is_gone(
-    shop: Engine, session: Session, fails: bool
-) -> None:
-    committed(shop)
-    order, entry = Order(job=keyed()), Entry()
-    batch = Batch(jobs=[keyed()])  # after a rollback, SQLAlchemy doesn't write a collection again
+def test_foreign_keys_follow_restored_id(shop: Engine, session: Session, fails: bool) -> None:
+    commit_keyed_job(shop)
+    order, entry = Order(job=keyed_job()), Entry()
+    batch = Batch(jobs=[keyed_job()])  # after a rollback, SQLAlchemy doesn't write a collection again
     logged = LoggedJob("t", idempotency_key="K")
     logged.entries.append(entry)
     session.add_all([order, batch, logged])
@@ -171,13 +169,13 @@ def test_what_points_at_a_job_follows_it_when_the_row_that_it_stood_for_is_gone(
     assert order.job_id == entry.job_id == committed_jobs(shop)[0].id
 
 
-def test_on_an_autocommit_engine_the_retry_finds_what_was_written(database_url: Any) -> None:
+def test_retry_in_autocommit_mode_finds_existing_row(database_url: Any) -> None:
     engine = create_engine(database_url, isolation_level="AUTOCOMMIT")
     with Session(engine) as session:
         job = Job("t")
         session.add(job)
         session.flush()
-        session.rollback()  # in vain
+        session.rollback()  # has no effect
         session.add(job)
         session.commit()
         assert job.created is False

@@ -1,4 +1,4 @@
-"""What a door refuses: before any SQL, naming the value and the rule, and harming no transaction."""
+"""Invalid jobs are rejected before any SQL is sent, so the transaction stays usable."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sqlalchemy_brooq import InvalidJob, Job, PayloadError
 from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, committed_probes, insert_probe
 from tests.support.recording import capture_statements, committed_jobs
 
-REFUSED: list[Callable[[], Job]] = [
+INVALID_JOB_FACTORIES: list[Callable[[], Job]] = [
     lambda: Job("t", {"a": "x\x00y"}),
     lambda: Job("t", {"k\x00": 1}),
     lambda: Job("t", {"l": [{"z": "\x00"}]}),
@@ -24,79 +24,79 @@ REFUSED: list[Callable[[], Job]] = [
     lambda: Job("t", "\ud800"),
     lambda: Job("t\x00"),
     lambda: Job("t", idempotency_key="k\x00"),
-    lambda: Job("t", {"when": datetime.now(UTC)}),  # built, because an engine's serializer might know it
-    lambda: mutated(Job("t"), float("inf")),
-    lambda: mutated(Job("t"), "\x00"),
-    lambda: identified(Job("t"), "order-42"),
+    lambda: Job("t", {"when": datetime.now(UTC)}),  # only rejected on insert, since a custom serializer may support it
+    lambda: with_payload_value(Job("t"), float("inf")),
+    lambda: with_payload_value(Job("t"), "\x00"),
+    lambda: with_id(Job("t"), "order-42"),
 ]
 
 
-def mutated(job: Job, value: Any) -> Job:
+def with_payload_value(job: Job, value: Any) -> Job:
     job.payload["late"] = value
     return job
 
 
-def identified(job: Job, value: Any) -> Job:
+def with_id(job: Job, value: Any) -> Job:
     job.id = value
     return job
 
 
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_what_is_refused_sends_no_sql_and_leaves_the_transaction_usable(
-    probed: Engine, session: Session, entry_point: EntryPoint
-) -> None:
+def test_invalid_job_sends_no_sql(probe_engine: Engine, session: Session, entry_point: EntryPoint) -> None:
     insert_probe(session, 1)
 
-    for build in REFUSED:
-        with capture_statements(probed) as statements, pytest.raises(InvalidJob):
+    for build in INVALID_JOB_FACTORIES:
+        with capture_statements(probe_engine) as statements, pytest.raises(InvalidJob):
             entry_point(session, build())
         assert statements == []
-    answer = entry_point(session, Job("t", {"a": "\\u0000 literal"}))
+    result = entry_point(session, Job("t", {"a": "\\u0000 literal"}))
     insert_probe(session, 2)
     session.commit()
 
-    assert committed_probes(probed) == {1, 2}
-    assert [(one.id, one.payload) for one in committed_jobs(probed)] == [(answer.id, {"a": "\\u0000 literal"})]
+    assert committed_probes(probe_engine) == {1, 2}
+    assert [(row.id, row.payload) for row in committed_jobs(probe_engine)] == [(result.id, {"a": "\\u0000 literal"})]
 
 
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_a_refusal_says_whether_it_is_about_the_payload_or_the_meta(session: Session, entry_point: EntryPoint) -> None:
+def test_error_distinguishes_payload_and_meta(session: Session, entry_point: EntryPoint) -> None:
     with pytest.raises(PayloadError, match=r"^the payload is not JSON"):
-        entry_point(session, mutated(Job("t"), object()))
+        entry_point(session, with_payload_value(Job("t"), object()))
     job = Job("t")
     job.meta = {"note": "\x00"}
-    with pytest.raises(PayloadError, match=r"^the meta has a string with a NUL"):
+    with pytest.raises(PayloadError, match=r"^the meta contains a NUL"):
         entry_point(session, job)
 
 
-def test_one_refused_of_many_leaves_nothing_behind(engine: Engine, session: Session) -> None:
+def test_invalid_job_rejects_whole_batch(engine: Engine, session: Session) -> None:
     with capture_statements(engine) as statements, pytest.raises(PayloadError):
-        brooq.enqueue_many(session, (Job("t") if n < 3_000 else mutated(Job("t"), "\x00") for n in range(3_001)))
+        brooq.enqueue_many(
+            session, (Job("t") if n < 3_000 else with_payload_value(Job("t"), "\x00") for n in range(3_001))
+        )
 
     assert statements == []
     session.commit()
     assert committed_jobs(engine) == []
 
 
-def test_the_engines_serializer_decides_about_foreign_types(database_url: URL) -> None:
+def test_engine_serializer_handles_custom_types(database_url: URL) -> None:
     def dumps(value: Any) -> str:
         return json.dumps(value, default=datetime.isoformat)
 
     engine = create_engine(database_url, json_serializer=dumps)
-    moment = datetime(2030, 5, 17, tzinfo=UTC)
+    timestamp = datetime(2030, 5, 17, tzinfo=UTC)
     with Session(engine) as session, session.begin():
-        brooq.enqueue(session, Job("t", {"when": moment}))
-        session.add(Job("t", {"when": moment}))
-        brooq.enqueue_many(session, [Job("t", {"when": moment})])
+        brooq.enqueue(session, Job("t", {"when": timestamp}))
+        session.add(Job("t", {"when": timestamp}))
+        brooq.enqueue_many(session, [Job("t", {"when": timestamp})])
         with pytest.raises(PayloadError, match="the payload is not JSON: "):
             brooq.enqueue(session, Job("t", {"what": object()}))
 
-    assert [one.payload for one in committed_jobs(engine)] == [{"when": "2030-05-17T00:00:00+00:00"}] * 3
+    assert [row.payload for row in committed_jobs(engine)] == [{"when": "2030-05-17T00:00:00+00:00"}] * 3
     engine.dispose()
 
 
 @pytest.mark.parametrize(
-    ("dumps", "fault"),
+    ("dumps", "message"),
     [
         (lambda value: json.dumps(value).encode(), "got bytes"),
         (lambda _: "{", "the payload is not JSON"),
@@ -108,20 +108,20 @@ def test_the_engines_serializer_decides_about_foreign_types(database_url: URL) -
         (lambda value: value["missing"], "is not JSON: 'missing'"),
     ],
 )
-def test_a_serializer_that_writes_what_jsonb_refuses_is_found_out(
-    database_url: URL, dumps: Callable[[Any], Any], fault: str
-) -> None:
+def test_invalid_serializer_output_is_rejected(database_url: URL, dumps: Callable[[Any], Any], message: str) -> None:
     engine = create_engine(database_url, json_serializer=dumps)
     with Session(engine) as session, session.begin():
         session.execute(text("SELECT 1"))
-        with pytest.raises(PayloadError, match=fault):
+        with pytest.raises(PayloadError, match=message):
             brooq.enqueue(session, Job("t"))
         session.execute(text("SELECT 1"))
     engine.dispose()
 
 
 @pytest.mark.parametrize("entry_point", [brooq.enqueue, brooq.enqueue_many, brooq.cancel, brooq.replay])
-def test_a_door_says_what_it_takes(engine: Engine, session: Session, entry_point: Callable[..., Any]) -> None:
+def test_wrong_argument_type_raises_type_error(
+    engine: Engine, session: Session, entry_point: Callable[..., Any]
+) -> None:
     takes = rf"^{entry_point.__name__}\(\) takes a Session, scoped_session or Connection, not "
     with pytest.raises(TypeError, match=rf"{takes}Engine: open a Session on it, or use Queue.begin\(\)$"):
         entry_point(engine, Job("t"))

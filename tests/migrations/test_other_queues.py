@@ -1,6 +1,4 @@
-"""The statements that move waiting jobs of other queues into ours, from the pages about moving, on tables like
-theirs.
-"""
+"""The documented SQL that moves waiting jobs from other queues into the job table."""
 
 from __future__ import annotations
 
@@ -43,21 +41,21 @@ BEANQUEUE = """
         ('resize', 'DONE', '{"order": 4}', NULL),
         ('another', 'PENDING', '{"order": 5}', NULL);
 """
-OTHERS = {
+QUEUES = {
     "procrastinate": (PROCRASTINATE, "procrastinate_jobs", "status = 'todo'", "args", "status = 'doing'"),
     "beanqueue": (BEANQUEUE, "bq_tasks", "state = 'PENDING'", "kwargs", "state = 'PROCESSING'"),
 }
 
-others = pytest.mark.parametrize("other", OTHERS)
+each_queue = pytest.mark.parametrize("name", QUEUES)
 
 
-def moving(other: str) -> str:
-    page = ROOT / f"docs/how-to/from-{other}.md"
+def documented_sql(name: str) -> str:
+    page = ROOT / f"docs/how-to/from-{name}.md"
     (statement,) = [block.text for block in blocks(page) if block.language == "sql"]
     return statement
 
 
-WAITS = f"SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND {IN_CURRENT_DATABASE}"
+LOCK_WAITERS = f"SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND {IN_CURRENT_DATABASE}"
 
 
 def rows(engine: Engine, query: str) -> list[Any]:
@@ -65,37 +63,37 @@ def rows(engine: Engine, query: str) -> list[Any]:
         return [tuple(row) for row in connection.execute(text(query))]
 
 
-@others
-def test_what_waits_is_moved_once_and_nothing_else(engine: Engine, other: str) -> None:
-    setup, table, waits, arguments, _ = OTHERS[other]
+@each_queue
+def test_only_waiting_jobs_are_moved_once(engine: Engine, name: str) -> None:
+    setup, table, is_waiting, arguments, _ = QUEUES[name]
     with engine.begin() as connection:
         connection.exec_driver_sql(setup)
 
     for _ in range(2):
         with engine.begin() as connection:
-            connection.exec_driver_sql(moving(other))
+            connection.exec_driver_sql(documented_sql(name))
 
     moved = "SELECT payload ->> 'order', available_at > now() + interval '1 hour', state FROM job ORDER BY 1"
     assert rows(engine, moved) == [("1", False, "pending"), ("2", True, "pending")]
-    assert rows(engine, f"SELECT {arguments} ->> 'order' FROM {table} WHERE {waits}") == [("5",)]
+    assert rows(engine, f"SELECT {arguments} ->> 'order' FROM {table} WHERE {is_waiting}") == [("5",)]
 
 
-@others
-def test_what_the_other_worker_takes_at_that_moment_is_left_to_it(engine: Engine, other: str) -> None:
-    setup, table, waits, arguments, runs = OTHERS[other]
+@each_queue
+def test_concurrently_claimed_job_is_not_moved(engine: Engine, name: str) -> None:
+    setup, table, is_waiting, arguments, set_running = QUEUES[name]
     with engine.begin() as connection:
         connection.exec_driver_sql(setup)
 
     def move() -> None:
         with engine.begin() as connection:
-            connection.exec_driver_sql(moving(other))
+            connection.exec_driver_sql(documented_sql(name))
 
     thread = threading.Thread(target=move)
     with engine.begin() as worker:
-        taken = f"UPDATE {table} SET {runs} WHERE {waits} AND {arguments} ->> 'order' = '1'"
+        taken = f"UPDATE {table} SET {set_running} WHERE {is_waiting} AND {arguments} ->> 'order' = '1'"
         assert worker.exec_driver_sql(taken).rowcount == 1
         thread.start()
-        eventually(lambda: rows(engine, WAITS) or not thread.is_alive())
+        eventually(lambda: rows(engine, LOCK_WAITERS) or not thread.is_alive())
     thread.join(WAIT_TIMEOUT)
 
     assert rows(engine, "SELECT payload ->> 'order' FROM job") == [("2",)]

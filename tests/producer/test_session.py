@@ -1,4 +1,4 @@
-"""``session.add(Job(...))``: what becomes of the rows, of the objects, and of what points at them."""
+"""``session.add(Job(...))``: the resulting rows, objects and relationships."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from sqlalchemy import Engine, create_engine, event, inspect, select, text
+from sqlalchemy import URL, Engine, create_engine, event, inspect, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, metadata
-from tests.support.local_postgres import LocalPostgres
-from tests.support.producer_app import Batch, Entry, LoggedJob, Order, Parcel, committed, keyed
+from tests.support.producer_app import Batch, Entry, LoggedJob, Order, Parcel, commit_keyed_job, keyed_job
 from tests.support.recording import capture_statements, committed_jobs
 
 pytestmark = pytest.mark.usefixtures("shop")
 
 
-def test_what_the_flush_of_several_jobs_has_written_is_known_without_asking(shop: Engine, session: Session) -> None:
+def test_flush_loads_timestamps(shop: Engine, session: Session) -> None:
     added = [Job("t"), Job("t", idempotency_key="K"), Job("t", delay="1h")]
     session.add_all(added)
     session.flush()
@@ -35,14 +34,14 @@ def test_what_the_flush_of_several_jobs_has_written_is_known_without_asking(shop
     ]
 
 
-def test_a_thousand_added_jobs_of_all_shapes_are_a_handful_of_statements(shop: Engine, session: Session) -> None:
-    shapes: list[Callable[[int], Job]] = [
+def test_thousand_mixed_jobs_use_one_statement(shop: Engine, session: Session) -> None:
+    factories: list[Callable[[int], Job]] = [
         lambda n: Job("t", n),
         lambda n: Job("t", n, idempotency_key=f"k{n}"),
         lambda n: Job("t", n, delay="1m"),
         lambda n: Job("t", n, available_at=datetime(2030, 1, 1, tzinfo=UTC)),
     ]
-    added = [shapes[n % 4](n) for n in range(1_000)]
+    added = [factories[n % 4](n) for n in range(1_000)]
 
     with capture_statements(shop) as statements:
         session.add_all(added)
@@ -51,19 +50,19 @@ def test_a_thousand_added_jobs_of_all_shapes_are_a_handful_of_statements(shop: E
     assert len(statements) == 1
     assert all(inspect(job).persistent and job.created for job in added)
     session.commit()
-    assert [one.payload for one in committed_jobs(shop)] == list(range(1_000))
+    assert [row.payload for row in committed_jobs(shop)] == list(range(1_000))
 
 
-def test_added_jobs_are_written_by_statements_that_listeners_see(shop: Engine, session: Session) -> None:
+def test_inserts_trigger_cursor_events(shop: Engine, session: Session) -> None:
     session.add_all([Job("t") for _ in range(200)])
 
     with capture_statements(shop) as statements:
         session.commit()
 
-    assert any("INSERT INTO job" in one for one in statements)
+    assert any("INSERT INTO job" in sql for sql in statements)
 
 
-def test_an_added_job_shows_its_row_without_another_statement(shop: Engine, session: Session) -> None:
+def test_flush_loads_all_columns(shop: Engine, session: Session) -> None:
     job = Job("t")
     session.add(job)
 
@@ -71,36 +70,36 @@ def test_an_added_job_shows_its_row_without_another_statement(shop: Engine, sess
         session.flush()
         assert (job.state, job.attempts, job.locked_by, job.result) == ("pending", 0, None, None)
         assert job.available_at == job.created_at == job.updated_at
-        shown = {column.name: getattr(job, column.name) for column in metadata.tables["job"].c}
+        values = {column.name: getattr(job, column.name) for column in metadata.tables["job"].c}
 
     assert len(statements) == 1
     session.commit()
-    assert shown == committed_jobs(shop)[0]._asdict()
+    assert values == committed_jobs(shop)[0]._asdict()
 
 
 @pytest.mark.parametrize("expires", [True, False])
-def test_a_job_that_is_written_by_the_commit_shows_its_row_before_and_after(shop: Engine, expires: bool) -> None:
+def test_job_inserted_by_commit_is_readable(shop: Engine, expires: bool) -> None:
     seen: list[tuple[timedelta, Job]] = []
 
-    def look(*_: object) -> None:
+    def record_delays(*_: object) -> None:
         seen.extend((job.available_at - job.created_at, job) for job in [late, *many])
 
     with Session(shop, expire_on_commit=expires) as session:
-        event.listen(session, "after_flush_postexec", look, once=True)
+        event.listen(session, "after_flush_postexec", record_delays, once=True)
         late, *many = [Job("t", delay="1h"), *(Job("t") for _ in range(3))]
         session.add(late)
         session.add_all(many)
         session.commit()
         with capture_statements(shop) as statements:
-            shown = [(job.available_at - job.created_at, job) for job in [late, *many]]
+            values = [(job.available_at - job.created_at, job) for job in [late, *many]]
 
     hour, none = timedelta(hours=1), timedelta(0)
-    assert seen == shown == [(hour, late), *((none, job) for job in many)]
-    assert [one.available_at for one in committed_jobs(shop)] == [job.available_at for job in [late, *many]]
+    assert seen == values == [(hour, late), *((none, job) for job in many)]
+    assert [row.available_at for row in committed_jobs(shop)] == [job.available_at for job in [late, *many]]
     assert len(statements) == (4 if expires else 0)
 
 
-def test_what_a_commit_leaves_unexpired_can_be_read_without_asking(shop: Engine) -> None:
+def test_job_stays_loaded_without_expire_on_commit(shop: Engine) -> None:
     with Session(shop, expire_on_commit=False) as session:
         job = Job("t")
         session.add(job)
@@ -111,28 +110,26 @@ def test_what_a_commit_leaves_unexpired_can_be_read_without_asking(shop: Engine)
     assert statements == []
 
 
-def test_a_job_that_is_prepared_shows_its_row_until_the_commit() -> None:
-    with LocalPostgres(durable=False, settings={"max_prepared_transactions": "2"}) as server:
-        engine = create_engine(server.url())
-        metadata.create_all(engine)
-        with Session(engine, twophase=True) as session:
-            job = Job("t", delay="1h")
-            session.add(job)
-            session.prepare()
-            assert job.available_at - job.created_at == timedelta(hours=1)
-            session.commit()
-        engine.dispose()
+def test_job_is_readable_after_prepare(two_phase_url: URL) -> None:
+    engine = create_engine(two_phase_url)
+    with Session(engine, twophase=True) as session:
+        job = Job("t", delay="1h")
+        session.add(job)
+        session.prepare()
+        assert job.available_at - job.created_at == timedelta(hours=1)
+        session.commit()
+    engine.dispose()
 
 
-def test_what_points_at_a_new_job_is_written_with_it(shop: Engine, session: Session) -> None:
-    order = Order(job=keyed())
+def test_foreign_key_to_new_job(shop: Engine, session: Session) -> None:
+    order = Order(job=keyed_job())
     session.add(order)
     session.commit()
 
     assert order.job_id == committed_jobs(shop)[0].id
 
 
-def test_a_session_without_jobs_keeps_nothing_of_ours(shop: Engine) -> None:
+def test_session_without_jobs_has_no_state(shop: Engine) -> None:
     with Session(shop) as session, session.begin():
         session.add(Order())
         session.flush()
@@ -142,7 +139,7 @@ def test_a_session_without_jobs_keeps_nothing_of_ours(shop: Engine) -> None:
     assert session.info == {}
 
 
-def test_a_payload_of_the_consumers_own_is_none_of_our_business(session: Session) -> None:
+def test_payload_attribute_of_other_models_is_ignored(session: Session) -> None:
     order = Order(payload=b"\x00")
     session.add_all([order, Job("t")])
     session.flush()
@@ -153,43 +150,43 @@ def test_a_payload_of_the_consumers_own_is_none_of_our_business(session: Session
     assert order.payload == b"\xff"
 
 
-@pytest.mark.parametrize("let_go", [Session.flush, Session.close])
-def test_objects_that_nobody_needs_are_let_go(session: Session, let_go: Callable[[Session], None]) -> None:
-    job = keyed()
-    gone = weakref.ref(job)
+@pytest.mark.parametrize("release", [Session.flush, Session.close])
+def test_unreferenced_jobs_are_garbage_collected(session: Session, release: Callable[[Session], None]) -> None:
+    job = keyed_job()
+    reference = weakref.ref(job)
     session.add(job)
-    let_go(session)
+    release(session)
 
     del job
     gc.collect()
 
-    assert gone() is None
+    assert reference() is None
 
 
-def test_an_added_key_that_exists_is_no_error_and_no_second_row(shop: Engine, session: Session) -> None:
-    there = committed(shop)
-    job = keyed(payload="ours")
-    own = job.id
+def test_duplicate_key_attaches_existing_row(shop: Engine, session: Session) -> None:
+    existing = commit_keyed_job(shop)
+    job = keyed_job(payload="new")
+    original_id = job.id
     order = Order(job=job)
     session.add(order)
 
     with capture_statements(shop) as statements:
         session.flush()
-        assert (job.id, job.topic, job.idempotency_key, job.created) == (there, "t", "K", False)
+        assert (job.id, job.topic, job.idempotency_key, job.created) == (existing, "t", "K", False)
 
-    assert own != there
-    assert len(statements) == 3  # the job in vain, what was there, and the order
+    assert original_id != existing
+    assert len(statements) == 3  # the skipped INSERT, the lookup and the order
     assert inspect(job).persistent
-    assert job.payload == "theirs"
+    assert job.payload == "existing"
     session.commit()
-    assert order.job_id == there
-    assert [one.id for one in committed_jobs(shop)] == [there]
+    assert order.job_id == existing
+    assert [row.id for row in committed_jobs(shop)] == [existing]
 
 
-def test_a_job_that_was_there_shows_its_row_also_where_nothing_can_be_loaded_later(shop: Engine) -> None:
-    committed(shop)
-    found = [keyed(payload="ours"), keyed("L")]
-    committed(shop, "L")
+def test_existing_row_is_loaded_without_expire_on_commit(shop: Engine) -> None:
+    commit_keyed_job(shop)
+    found = [keyed_job(payload="new"), keyed_job("L")]
+    commit_keyed_job(shop, "L")
 
     with Session(shop, expire_on_commit=False) as session, capture_statements(shop) as statements:
         session.add_all(found)
@@ -197,15 +194,13 @@ def test_a_job_that_was_there_shows_its_row_also_where_nothing_can_be_loaded_lat
         assert len(statements) == 2
         session.commit()
 
-    assert [(job.payload, job.state, job.attempts) for job in found] == [("theirs", "pending", 0)] * 2
+    assert [(job.payload, job.state, job.attempts) for job in found] == [("existing", "pending", 0)] * 2
     (row, _) = committed_jobs(shop)
     assert (found[0].created_at, found[0].available_at) == (row.created_at, row.available_at)
 
 
-def test_of_two_with_one_key_in_a_flush_one_is_written_and_everything_points_at_it(
-    shop: Engine, session: Session
-) -> None:
-    first, second = keyed(payload=1), keyed(payload=2)
+def test_duplicate_within_flush_is_replaced_in_relationships(shop: Engine, session: Session) -> None:
+    first, second = keyed_job(payload=1), keyed_job(payload=2)
     orders = [Order(job=first), Order(job=second)]
     batches = [Batch(jobs=[Job("t"), second, Job("t")]), Batch(jobs=[second, first]), Batch(group={second})]
     session.add_all([*orders, *batches])
@@ -225,59 +220,59 @@ def test_of_two_with_one_key_in_a_flush_one_is_written_and_everything_points_at_
     assert len(committed_jobs(shop)) == 3
 
 
-def test_of_two_added_objects_with_one_id_the_first_is_written(shop: Engine, session: Session) -> None:
-    first, second = keyed(payload=1), keyed(payload=2)
+def test_first_object_with_same_id_wins(shop: Engine, session: Session) -> None:
+    first, second = keyed_job(payload=1), keyed_job(payload=2)
     brooq.enqueue_many(session, [first, second])
     session.rollback()
-    assert first.id == second.id  # the id of what was there
+    assert first.id == second.id  # the duplicate received the existing id
 
     session.add_all([first, second])
     session.commit()
 
     assert (first.created, second.created) == (True, False)
-    assert [one.payload for one in committed_jobs(shop)] == [1]
+    assert [row.payload for row in committed_jobs(shop)] == [1]
 
 
-def test_a_row_that_the_session_holds_keeps_its_object(shop: Engine, session: Session) -> None:
-    held = session.get_one(Job, committed(shop))
+def test_loaded_object_replaces_duplicate(shop: Engine, session: Session) -> None:
+    loaded = session.get_one(Job, commit_keyed_job(shop))
     old_order = Order()
     session.add(old_order)
     session.flush()
 
-    twin = keyed()
-    old_order.job = twin
-    new_order = Order(job=twin)
+    duplicate = keyed_job()
+    old_order.job = duplicate
+    new_order = Order(job=duplicate)
     session.add(new_order)
     session.commit()
 
-    assert (twin.id, twin.created, inspect(twin).transient) == (held.id, False, True)
-    assert old_order.job is held
-    assert new_order.job is held
+    assert (duplicate.id, duplicate.created, inspect(duplicate).transient) == (loaded.id, False, True)
+    assert old_order.job is loaded
+    assert new_order.job is loaded
 
-    another = keyed()
+    another = keyed_job()
     batch = Batch(group={another})
     session.add(batch)
-    assert brooq.enqueue(session, another) == (held.id, False)
-    assert batch.group == {held}
+    assert brooq.enqueue(session, another) == (loaded.id, False)
+    assert batch.group == {loaded}
 
 
-def test_thousands_that_point_at_jobs_which_are_there_take_no_time_for_each_other(session: Session) -> None:
-    brooq.enqueue_many(session, (keyed(str(n)) for n in range(2_000)))
-    held = {job.idempotency_key: job for job in session.scalars(select(Job))}
-    orders = [Order(job=keyed(str(n))) for n in range(2_000)]
+def test_replacing_many_duplicates_is_not_quadratic(session: Session) -> None:
+    brooq.enqueue_many(session, (keyed_job(str(n)) for n in range(2_000)))
+    loaded = {job.idempotency_key: job for job in session.scalars(select(Job))}
+    orders = [Order(job=keyed_job(str(n))) for n in range(2_000)]
     session.add_all(orders)
 
     start = time.process_time()
     session.flush()
 
-    assert time.process_time() - start < 10  # below 1 s; each with each, it was half a minute
-    assert [order.job for order in orders] == [held[str(n)] for n in range(2_000)]
+    assert time.process_time() - start < 10  # normally below 1 s; a quadratic algorithm takes 30 s
+    assert [order.job for order in orders] == [loaded[str(n)] for n in range(2_000)]
 
 
-def test_a_row_that_the_session_is_about_to_delete_is_no_answer(shop: Engine, session: Session) -> None:
-    there = committed(shop)
-    session.delete(session.get_one(Job, there))
-    new = keyed()
+def test_duplicate_of_job_marked_for_deletion_is_rejected(shop: Engine, session: Session) -> None:
+    existing = commit_keyed_job(shop)
+    session.delete(session.get_one(Job, existing))
+    new = keyed_job()
     session.add(new)
 
     with pytest.raises(InvalidJob, match="marked for deletion; flush the deletion first"):
@@ -286,33 +281,33 @@ def test_a_row_that_the_session_is_about_to_delete_is_no_answer(shop: Engine, se
     session.flush()
     session.add(new)
     session.commit()
-    assert [one.id for one in committed_jobs(shop)] == [new.id]
-    assert new.id != there
+    assert [row.id for row in committed_jobs(shop)] == [new.id]
+    assert new.id != existing
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_relationships_of_the_jobs_own_are_written_too(shop: Engine, session: Session, exists: bool) -> None:
-    there = committed(shop) if exists else None
+def test_relationships_of_job_subclass_are_flushed(shop: Engine, session: Session, exists: bool) -> None:
+    existing = commit_keyed_job(shop) if exists else None
     job = LoggedJob("t", idempotency_key="K")
     job.entries.append(Entry())
     session.add(job)
 
     session.flush()
-    assert session.scalars(select(Entry.job_id)).all() == [there or job.id]
+    assert session.scalars(select(Entry.job_id)).all() == [existing or job.id]
     session.rollback()
 
     session.add(job)
     session.commit()
-    assert session.scalars(select(Entry.job_id)).all() == [there or job.id]
+    assert session.scalars(select(Entry.job_id)).all() == [existing or job.id]
 
 
 @pytest.mark.parametrize("exists", [False, True])
-@pytest.mark.parametrize("held", [False, True])
-def test_what_cannot_be_without_its_job_moves_to_the_one_that_is_there(
-    shop: Engine, session: Session, exists: bool, held: bool
+@pytest.mark.parametrize("loaded", [False, True])
+def test_delete_orphan_children_move_to_existing_job(
+    shop: Engine, session: Session, exists: bool, loaded: bool
 ) -> None:
-    there = committed(shop) if exists else None
-    holder = session.get(LoggedJob, there) if exists and held else None
+    existing = commit_keyed_job(shop) if exists else None
+    holder = session.get(LoggedJob, existing) if exists and loaded else None
     first, second = (LoggedJob("t", idempotency_key="K") for _ in range(2))
     first.parcels.append(Parcel(id=1))
     session.add_all([first, Parcel(id=2, job=second)])
@@ -322,11 +317,11 @@ def test_what_cannot_be_without_its_job_moves_to_the_one_that_is_there(
     parcels = session.scalars(select(Parcel).order_by(Parcel.id)).all()
     assert [parcel.id for parcel in parcels] == [1, 2]
     assert {parcel.job for parcel in parcels} == {holder or first}
-    assert [one.id for one in committed_jobs(shop)] == [there or first.id]
+    assert [row.id for row in committed_jobs(shop)] == [existing or first.id]
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_rolled_back_jobs_collections_can_still_be_changed(session: Session) -> None:
+def test_collections_are_usable_after_rollback(session: Session) -> None:
     job = LoggedJob("t")
     job.parcels.append(Parcel())
     job.receipt = Entry()
@@ -342,8 +337,8 @@ def test_a_rolled_back_jobs_collections_can_still_be_changed(session: Session) -
     assert session.scalars(select(Entry.job_id)).all() == [job.id]
 
 
-def test_a_refused_job_leaves_the_session_and_the_rest_goes_on(shop: Engine, session: Session) -> None:
-    good, bad, worse = Job("t"), Job("t"), keyed()
+def test_invalid_jobs_are_expunged(shop: Engine, session: Session) -> None:
+    good, bad, worse = Job("t"), Job("t"), keyed_job()
     bad.payload["late"] = "\x00"
     worse.payload = {}
     worse.payload["late"] = float("nan")
@@ -353,17 +348,17 @@ def test_a_refused_job_leaves_the_session_and_the_rest_goes_on(shop: Engine, ses
     with (
         capture_statements(shop) as statements,
         pytest.raises(PayloadError, match="NUL character"),
-    ):  # the first of them
+    ):  # the first error is raised
         session.flush()
 
     assert statements == []
     assert inspect(bad).transient
     assert inspect(worse).transient
     session.commit()
-    assert [one.id for one in committed_jobs(shop)] == [good.id]
+    assert [row.id for row in committed_jobs(shop)] == [good.id]
 
 
-def test_a_job_without_a_topic_is_refused(session: Session) -> None:
+def test_job_without_topic_is_rejected(session: Session) -> None:
     session.add(inspect(Job).class_manager.new_instance())
 
     with pytest.raises(InvalidJob, match=r"topic must be .* got ''"):

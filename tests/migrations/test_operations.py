@@ -1,4 +1,4 @@
-"""Our revisions called from a consumer's own: one linear history."""
+"""``upgrade()`` and ``downgrade()``, called from the application's own revisions."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.alembic_chains import CUSTOMER, Chain
 from tests.support.alembic_projects import NEWEST, NEXT
-from tests.support.catalogs import catalog, contents, drift, models_catalog, run_sql, tables
+from tests.support.catalogs import catalog, drift, list_objects, models_catalog, run_sql, tables
 
-CALLING = f"""
+JOBS_REVISION = f"""
     import sqlalchemy_brooq as brooq
     from alembic import op
 
@@ -49,37 +49,39 @@ ORDER = """
     """
 
 
-@pytest.mark.parametrize("options", [{}, {"transaction_per_migration": True}], ids=["one transaction", "one each"])
-def test_a_linear_history_makes_the_models_table_and_takes_it_back(
-    tmp_path: Path, empty_engine: Engine, options: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize(
+    "options", [{}, {"transaction_per_migration": True}], ids=["one transaction", "transaction per migration"]
+)
+def test_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine, options: dict[str, Any]) -> None:
     expected = models_catalog(empty_engine)
-    before = contents(empty_engine)
-    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, CALLING, ORDER, locations=(), options=options)
+    before = list_objects(empty_engine)
+    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, ORDER, locations=(), options=options)
 
     chain.upgrade()
 
     with empty_engine.connect() as connection:
         found = catalog(connection)
-        # What the order's foreign key adds to the table that it leads to.
+        # The order's foreign key adds triggers to the job table.
         assert found.pop("triggers") != expected.pop("triggers")
         assert found == expected
         assert drift(connection) == []
     run_sql(empty_engine, "INSERT INTO job (topic) VALUES ('a'); INSERT INTO order_ SELECT id FROM job")
     chain.downgrade()
     run_sql(empty_engine, "DROP TABLE alembic_version")
-    assert contents(empty_engine) == before
+    assert list_objects(empty_engine) == before
 
 
-def test_migrate_leaves_it_alone(tmp_path: Path, empty_engine: Engine) -> None:
-    Chain(tmp_path / "chain", empty_engine, CUSTOMER, CALLING, locations=()).upgrade()
+def test_migrate_reports_managed_elsewhere(tmp_path: Path, empty_engine: Engine) -> None:
+    Chain(tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, locations=()).upgrade()
 
     assert migrate(empty_engine).managed_elsewhere
 
 
-def test_it_goes_where_the_option_says(tmp_path: Path, empty_engine: Engine) -> None:
+def test_schema_option(tmp_path: Path, empty_engine: Engine) -> None:
     run_sql(empty_engine, "CREATE SCHEMA queue")
-    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, CALLING, locations=(), config={"brooq_schema": "queue"})
+    chain = Chain(
+        tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, locations=(), config={"brooq_schema": "queue"}
+    )
 
     chain.upgrade()
 
@@ -89,8 +91,8 @@ def test_it_goes_where_the_option_says(tmp_path: Path, empty_engine: Engine) -> 
     assert inspect(empty_engine).get_table_names(schema="queue") == []
 
 
-def test_an_operations_object_is_as_good_as_alembics_op(empty_engine: Engine) -> None:
-    before = contents(empty_engine)
+def test_operations_object_is_accepted(empty_engine: Engine) -> None:
+    before = list_objects(empty_engine)
 
     with empty_engine.begin() as connection:
         migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST)
@@ -98,16 +100,16 @@ def test_an_operations_object_is_as_good_as_alembics_op(empty_engine: Engine) ->
     with empty_engine.begin() as connection:
         migrations.downgrade(Operations(MigrationContext.configure(connection)), since=NEWEST)
 
-    assert contents(empty_engine) == before
+    assert list_objects(empty_engine) == before
 
 
-# As SQL.
+# Offline mode
 
 
-def test_its_sql_makes_the_models_table_and_takes_it_back(tmp_path: Path, empty_engine: Engine) -> None:
+def test_offline_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
-    before = contents(empty_engine)
-    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, CALLING, locations=())
+    before = list_objects(empty_engine)
+    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, locations=())
 
     run_sql(empty_engine, chain.sql())
 
@@ -115,10 +117,10 @@ def test_its_sql_makes_the_models_table_and_takes_it_back(tmp_path: Path, empty_
         assert catalog(connection) == expected
     run_sql(empty_engine, chain.sql("jobs:base"))
     run_sql(empty_engine, "DROP TABLE IF EXISTS alembic_version")
-    assert contents(empty_engine) == before
+    assert list_objects(empty_engine) == before
 
 
-def test_as_sql_a_later_revision_has_to_say_where_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offline_upgrade_to_later_revision_requires_since(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.migrations.operations.REVISIONS", (*schema.REVISIONS, NEXT))
     op = Operations(MigrationContext.configure(dialect_name="postgresql", opts={"as_sql": True}))
 
@@ -129,11 +131,11 @@ def test_as_sql_a_later_revision_has_to_say_where_it_starts(monkeypatch: pytest.
     assert f"or pass since='{NEWEST}' to upgrade it from that revision" in str(raised.value)
 
 
-# What is refused.
+# Errors
 
 
 @pytest.mark.parametrize("to", ["head", "base", "brooq9999", "", "heads", "+1"])
-def test_a_revision_that_is_not_one_of_ours_is_refused_by_name(empty_engine: Engine, to: str) -> None:
+def test_unknown_revision_is_rejected(empty_engine: Engine, to: str) -> None:
     with empty_engine.connect() as connection:
         op = Operations(MigrationContext.configure(connection))
         with pytest.raises(CommandError, match=f"unknown revision to='{to.replace('+', '.')}': .* has brooq0001"):
@@ -142,7 +144,7 @@ def test_a_revision_that_is_not_one_of_ours_is_refused_by_name(empty_engine: Eng
             migrations.downgrade(op, since="head")
 
 
-def test_a_table_of_somebody_elses_is_refused_and_kept(empty_engine: Engine) -> None:
+def test_unrelated_job_table_is_rejected(empty_engine: Engine) -> None:
     run_sql(empty_engine, "CREATE TABLE job (id int)")
 
     with empty_engine.begin() as connection:
@@ -154,7 +156,7 @@ def test_a_table_of_somebody_elses_is_refused_and_kept(empty_engine: Engine) -> 
     assert tables(empty_engine) == {"job"}
 
 
-def test_a_table_that_is_there_already_is_as_good_as_made(empty_engine: Engine) -> None:
+def test_upgrade_of_current_table_does_nothing(empty_engine: Engine) -> None:
     migrate(empty_engine)
 
     with empty_engine.begin() as connection:
@@ -164,35 +166,33 @@ def test_a_table_that_is_there_already_is_as_good_as_made(empty_engine: Engine) 
 
 
 @pytest.mark.parametrize(
-    ("arrange", "since", "reason"),
+    ("table_exists", "since", "reason"),
     [
         (False, NEWEST, f"there is no table job in the schema 'public', which does not match since='{NEWEST}'"),
         (True, "base", f"is at revision {NEWEST}, which does not match since='base'"),
     ],
 )
-def test_a_start_that_is_not_what_is_there_is_refused(
-    empty_engine: Engine, arrange: bool, since: str, reason: str
-) -> None:
-    if arrange:
+def test_wrong_since_is_rejected(empty_engine: Engine, table_exists: bool, since: str, reason: str) -> None:
+    if table_exists:
         migrate(empty_engine)
 
     with empty_engine.begin() as connection, pytest.raises(CommandError, match=reason):
         migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST, since=since)
 
 
-def test_a_downgrade_of_nothing_is_refused(empty_engine: Engine) -> None:
+def test_downgrade_without_table_is_rejected(empty_engine: Engine) -> None:
     with empty_engine.begin() as connection, pytest.raises(CommandError, match="there is no table job"):
         migrations.downgrade(Operations(MigrationContext.configure(connection)))
 
 
-def test_a_downgrade_leads_down(empty_engine: Engine) -> None:
+def test_downgrade_to_same_revision_is_rejected(empty_engine: Engine) -> None:
     migrate(empty_engine)
 
     with empty_engine.begin() as connection, pytest.raises(CommandError, match="must be older than"):
         migrations.downgrade(Operations(MigrationContext.configure(connection)), to=NEWEST, since=NEWEST)
 
 
-def test_an_upgrade_does_not_lead_down(empty_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_to_older_revision_is_rejected(empty_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     migrate(empty_engine)
     run_sql(empty_engine, f"COMMENT ON TABLE job IS 'sqlalchemy-brooq: {NEXT}'")
     names = (*schema.REVISIONS, NEXT)

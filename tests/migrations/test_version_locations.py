@@ -1,8 +1,4 @@
-"""The main way in, by command: ours is merged into a consumer's own chain, in each kind of project that alembic
-makes.
-
-The page ``how-to/alembic.md`` does the same in the commonest kind, and names the traps that the second half tries.
-"""
+"""Adding the library to ``version_locations`` in real projects, and the pitfalls listed in ``how-to/alembic.md``."""
 
 from __future__ import annotations
 
@@ -18,12 +14,12 @@ from sqlalchemy import URL, NullPool, create_engine
 
 from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
 from tests.support.alembic_chains import CUSTOMER, MERGE, ORDER, Chain
-from tests.support.alembic_projects import NEWEST, NEXT, OURS, THEIRS, MakeProject, Template
-from tests.support.catalogs import contents, drift, run_sql
+from tests.support.alembic_projects import BOTH_TARGETS, NEWEST, NEXT, PROJECT_LOCATION, Project
+from tests.support.catalogs import drift, list_objects, run_sql
 from tests.support.processes import ROOT
 
-#: What an ini file, a variable and a URL each have their own opinion about.
-PASSWORD = "p@ss%w:rd/%(x)s%%"  # noqa: S105 - made up
+#: Characters that need escaping in INI files and URLs.
+PASSWORD = "p@ss%w:rd/%(x)s%%"  # noqa: S105
 ORDERS = """
 
 class Order(Base):
@@ -33,44 +29,40 @@ class Order(Base):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("template", ["async", "pyproject"])
-def test_ours_joins_a_consumers_chain_and_leaves_it_without_a_trace(
-    make_project: MakeProject, empty_database_url: URL, template: Template
-) -> None:
+def test_merge_upgrade_and_downgrade_in_project(tmp_path: Path, empty_database_url: URL, template: str) -> None:
     engine = create_engine(empty_database_url, poolclass=NullPool)
-    before = contents(engine)
-    project = make_project(database=empty_database_url.set(password=PASSWORD)).init(template)
-    project.locate(THEIRS)
-    project.target("Base.metadata")
-    project.revise("customers")
+    before = list_objects(engine)
+    project = Project(tmp_path, empty_database_url.set(password=PASSWORD))
+    project.init(template)
+    project.autogenerate("customers")
 
-    project.locate(THEIRS, *OURS)
-    assert len(project.alembic("heads").out.splitlines()) == 2
-    project.alembic("merge", "-m", "adopt sqlalchemy-brooq", "heads")
+    project.add_library_revisions()
+    assert len(project.alembic("heads").splitlines()) == 2
+    project.alembic("merge -m adopt heads")
     assert len(project.revisions) == 2
-    project.alembic("upgrade", "head")
+    project.alembic("upgrade head")
     with engine.connect() as connection:
         assert drift(connection) == []
 
-    project.target("[brooq.metadata, Base.metadata]")
+    project.set_targets(BOTH_TARGETS)
     project.append("models.py", ORDERS)
-    written = project.revise("orders").read_text()
+    written = project.autogenerate("orders")
     assert written.count("op.create_table(") == 1
     assert "'order_'" in written
-    project.alembic("upgrade", "head")
-    assert "No new upgrade operations" in project.alembic("check").out
+    project.alembic("upgrade head")
+    assert "No new upgrade operations" in project.alembic("check")
 
-    project.alembic("downgrade", "base")
+    project.alembic("downgrade base")
     run_sql(engine, "DROP TABLE alembic_version")
-    assert contents(engine) == before
+    assert list_objects(engine) == before
 
 
-# What the page warns of is true.
+# Documented pitfalls
 
 
 def scripts(directory: Path, **options: str) -> ScriptDirectory:
-    """Return what alembic sees of a project with one revision, in a folder where nothing else is."""
+    """Create a project with one revision, and return its script directory."""
     (directory / "alembic/versions").mkdir(parents=True)
     (directory / "alembic/versions/customer.py").write_text("revision, down_revision = 'customer', None")
     lines = [f"{name} = {value}" for name, value in options.items()]
@@ -81,14 +73,14 @@ def scripts(directory: Path, **options: str) -> ScriptDirectory:
 @pytest.mark.parametrize(
     ("separator", "locations", "heads"),
     [
-        ("newline", f"\n    {THEIRS}\n    {VERSIONS}", ["customer", "brooq0001"]),
-        ("space", f"{THEIRS} {VERSIONS}", ["customer", "brooq0001"]),
-        ("os", f"{THEIRS}:{VERSIONS}", ["customer"]),
-        ("os", f"\n    {THEIRS}\n    {VERSIONS}", []),
-        ("space", f"\n    {THEIRS}\n    {VERSIONS}", []),
+        ("newline", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", ["customer", "brooq0001"]),
+        ("space", f"{PROJECT_LOCATION} {VERSIONS}", ["customer", "brooq0001"]),
+        ("os", f"{PROJECT_LOCATION}:{VERSIONS}", ["customer"]),
+        ("os", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", []),
+        ("space", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", []),
     ],
 )
-def test_only_a_separator_that_leaves_our_path_whole_shows_our_revisions(
+def test_path_separator_must_not_split_location(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, separator: str, locations: str, heads: list[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -96,11 +88,11 @@ def test_only_a_separator_that_leaves_our_path_whole_shows_our_revisions(
     assert scripts(tmp_path, path_separator=separator, version_locations=locations).get_heads() == heads
 
 
-@pytest.mark.parametrize(("first", "directory"), [("theirs", "alembic/versions"), ("ours", "package")])
-def test_a_merge_lands_in_the_folder_that_is_listed_first(tmp_path: Path, first: str, directory: str) -> None:
-    package = copied_versions(tmp_path)
-    places = [str(tmp_path / "alembic/versions"), str(package)]
-    listed = "".join(f"\n    {place}" for place in (places if first == "theirs" else reversed(places)))
+@pytest.mark.parametrize(("first", "directory"), [("project", "alembic/versions"), ("library", "package")])
+def test_merge_is_written_to_first_location(tmp_path: Path, first: str, directory: str) -> None:
+    package = copy_versions(tmp_path)
+    locations = [str(tmp_path / "alembic/versions"), str(package)]
+    listed = "".join(f"\n    {location}" for location in (locations if first == "project" else reversed(locations)))
     scripts(tmp_path, path_separator="newline", version_locations=listed)
     shutil.copy(ROOT / "alembic/script.py.mako", tmp_path / "alembic")
 
@@ -110,8 +102,8 @@ def test_a_merge_lands_in_the_folder_that_is_listed_first(tmp_path: Path, first:
     assert Path(merge.path).parent == tmp_path / directory
 
 
-def test_a_first_revision_lands_in_our_folder_while_ours_is_the_only_head(tmp_path: Path) -> None:
-    package = copied_versions(tmp_path)
+def test_first_revision_is_written_next_to_only_head(tmp_path: Path) -> None:
+    package = copy_versions(tmp_path)
     listed = f"\n    {tmp_path}/alembic/versions\n    {package}"
     scripts(tmp_path, path_separator="newline", version_locations=listed)
     shutil.copy(ROOT / "alembic/script.py.mako", tmp_path / "alembic")
@@ -122,7 +114,7 @@ def test_a_first_revision_lands_in_our_folder_while_ours_is_the_only_head(tmp_pa
     assert Path(revision.path).parent == package  # type: ignore[union-attr] # one, without a directive
 
 
-def copied_versions(tmp_path: Path) -> Path:
+def copy_versions(tmp_path: Path) -> Path:
     return shutil.copytree(
         ROOT / "sqlalchemy_brooq/migrations/versions",
         tmp_path / "package",
@@ -130,15 +122,15 @@ def copied_versions(tmp_path: Path) -> Path:
     )
 
 
-def test_a_later_revision_is_seen_only_where_its_folder_is_listed(tmp_path: Path) -> None:
-    package = copied_versions(tmp_path)
-    ours = [version_location(revision).replace(VERSIONS, str(package)) for revision in (*REVISIONS, NEXT)]
-    Path(ours[-1]).mkdir()
-    Path(ours[-1], f"{NEXT}.py").write_text(f"revision, down_revision = '{NEXT}', '{NEWEST}'")
-    chain = [f"\n    {place}" for place in (tmp_path / "alembic/versions", *ours)]
+def test_later_revision_requires_its_location(tmp_path: Path) -> None:
+    package = copy_versions(tmp_path)
+    library_locations = [version_location(revision).replace(VERSIONS, str(package)) for revision in (*REVISIONS, NEXT)]
+    Path(library_locations[-1]).mkdir()
+    Path(library_locations[-1], f"{NEXT}.py").write_text(f"revision, down_revision = '{NEXT}', '{NEWEST}'")
+    chain = [f"\n    {location}" for location in (tmp_path / "alembic/versions", *library_locations)]
 
-    def heads(name: str, *places: str, **options: str) -> list[str]:
-        options |= {"path_separator": "newline", "version_locations": "".join(places)}
+    def heads(name: str, *locations: str, **options: str) -> list[str]:
+        options |= {"path_separator": "newline", "version_locations": "".join(locations)}
         return scripts(tmp_path / name, **options).get_heads()
 
     assert heads("a", *chain[:-1]) == [NEWEST]
@@ -146,7 +138,7 @@ def test_a_later_revision_is_seen_only_where_its_folder_is_listed(tmp_path: Path
     assert heads("c", *chain) == [NEXT]
 
 
-def test_our_label_spreads_to_what_follows_the_merge(tmp_path: Path, empty_database_url: URL) -> None:
+def test_branch_label_spreads_past_merge(tmp_path: Path, empty_database_url: URL) -> None:
     engine = create_engine(empty_database_url, poolclass=NullPool)
     chain = Chain(tmp_path / "chain", engine, CUSTOMER, MERGE, ORDER)
 
@@ -156,9 +148,7 @@ def test_our_label_spreads_to_what_follows_the_merge(tmp_path: Path, empty_datab
         assert "brooq" in script.branch_labels
 
 
-def test_a_downgrade_past_the_merge_takes_the_revisions_since_then_along(
-    tmp_path: Path, empty_database_url: URL
-) -> None:
+def test_downgrade_past_merge_reverts_later_revisions(tmp_path: Path, empty_database_url: URL) -> None:
     engine = create_engine(empty_database_url, poolclass=NullPool)
     chain = Chain(tmp_path / "chain", engine, CUSTOMER, MERGE, ORDER)
     chain.upgrade()
@@ -169,5 +159,5 @@ def test_a_downgrade_past_the_merge_takes_the_revisions_since_then_along(
     chain.upgrade()
     chain.downgrade(NEWEST)
 
-    assert ("relation", "order_") not in contents(engine)
-    assert {("relation", "customer"), ("relation", "job")} <= set(contents(engine))
+    assert ("relation", "order_") not in list_objects(engine)
+    assert {("relation", "customer"), ("relation", "job")} <= set(list_objects(engine))

@@ -1,0 +1,341 @@
+"""``enqueue_many()``: bounded memory, all-or-nothing behavior, and interruptions."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+from weakref import WeakSet
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import InvalidJob, Job, PayloadError
+from sqlalchemy_brooq.producer import api
+from tests.support.databases import IN_CURRENT_DATABASE, has_lock_waiter
+from tests.support.entry_points import (
+    commit,
+    committed_probes,
+    create_probe_table,
+    ids,
+    insert_probe,
+    invalid_job,
+    via_enqueue_many,
+)
+from tests.support.producer_app import Base, Order
+from tests.support.recording import capture_commits, committed_jobs
+from tests.support.waiting import eventually
+
+
+@pytest.mark.parametrize("limit", [("MAX_BATCH_JOBS", 10), ("MAX_BATCH_CHARS", 10_000)])
+def test_jobs_are_freed_after_each_batch(
+    session: Session, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]
+) -> None:
+    monkeypatch.setattr(api, *limit)  # ten of these jobs, either way
+    alive: WeakSet[Job] = WeakSet()
+
+    def many() -> Iterator[Job]:
+        for _ in range(100):
+            assert len(alive) < 13  # one batch, plus a few loop variables
+            job = Job("t", "x" * 1_000)
+            alive.add(job)
+            yield job
+
+    assert len(brooq.enqueue_many(session, many())) == 100
+
+
+def test_invalid_job_undoes_earlier_batches(engine: Engine, session_like: Any, small_batches: None) -> None:
+    create_probe_table(engine)
+    brooq.enqueue_many(session_like, [Job("before")])
+    insert_probe(session_like, 1)
+
+    def late() -> Iterator[Job]:
+        for n in range(950):
+            yield Job("t", idempotency_key=str(n) if n % 3 else None)
+        yield invalid_job()
+
+    with pytest.raises(PayloadError):
+        brooq.enqueue_many(session_like, late())
+    assert session_like.execute(text("SELECT count(*) FROM job WHERE topic = 't'")).scalar_one() == 0
+    insert_probe(session_like, 2)
+    commit(session_like)
+
+    assert committed_probes(engine) == {1, 2}
+    assert [row.topic for row in committed_jobs(engine)] == ["before"]
+
+
+def test_invalid_job_keeps_existing_jobs(engine: Engine, session: Session, small_batches: None) -> None:
+    existing = brooq.enqueue(session, Job("t", idempotency_key="K"))
+    added = Job("t")
+    session.add(added)
+
+    with pytest.raises(PayloadError):
+        brooq.enqueue_many(
+            session, [added, Job("t", idempotency_key="K"), *(Job("t") for _ in range(500)), invalid_job()]
+        )
+    session.commit()
+
+    assert [row.id for row in committed_jobs(engine)] == [existing.id, added.id]
+
+
+@pytest.mark.parametrize(
+    "make_item", [lambda: Job("UPPER"), lambda: "no job", lambda: 1 / 0], ids=["job", "type", "error"]
+)
+def test_iterator_error_undoes_earlier_batches(
+    engine: Engine, session: Session, small_batches: None, make_item: Callable[[], Any]
+) -> None:
+    def jobs() -> Iterator[Any]:
+        for _ in range(450):
+            yield Job("t")
+        yield make_item()
+
+    with capture_commits() as commits, pytest.raises((InvalidJob, TypeError, ZeroDivisionError)):
+        brooq.enqueue_many(session, jobs())
+    session.commit()
+
+    assert committed_jobs(engine) == []
+    assert commits == []
+
+
+def test_undo_keeps_claimed_job_in_autocommit_mode(database_url: URL, engine: Engine, small_batches: None) -> None:
+    claim = (
+        "UPDATE job SET state = 'processing', locked_by = 'w', locked_until = now(), claimed_at = now()"
+        " WHERE id = (SELECT id FROM job LIMIT 1)"
+    )
+    autocommit = create_engine(database_url, isolation_level="AUTOCOMMIT")
+
+    def jobs() -> Iterator[Job]:
+        yield from (Job("t") for _ in range(250))
+        with engine.begin() as worker:
+            worker.execute(text(claim))
+        yield invalid_job()
+
+    with Session(autocommit) as session, pytest.raises(PayloadError):
+        brooq.enqueue_many(session, jobs())
+
+    assert [row.state for row in committed_jobs(engine)] == ["processing"]
+    autocommit.dispose()
+
+
+def test_undone_jobs_can_be_enqueued_again(engine: Engine, session: Session, small_batches: None) -> None:
+    jobs = [Job("t", n, idempotency_key=str(n) if n % 2 else None) for n in range(500)]
+    with pytest.raises(PayloadError):
+        brooq.enqueue_many(session, [*jobs, invalid_job()])
+
+    results = brooq.enqueue_many(session, jobs)
+    session.commit()
+
+    assert [result.created for result in results] == [True] * 500
+    assert [row.payload for row in committed_jobs(engine)] == list(range(500))
+
+
+def test_iterator_can_use_session(engine: Engine, session: Session, small_batches: None) -> None:
+    Base.metadata.create_all(engine)
+    session.add_all(Order() for _ in range(700))
+    session.flush()
+
+    def jobs() -> Iterator[Job]:
+        for order in session.scalars(text("SELECT id FROM orders"), execution_options={"yield_per": 100}):
+            session.add(Order())
+            yield Job("t", order)
+
+    results = brooq.enqueue_many(session, jobs())
+    session.commit()
+
+    assert len(results) == len(committed_jobs(engine)) == 700
+    with engine.connect() as connection:
+        assert connection.scalar(text("SELECT count(*) FROM orders")) == 1_400
+
+
+def test_undo_keeps_rows_flushed_by_iterator(engine: Engine, session: Session, small_batches: None) -> None:
+    Base.metadata.create_all(engine)
+    order = Order()
+
+    def jobs() -> Iterator[Job]:
+        yield from (Job("t") for _ in range(450))
+        session.add(order)
+        session.flush()
+        yield invalid_job()
+
+    with pytest.raises(PayloadError):
+        brooq.enqueue_many(session, jobs())
+    session.commit()
+
+    session.refresh(order)
+    assert committed_jobs(engine) == []
+
+
+def test_undo_keeps_jobs_if_one_is_referenced(engine: Engine, session: Session, small_batches: None) -> None:
+    Base.metadata.create_all(engine)
+
+    def jobs() -> Iterator[Job]:
+        first = Job("t")
+        yield first
+        yield from (Job("t") for _ in range(450))
+        session.add(Order(job_id=first.id))
+        session.flush()
+        yield invalid_job()
+
+    with pytest.raises(PayloadError):
+        brooq.enqueue_many(session, jobs())
+    session.commit()
+
+    assert len(committed_jobs(engine)) == 400
+
+
+def test_iterator_can_add_yielded_job_to_session(engine: Engine, session: Session) -> None:
+    def jobs() -> Iterator[Job]:
+        for n in range(3):
+            job = Job("t", n, idempotency_key=str(n) if n else None)
+            yield job
+            session.add(job)
+
+    with capture_commits() as commits:
+        results = brooq.enqueue_many(session, jobs())
+        session.commit()
+
+    assert [result.created for result in results] == [True] * 3
+    assert ids(results) == [row.id for row in committed_jobs(engine)]
+    assert [dict(changes.counts) for changes in commits] == [{("t", True): 3}]
+
+
+def test_first_object_with_same_id_wins(engine: Engine, session: Session) -> None:
+    first, second = Job("t", 1, idempotency_key="K"), Job("t", 2, idempotency_key="K")
+    brooq.enqueue_many(session, [first, second])
+    session.rollback()
+    assert first.id == second.id  # the duplicate received the existing id
+
+    results = brooq.enqueue_many(session, [first, second, first])
+    session.commit()
+
+    assert results == [(first.id, True), (first.id, False), (first.id, False)]
+    assert (first.created, second.created) == (True, False)
+    assert [row.payload for row in committed_jobs(engine)] == [1]
+
+
+@pytest.mark.parametrize("entry_point", [brooq.enqueue, via_enqueue_many])
+def test_attached_job_can_be_enqueued_on_connection(engine: Engine, session: Session, entry_point: Any) -> None:
+    stored, pending = Job("stored"), Job("pending")
+    session.add(stored)
+    session.commit()
+    stored_id = stored.id
+    session.commit()  # expires it
+    session.add(pending)
+
+    with engine.begin() as connection:
+        assert entry_point(connection, stored) == (stored_id, False)
+        assert entry_point(connection, pending) == (pending.id, True)
+    session.commit()
+
+    assert (pending.created, [job.topic for job in committed_jobs(engine)]) == (False, ["stored", "pending"])
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_pending_duplicate_returns_existing_id(engine: Engine, session: Session, is_loaded: bool) -> None:
+    first = Job("t", idempotency_key="K")
+    with Session(engine, expire_on_commit=False) as other, other.begin():
+        other.add(first)
+    loaded = session.get(Job, first.id) if is_loaded else None  # the loaded object replaces the new one
+    second = Job("t", idempotency_key="K")
+    with session.no_autoflush:
+        session.add(second)
+
+    assert brooq.enqueue_many(session, [second, second]) == [(first.id, False)] * 2
+    assert loaded is None or loaded in session
+
+
+def test_non_job_raises_type_error(session: Session) -> None:
+    with pytest.raises(TypeError, match=r"^enqueue_many\(\) takes Job objects, not str$"):
+        brooq.enqueue_many(session, ["t"])  # type: ignore[list-item]
+
+
+@pytest.fixture
+def locked(engine: Engine) -> Iterator[Callable[[], bool]]:
+    """Lock the job table, and yield a function that returns whether a transaction is waiting for it."""
+    with engine.begin() as holder:
+        holder.execute(text("LOCK TABLE job"))
+        yield lambda: has_lock_waiter(engine)
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_task_cancellation_keeps_pool_usable(database_url: URL, locked: Callable[[], bool], driver: str) -> None:
+    async def main() -> None:
+        custom_engine = create_async_engine(
+            database_url.set(drivername=f"postgresql+{driver}"), pool_size=1, max_overflow=0
+        )
+
+        async def enqueue() -> None:
+            async with AsyncSession(custom_engine) as session, session.begin():
+                await brooq.aenqueue_many(session, [Job("t") for _ in range(500)])
+
+        task = asyncio.create_task(enqueue())
+        while not locked():
+            await asyncio.sleep(0.01)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        async with custom_engine.connect() as connection:
+            assert await connection.scalar(text("SELECT 1")) == 1
+        await custom_engine.dispose()
+
+    asyncio.run(main())
+
+
+@pytest.fixture
+def interrupt() -> Iterator[Callable[[], None]]:
+    """A function that raises ``KeyboardInterrupt`` in the test's thread."""
+    main = threading.get_ident()
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    yield lambda: signal.pthread_kill(main, signal.SIGUSR1)
+    signal.signal(signal.SIGUSR1, before)
+
+
+def test_keyboard_interrupt_invalidates_connection(
+    database_url: URL, locked: Callable[[], bool], interrupt: Callable[[], None]
+) -> None:
+    custom_engine = create_engine(database_url, pool_size=1, max_overflow=0)
+
+    def interrupt_it() -> None:
+        eventually(locked)
+        interrupt()
+
+    interrupting = threading.Thread(target=interrupt_it)
+    backend = text("SELECT pg_backend_pid()")
+    with custom_engine.connect() as connection:
+        before = connection.scalar(backend)
+    with pytest.raises(KeyboardInterrupt), Session(custom_engine) as session, session.begin():
+        interrupting.start()
+        brooq.enqueue_many(session, [Job("t") for _ in range(500)])
+    interrupting.join()
+
+    with custom_engine.connect() as connection:
+        assert connection.scalar(backend) != before  # invalidated, as after any interrupted statement
+    custom_engine.dispose()
+
+
+def test_disconnect_raises_operational_error(database_url: URL, engine: Engine, locked: Callable[[], bool]) -> None:
+    custom_engine = create_engine(database_url)
+
+    def terminate() -> None:
+        eventually(locked)
+        with engine.begin() as connection:
+            connection.execute(
+                text(f"SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted AND {IN_CURRENT_DATABASE}")
+            )
+
+    terminating = threading.Thread(target=terminate)
+    terminating.start()
+    with pytest.raises(OperationalError) as caught, Session(custom_engine) as session, session.begin():
+        brooq.enqueue_many(session, [Job("t") for _ in range(500)])
+    terminating.join()
+
+    assert caught.value.connection_invalidated
+    with custom_engine.connect() as connection:
+        assert connection.scalar(text("SELECT 1")) == 1
+    custom_engine.dispose()

@@ -1,0 +1,412 @@
+"""Notifications and subscribers: each topic is reported once, and only for committed jobs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, insert, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.producer.notify import CommittedChanges, subscribe
+from tests.support.entry_points import create_job_in_state
+from tests.support.producer_app import Base, Order, listen_once
+from tests.support.recording import (
+    Notifications,
+    capture_commits,
+    capture_notifications,
+    capture_statements,
+    committed_jobs,
+)
+
+
+@pytest.fixture
+def notifications(database_url: URL) -> Iterator[Notifications]:
+    with capture_notifications(database_url) as notifications:
+        yield notifications
+
+
+@pytest.fixture
+def commits() -> Iterator[list[CommittedChanges]]:
+    with capture_commits() as commits:
+        yield commits
+
+
+def counts(commits: list[CommittedChanges]) -> list[dict[tuple[str, bool], int]]:
+    return [dict(changes.counts) for changes in commits]
+
+
+def test_commit_notifies_each_topic_once(
+    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    brooq.enqueue(session, Job("enqueued"))
+    brooq.enqueue_many(session, [Job("enqueued"), Job("many"), Job("many", idempotency_key="K")])
+    brooq.enqueue(session, Job("many", idempotency_key="K"))
+    session.add_all([Job("added"), Job("added")])
+    assert notifications() == []
+    assert commits == []
+
+    with capture_statements(engine) as statements:
+        session.commit()
+
+    assert len([sql for sql in statements if "pg_notify" in sql]) == 2  # before and after the final flush
+    assert sorted(notifications()) == ["added", "enqueued", "many"]
+    assert counts(commits) == [{("enqueued", True): 2, ("many", True): 2, ("many", False): 1, ("added", True): 2}]
+    assert commits[0].topics == {"enqueued", "many", "added"}
+
+
+def test_duplicate_key_does_not_notify(engine: Engine, session: Session, notifications: Notifications) -> None:
+    brooq.enqueue(session, Job("t", idempotency_key="K"))
+    session.commit()
+    notifications()
+
+    with capture_statements(engine) as statements, capture_commits() as commits:
+        brooq.enqueue(session, Job("t", idempotency_key="K"))
+        session.commit()
+
+    assert not any("pg_notify" in sql for sql in statements)
+    assert notifications() == []
+    assert (counts(commits), commits[0].topics) == ([{("t", False): 1}], frozenset())
+
+
+def test_rollback_does_not_notify(
+    session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    brooq.enqueue(session, Job("a"))
+    session.rollback()
+    brooq.enqueue(session, Job("b"))
+    session.close()
+    with session.begin_nested() as savepoint:
+        brooq.enqueue(session, Job("c"))
+        with session.begin_nested():
+            brooq.enqueue_many(session, [Job("d")])
+        savepoint.rollback()
+    brooq.enqueue(session, Job("e"))
+    session.commit()
+
+    assert notifications() == ["e"]
+    assert counts(commits) == [{("e", True): 1}]
+
+
+def test_released_savepoint_defers_notification(
+    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    with capture_statements(engine) as statements:
+        with session.begin_nested():
+            brooq.enqueue(session, Job("t"))
+        brooq.enqueue(session, Job("t"))
+
+    assert (notifications(), commits) == ([], [])
+    assert not any("pg_notify" in sql for sql in statements)
+    session.commit()
+    assert (notifications(), counts(commits)) == (["t"], [{("t", True): 2}])
+
+
+@pytest.mark.parametrize("name", ["before_flush", "after_flush"])
+@pytest.mark.parametrize("has_earlier_job", [False, True])
+@pytest.mark.parametrize("key", [None, "K"])
+def test_job_added_during_final_flush_notifies(
+    engine: Engine,
+    session: Session,
+    notifications: Notifications,
+    commits: list[CommittedChanges],
+    name: str,
+    has_earlier_job: bool,
+    key: str | None,
+) -> None:
+    Base.metadata.create_all(engine)
+    if has_earlier_job:
+        brooq.enqueue(session, Job("seen"))
+    listen_once(session, name, lambda: session.add(Job("t", idempotency_key=key)))
+    session.add(Order())
+
+    session.commit()
+
+    expected = ["seen", "t"] if has_earlier_job else ["t"]
+    assert sorted(notifications()) == expected
+    assert counts(commits) == [{(topic, True): 1 for topic in expected}]
+
+
+def test_failed_commit_does_not_notify(
+    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    session.execute(text("CREATE TABLE probe (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
+    session.commit()
+    brooq.enqueue(session, Job("t"))
+    session.execute(text("INSERT INTO probe VALUES (1), (1)"))
+
+    with pytest.raises(Exception, match="duplicate key"):
+        session.commit()
+
+    assert (notifications(), commits, committed_jobs(engine)) == ([], [], [])
+
+
+def test_final_flush_does_not_repeat_notification(engine: Engine, session: Session) -> None:
+    brooq.enqueue(session, Job("t"))
+    session.add(Job("t"))
+
+    with capture_statements(engine) as statements:
+        session.commit()
+
+    assert len([sql for sql in statements if "pg_notify" in sql]) == 1
+
+
+def test_savepoint_rollback_during_commit_loses_no_notification(session: Session, notifications: Notifications) -> None:
+    def listener() -> None:
+        with session.begin_nested() as savepoint:
+            brooq.enqueue(session, Job("t"))
+            savepoint.rollback()
+        brooq.enqueue(session, Job("t"))
+
+    listen_once(session, "before_commit", listener)
+    brooq.enqueue(session, Job("seen"))
+    session.commit()
+
+    assert sorted(notifications()) == ["seen", "t"]
+
+
+def test_savepoint_released_during_commit_notifies(session: Session, notifications: Notifications) -> None:
+    def listener() -> None:
+        with session.begin_nested():
+            brooq.enqueue(session, Job("t"))
+
+    listen_once(session, "before_commit", listener)
+    brooq.enqueue(session, Job("seen"))
+    session.commit()
+
+    assert sorted(notifications()) == ["seen", "t"]
+
+
+def test_job_of_failed_flush_is_not_reported(engine: Engine, session: Session, commits: list[CommittedChanges]) -> None:
+    Base.metadata.create_all(engine)
+    job = Job("t")
+    session.add(Order(id=1))
+    session.flush()
+
+    listen_once(session, "before_flush", lambda: session.add(job))
+    with pytest.raises(IntegrityError), session.begin_nested():
+        session.execute(insert(Order).values(id=2))
+        session.add(Order(id=2))
+        session.flush()
+    session.add(Order(id=3))
+    session.commit()
+
+    assert (commits, job.created, committed_jobs(engine)) == ([], None, [])
+
+
+def test_replay_notifies(
+    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    brooq.replay(session, create_job_in_state(engine, "dead"))
+    session.commit()
+
+    assert (notifications(), counts(commits)) == (["t"], [{("t", True): 1}])
+
+
+def test_cancel_of_waiting_job_does_not_notify(
+    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    brooq.cancel(session, create_job_in_state(engine, "pending"))
+    session.commit()
+
+    assert (notifications(), commits) == ([], [])
+
+
+def test_cancel_notifies_lease_holder_on_commit(
+    session: Session, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    longest, too_long = "x" * 7_992, "x" * 7_993  # with its prefix, a notification has less than 8,000 bytes
+    holders = ["host:1:ab", "host:1:ab", longest, too_long]
+    jobs_held = [brooq.enqueue(session, Job("t")).id for _ in holders]
+    session.commit()
+    lease = "state = 'processing', locked_until = now() + interval '1 min', claimed_at = now()"
+    for job_id, worker in zip(jobs_held, holders, strict=True):
+        session.execute(text(f"UPDATE job SET {lease}, locked_by = :w WHERE id = :id"), {"w": worker, "id": job_id})
+    session.commit()
+    notifications()
+    commits.clear()
+
+    for job_id in jobs_held:
+        brooq.cancel(session, job_id)
+    assert notifications() == []
+    session.commit()
+
+    assert notifications() == ["cancel:host:1:ab", f"cancel:{longest}"]
+    assert commits[0].holders == set(holders)
+
+
+def test_connection_reports_on_commit(
+    engine: Engine, notifications: Notifications, commits: list[CommittedChanges]
+) -> None:
+    with engine.connect() as connection:
+        brooq.enqueue(connection, Job("a"))
+        with capture_statements(engine) as statements:
+            brooq.enqueue_many(connection, [Job("a"), Job("b")])
+        assert (notifications(), commits) == ([], [])
+        connection.commit()
+        assert (sorted(notifications()), counts(commits)) == (["a", "b"], [{("a", True): 2, ("b", True): 1}])
+
+        brooq.enqueue(connection, Job("rolled.back"))
+        connection.rollback()
+        with connection.begin():
+            brooq.enqueue(connection, Job("c"))
+            savepoint = connection.begin_nested()
+            brooq.enqueue(connection, Job("rolled.back"))
+            savepoint.rollback()
+            with connection.begin_nested():
+                brooq.enqueue(connection, Job("d"))
+        brooq.enqueue(connection, Job("closed"))
+
+    assert len(statements) == 2
+    assert sorted(notifications()) == ["c", "d"]
+    assert counts(commits[1:]) == [{("c", True): 1, ("d", True): 1}]
+
+
+def test_rollback_of_savepoint_opened_before_first_job(engine: Engine, commits: list[CommittedChanges]) -> None:
+    with engine.begin() as connection:
+        savepoint = connection.begin_nested()
+        for _ in range(2):
+            brooq.enqueue(connection, Job("rolled.back"))
+        savepoint.rollback()
+        brooq.enqueue(connection, Job("t"))
+
+    assert counts(commits) == [{("t", True): 1}]
+
+
+def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[CommittedChanges]) -> None:
+    with engine.begin() as connection:
+        brooq.enqueue(connection, Job("root"))
+        with connection.begin_nested():
+            outer = connection.begin_nested()
+            inner = connection.begin_nested()
+            brooq.enqueue(connection, Job("rolled.back"))
+            inner.commit()
+            deeper = connection.begin_nested()
+            brooq.enqueue(connection, Job("rolled.back"))
+            deeper.rollback()
+            outer.rollback()
+            brooq.enqueue(connection, Job("released"))
+    with engine.begin() as connection:
+        with connection.begin_nested():
+            brooq.enqueue(connection, Job("first"))
+        later = connection.begin_nested()
+        brooq.enqueue(connection, Job("rolled.back"))
+        with connection.begin_nested():
+            brooq.enqueue(connection, Job("rolled.back"))
+        later.rollback()
+
+    assert counts(commits) == [{("root", True): 1, ("released", True): 1}, {("first", True): 1}]
+
+
+def test_connection_mixes_regular_and_two_phase_transactions(
+    two_phase_url: URL, commits: list[CommittedChanges]
+) -> None:
+    engine = create_engine(two_phase_url)
+    with engine.connect() as connection:
+        with connection.begin():
+            brooq.enqueue(connection, Job("ordinary"))
+        with connection.begin_twophase() as transaction:
+            brooq.enqueue(connection, Job("prepared"))
+            transaction.prepare()
+            transaction.commit()
+        with connection.begin_twophase() as transaction:
+            brooq.enqueue(connection, Job("rolled.back"))
+            transaction.rollback()
+        with connection.begin():
+            brooq.enqueue(connection, Job("ordinary"))
+    engine.dispose()
+
+    assert counts(commits) == [{("ordinary", True): 1}, {("prepared", True): 1}, {("ordinary", True): 1}]
+
+
+@pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only", "conditional_savepoint"])
+@pytest.mark.parametrize("should_commit", [True, False])
+def test_joined_session_reports_on_outer_commit(
+    engine: Engine, notifications: Notifications, commits: list[CommittedChanges], mode: Any, should_commit: bool
+) -> None:
+    with engine.connect() as connection:
+        transaction = connection.begin()
+        with Session(connection, join_transaction_mode=mode) as session:
+            session.add(Job("t"))
+            session.commit()
+        assert (notifications(), commits, committed_jobs(engine)) == ([], [], [])
+        transaction.commit() if should_commit else transaction.rollback()
+
+    expected = (["t"], [{("t", True): 1}], 1) if should_commit else ([], [], 0)
+    assert (notifications(), counts(commits), len(committed_jobs(engine))) == expected
+
+
+def test_session_bound_to_idle_connection_reports_on_commit(engine: Engine, commits: list[CommittedChanges]) -> None:
+    with engine.connect() as connection, Session(connection) as session:
+        brooq.enqueue(session, Job("t"))
+        session.commit()
+        assert counts(commits) == [{("t", True): 1}]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_two_phase_transaction_does_not_notify(
+    two_phase_url: URL, commits: list[CommittedChanges], driver: str
+) -> None:
+    many = [Job("t") for _ in range(200)]
+    engine = create_engine(two_phase_url.set(drivername=f"postgresql+{driver}"))
+    with capture_notifications(two_phase_url) as notifications:
+        with Session(engine, twophase=True) as session:
+            brooq.enqueue(session, Job("t", idempotency_key="K"))
+            session.add(Job("t", idempotency_key="K"))
+            brooq.enqueue_many(session, many)
+            session.prepare()
+            session.commit()
+        with Session(engine, twophase=True) as session:
+            brooq.enqueue_many(session, [Job("t")])
+            session.rollback()
+        with engine.connect() as connection, connection.begin_twophase() as transaction:
+            brooq.enqueue(connection, Job("t"))
+            transaction.prepare()
+            transaction.commit()
+        assert notifications() == []
+    assert len(committed_jobs(engine)) == 202
+    engine.dispose()
+    assert counts(commits) == [{("t", True): 201, ("t", False): 1}, {("t", True): 1}]
+
+
+def test_subscriber_error_is_logged(
+    engine: Engine, session: Session, commits: list[CommittedChanges], caplog: pytest.LogCaptureFixture
+) -> None:
+    def broken(_note: CommittedChanges) -> None:
+        raise RuntimeError("broken subscriber")
+
+    unsubscribe = subscribe(broken)
+    with capture_commits() as later, caplog.at_level(logging.ERROR):
+        brooq.enqueue(session, Job("t"))
+        session.commit()
+    unsubscribe()
+    brooq.enqueue(session, Job("t"))
+    session.commit()
+
+    assert len(committed_jobs(engine)) == 2
+    assert (len(commits), len(later)) == (2, 1)
+    assert caplog.text.count("a subscriber failed") == 1
+
+
+def test_commit_without_jobs_is_not_reported(session: Session, commits: list[CommittedChanges]) -> None:
+    brooq.enqueue(session, Job("t"))
+    session.commit()
+    session.execute(text("SELECT 1"))
+    session.commit()
+
+    assert len(commits) == 1
+
+
+def test_subscriber_sees_committed_rows(engine: Engine, session: Session) -> None:
+    row_counts: list[int] = []
+    unsubscribe = subscribe(lambda _note: row_counts.append(len(committed_jobs(engine))))
+    brooq.enqueue(session, Job("t"))
+    session.commit()
+    unsubscribe()
+
+    assert row_counts == [1]

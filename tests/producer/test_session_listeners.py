@@ -1,0 +1,229 @@
+"""Application listeners that inspect, change, add and enqueue jobs during a flush."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, event, inspect, select, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job, PayloadError
+from tests.support.producer_app import Batch, Order, commit_keyed_job, keyed_job, listen_once
+from tests.support.recording import capture_statements, committed_jobs
+
+pytestmark = pytest.mark.usefixtures("shop")
+
+
+def test_listener_can_see_and_change_new_jobs(shop: Engine) -> None:
+    class TenantSession(Session):
+        pass
+
+    flushed: list[int] = []
+
+    @event.listens_for(TenantSession, "before_flush")
+    def stamp(session: Session, *_: Any) -> None:
+        for job in [item for item in session.new if isinstance(item, Job)]:
+            job.payload["tenant"] = 7
+            if job.topic == "t":
+                session.add(Job("audit", {}, idempotency_key=str(job.id)))
+
+    event.listen(TenantSession, "after_flush", lambda *_: flushed.append(1))
+    existing = commit_keyed_job(shop)
+
+    with TenantSession(shop) as session, session.begin():
+        session.add_all([Job("t", {}) for _ in range(10)])
+        with capture_statements(shop) as statements:
+            session.flush()
+        session.add(keyed_job(payload={}))  # a flush with only duplicates also calls the listeners
+
+    assert len(statements) == 1
+    assert len(flushed) == 2
+    written = [row for row in committed_jobs(shop) if row.id != existing]
+    assert [row.topic for row in written] == ["t"] * 10 + ["audit"] * 11
+    assert all(row.payload == {"tenant": 7} for row in written if row.topic == "t")
+
+
+@pytest.mark.parametrize("name", ["before_flush", "after_flush"])
+@pytest.mark.parametrize("has_earlier_job", [False, True])
+def test_jobs_added_by_listener_are_inserted_once(
+    shop: Engine, session: Session, name: str, has_earlier_job: bool
+) -> None:
+    existing = commit_keyed_job(shop)
+    jobs = [Job("t"), keyed_job(), keyed_job("new"), keyed_job("new"), Job("t", delay="1m")]
+    listen_once(session, name, lambda: session.add_all(jobs))
+    if has_earlier_job:
+        session.add(Job("first"))
+    session.add(Order())
+
+    session.commit()
+
+    assert [job.created for job in jobs] == [True, False, True, False, True]
+    assert {row.id for row in committed_jobs(shop) if row.topic == "t"} == {
+        existing,
+        jobs[0].id,
+        jobs[2].id,
+        jobs[4].id,
+    }
+
+
+@pytest.mark.parametrize("name", ["before_flush", "after_flush"])
+@pytest.mark.parametrize("has_earlier_job", [False, True])
+def test_flush_listener_can_enqueue(shop: Engine, session: Session, name: str, has_earlier_job: bool) -> None:
+    existing = commit_keyed_job(shop)
+    jobs = [Job("t"), keyed_job(), keyed_job("new")]
+    results: list[Any] = []
+    listen_once(session, name, lambda: results.extend(brooq.enqueue(session, job) for job in [*jobs, *jobs]))
+    if has_earlier_job:
+        session.add(Job("first"))
+    session.add(Order())
+
+    session.flush()
+    written = session.scalars(select(Job.id).where(Job.topic == "t")).all()
+    session.commit()
+
+    expected = [(jobs[0].id, True), (existing, False), (jobs[2].id, True)]
+    assert results == [*expected, *((job_id, False) for job_id, _ in expected)]
+    assert (
+        set(written)
+        == {existing, jobs[0].id, jobs[2].id}
+        == {row.id for row in committed_jobs(shop) if row.topic == "t"}
+    )
+
+
+@pytest.mark.parametrize(
+    "listener", [lambda: Job("t"), keyed_job, lambda: keyed_job("new"), lambda: Job("t", delay="1h")]
+)
+def test_mapper_listener_can_enqueue(shop: Engine, session: Session, listener: Callable[[], Job]) -> None:
+    existing = commit_keyed_job(shop)
+    jobs: list[tuple[Job, brooq.Enqueued]] = []
+
+    def enqueue(*_: object) -> None:
+        job = listener()
+        jobs.append((job, brooq.enqueue(session, job)))
+
+    event.listen(Order, "after_insert", enqueue)
+    try:
+        session.add(Order())
+        session.commit()
+    finally:
+        event.remove(Order, "after_insert", enqueue)
+
+    ((job, result),) = jobs
+    assert inspect(job).persistent
+    assert result == (job.id, job.created)
+    assert {row.id for row in committed_jobs(shop)} == {existing, job.id}
+
+
+@pytest.mark.parametrize(("entry_point", "has_earlier_job"), [(Session.add, False), (brooq.enqueue, True)])
+def test_invalid_job_raises_inside_listener(
+    shop: Engine, session: Session, entry_point: Any, has_earlier_job: bool
+) -> None:
+    invalid = Job("t", {})
+    invalid.payload["late"] = "\x00"
+
+    def listener() -> None:
+        with pytest.raises(PayloadError):
+            entry_point(session, invalid)
+
+    listen_once(session, "before_flush", listener)
+    session.add_all([Order(), *([Job("first")] if has_earlier_job else [])])
+    session.commit()
+
+    assert [row.topic for row in committed_jobs(shop)] == (["first"] if has_earlier_job else [])
+
+
+def test_listener_can_add_already_inserted_job(shop: Engine, session: Session) -> None:
+    job = Job("t")
+    brooq.enqueue_many(session, [job])
+    listen_once(session, "before_flush", lambda: session.add(job))
+    session.add(Order())
+    session.commit()
+
+    assert job.created is False
+    assert [row.id for row in committed_jobs(shop)] == [job.id]
+
+
+def test_listener_error_resets_duplicates(shop: Engine, session: Session) -> None:
+    first, second = keyed_job(payload=1), keyed_job(payload=2)
+
+    def listener() -> None:
+        session.add_all([first, second])
+        raise RuntimeError
+
+    listen_once(session, "before_flush", listener)
+    with pytest.raises(RuntimeError), session.begin_nested():
+        session.add(Order())
+        session.flush()
+    order = Order(job=second)
+    session.add(order)
+    session.commit()
+
+    assert order.job is second
+    assert [row.payload for row in committed_jobs(shop)] == [2]
+
+
+def test_delay_in_listener_ignores_daylight_saving_time(shop: Engine, session: Session) -> None:
+    delays = [timedelta(days=n) for n in range(0, 366, 60)]  # some span a DST change
+    session.execute(text("SET LOCAL TIME ZONE 'Europe/Berlin'"))
+    listen_once(session, "before_flush", lambda: session.add_all([Job("t", delay=delay) for delay in delays]))
+    session.add(Order())
+    session.commit()
+
+    assert [row.available_at - row.created_at for row in committed_jobs(shop)] == delays
+
+
+def test_cancel_in_listener_does_not_flush_pending_job(shop: Engine, session: Session) -> None:
+    existing = commit_keyed_job(shop)
+    job = Job("t", {})
+
+    def listener() -> None:
+        brooq.cancel(session, existing)
+        job.payload["late"] = 1
+
+    listen_once(session, "before_flush", listener)
+    session.add(job)
+    session.commit()
+
+    assert [(row.state, row.payload) for row in committed_jobs(shop)] == [
+        ("canceled", "existing"),
+        ("pending", {"late": 1}),
+    ]
+
+
+def test_unkeyed_jobs_from_listener_use_one_statement(shop: Engine, session: Session) -> None:
+    jobs = [Job("t") for _ in range(100)]
+    listen_once(session, "before_flush", lambda: session.add_all(jobs))
+    session.add(Order())
+
+    with capture_statements(shop) as statements:
+        session.flush()
+
+    assert len([sql for sql in statements if "INSERT INTO job" in sql]) == 1
+    session.rollback()
+    assert all(inspect(job).transient and job.created is None for job in jobs)
+    assert all("state" not in job.__dict__ for job in jobs)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_references_to_duplicates_from_listener_are_replaced(shop: Engine, session: Session, exists: bool) -> None:
+    if exists:
+        commit_keyed_job(shop)
+    orders, batch = [Order(), Order(), Order()], Batch()
+
+    def listener() -> None:
+        for order in orders:
+            order.job = keyed_job()
+        batch.jobs.append(keyed_job())
+        batch.jobs.append(keyed_job())
+
+    listen_once(session, "before_flush", listener)
+    session.add_all([*orders, batch])
+    session.commit()
+
+    (job,) = committed_jobs(shop)
+    assert [order.job_id for order in orders] == [job.id] * 3
+    assert [item.id for item in batch.jobs] == [job.id]
