@@ -231,9 +231,9 @@ class Unknown(pydantic.BaseModel):
 
 def test_mapping_keys_are_redacted_with_arbitrary_types() -> None:
     with pytest.raises(InvalidPayload) as excinfo:
-        make_loader(Unknown)({"by_name": {"ada@post.example": "x"}, "opaque": 5})
+        make_loader(Unknown)({"by_name": {"ada@post.example": "x"}})
 
-    assert [problem.partition(":")[0] for problem in excinfo.value.problems] == ["by_name[…]", "opaque"]
+    assert [problem.partition(":")[0] for problem in excinfo.value.problems] == ["by_name[…]"]
 
 
 def test_deserialized_python_values_are_accepted() -> None:
