@@ -26,7 +26,7 @@ def options(**given: Any) -> ResolvedOptions:
     return replace(DEFAULTS, **given)
 
 
-numbers = st.integers(min_value=1, max_value=2**31 - 1)
+numbers = st.integers(min_value=1, max_value=2**31 - 2)
 durations = st.timedeltas(min_value=timedelta(microseconds=1), max_value=timedelta(days=36_500))
 fractions = st.floats(min_value=0, max_value=1, exclude_max=True)
 
@@ -187,7 +187,7 @@ class StrRaises(Exception):
 
 
 def test_formatted_error_is_storable() -> None:
-    assert format_error(StrRaises()) == "Hostile: (its __str__ raised RuntimeError)"
+    assert format_error(StrRaises()) == "StrRaises: (its __str__ raised RuntimeError)"
     assert len(format_error(ValueError("x" * 10_000))) == MAX_ERROR_LENGTH
     assert format_error(ValueError("a\x00b")) == "ValueError: a\N{REPLACEMENT CHARACTER}b"
     format_error(ValueError("\ud800")).encode()
@@ -224,7 +224,7 @@ def test_sanitized_text_is_storable(text: str) -> None:
 @given(numbers, st.integers(min_value=0, max_value=100))
 def test_invalid_payload_is_dead_only_with_on_invalid(attempts: int, requeues: int) -> None:
     error = brooq.InvalidPayload("number: missing", "total: missing")
-    limit = 2**31
+    limit = 2**31 - 1
 
     retried = retry.decide(attempts, requeues, options(max_attempts=limit), error)
     dead = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), error)

@@ -208,7 +208,7 @@ def long_chain() -> BaseException:
 @sync_and_async
 @pytest.mark.parametrize(
     ("error", "text"),
-    [(StrExits(), "Leaving: (its __str__ raised SystemExit)"), (long_chain(), "ValueError: later")],
+    [(StrExits(), "StrExits: (its __str__ raised SystemExit)"), (long_chain(), "ValueError: later")],
     ids=["str-exits", "long-chain"],
 )
 def test_unprintable_error_is_recorded(
