@@ -1,4 +1,4 @@
-"""How sphinx builds these pages: from markdown and docstrings, with nothing fetched from the network."""
+"""Sphinx configuration. The build needs no network."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sphinx.application import Sphinx
 from sphinx.config import Config
 from sphinx.environment import BuildEnvironment
 
-# The modules beside this one; and the docstrings of this checkout, also where another version is installed.
+# Document this checkout, even if another version is installed.
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
@@ -29,7 +29,7 @@ extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.intersphinx", "sp
 exclude_patterns = ["_build", "changes"]
 
 myst_heading_anchors = 3
-#: Names in docstrings stand in single backquotes: links where there is something to link to, and code everywhere else.
+#: Single backquotes in docstrings are cross-references.
 default_role = "py:obj"
 add_module_names = False
 autodoc_member_order = "bysource"
@@ -37,16 +37,16 @@ autodoc_typehints_format = "short"
 #: Unwrapped, a signature of many arguments is one long line.
 maximum_signature_line_length = 80
 
-#: A name that leads nowhere is a warning, and so an error: a class of SQLAlchemy's in a signature is a link.
+#: An unresolved reference fails the build.
 nitpicky = True
 nitpick_ignore_regex = [
-    # What type checkers read, and people don't need a page for: the signature says the rest.
-    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function|service\.Served)"),
-    ("py:class", r"sqlalchemy_brooq\.(migrations\.revising\.Op|testing\.idempotency\.Outside)"),
+    # Internal types that appear in signatures.
+    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function|worker\.health\.\w+)"),
+    ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.Outside)"),
     ("py:class", r"sqlalchemy_brooq\.worker\.signals\.StopSignals"),
-    # The names of events, which are texts for everybody else.
-    ("py:class", r"(sqlalchemy_brooq\.vocabulary\.)?Event"),
-    # Of an extra, and of a project whose documentation isn't sphinx's.
+    # Applications use strings for events.
+    ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
+    # Projects without an inventory.
     ("py:class", r"TracerProvider|prometheus_client\.registry\.CollectorRegistry"),
 ]
 
@@ -54,13 +54,13 @@ html_theme = "furo"
 html_title = f"sqlalchemy-brooq {release}"
 
 
-def link_elsewhere(app: Sphinx, config: Config) -> None:
-    """Let intersphinx read inventories that are made here, before it looks at where they are."""
+def configure_intersphinx(app: Sphinx, config: Config) -> None:
+    """Point intersphinx at locally generated inventories."""
     config.intersphinx_mapping = inventories.write(Path(app.doctreedir) / "inventories")
 
 
-def short_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, contents: Element) -> Element | None:
-    """Find what docstrings call `Job`, or `brooq.cancel`, from whichever module they say it."""
+def resolve_short_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, contents: Element) -> Element | None:
+    """Resolve references such as `Job` and `brooq.cancel` from any module."""
     name = node.get("reftarget", "").removeprefix("brooq.")
     found = {qualified for qualified, *_ in env.domains.python_domain.get_objects()}
     full = f"sqlalchemy_brooq.{name}"
@@ -70,7 +70,7 @@ def short_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, contents:
 
 
 def list_settings(_app: Sphinx, what: str, name: str, _object: object, _options: object, lines: list[str]) -> None:
-    """Let the two classes that take settings list them, from the table that the code has."""
+    """Append the declared settings to the docstrings of `Config` and `HandlerOptions`."""
     rows = {"sqlalchemy_brooq.Config": SETTINGS, "sqlalchemy_brooq.HandlerOptions": OPTIONS}.get(name, {})
     if what == "class":
         for row in rows.values():
@@ -80,13 +80,13 @@ def list_settings(_app: Sphinx, what: str, name: str, _object: object, _options:
 
 def setup(app: Sphinx) -> None:
     app.connect("autodoc-process-docstring", list_settings, priority=600)
-    app.connect("missing-reference", short_name)
-    app.connect("config-inited", link_elsewhere, priority=400)
-    keep_napoleon_from_attributes(app)
+    app.connect("missing-reference", resolve_short_name)
+    app.connect("config-inited", configure_intersphinx, priority=400)
+    skip_napoleon_for_attributes(app)
 
 
-def keep_napoleon_from_attributes(app: Sphinx) -> None:
-    """Else it would take what stands before a colon for a type."""
+def skip_napoleon_for_attributes(app: Sphinx) -> None:
+    """Keep napoleon from reading the text before a colon as the attribute's type."""
     kept: dict[str, list[str]] = {}
 
     def keep(_app: Sphinx, what: str, name: str, _object: object, _options: object, lines: list[str]) -> None:
@@ -96,6 +96,6 @@ def keep_napoleon_from_attributes(app: Sphinx) -> None:
     def restore(_app: Sphinx, _what: str, name: str, _object: object, _options: object, lines: list[str]) -> None:
         lines[:] = kept.pop(name, lines)
 
-    napoleons = 500  # sphinx's default
-    app.connect("autodoc-process-docstring", keep, priority=napoleons - 1)
-    app.connect("autodoc-process-docstring", restore, priority=napoleons + 1)
+    napoleon_priority = 500  # sphinx's default
+    app.connect("autodoc-process-docstring", keep, priority=napoleon_priority - 1)
+    app.connect("autodoc-process-docstring", restore, priority=napoleon_priority + 1)

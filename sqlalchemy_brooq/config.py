@@ -403,7 +403,7 @@ class HandlerOptions(_HandlerOnlyOptions):
             ConfigError: An option conflicts with a setting.
         """
         own = {name: value for name, value in vars(self).items() if value is not None}
-        values = {name: getattr(config, name) for name in OPTIONS if name in SETTINGS} | own
+        values = {name: getattr(config, name) for name in SETTINGS} | own
         if problems := list(_find_conflicts(values, own, "queue setting")):
             raise ConfigError(problems)
         return ResolvedOptions(**values)
@@ -412,15 +412,10 @@ class HandlerOptions(_HandlerOnlyOptions):
 OPTIONS: Final = _declared(HandlerOptions)
 
 
-class ResolvedOptions(_HandlerOnlyOptions):
-    """The options of a handler, completed with the queue's settings."""
+class ResolvedOptions(_HandlerOnlyOptions, Config):
+    """The queue's settings, overridden and extended by the options of one handler."""
 
-    max_attempts: _Int = SETTINGS["max_attempts"]
-    attempt_timeout: _Duration = SETTINGS["attempt_timeout"]
-    max_execution_timeout: _Duration = SETTINGS["max_execution_timeout"]
-    backoff_base: _Duration = SETTINGS["backoff_base"]
-    backoff_max: _Duration = SETTINGS["backoff_max"]
-    max_requeues: _OptionalInt = SETTINGS["max_requeues"]
+    _load = _Settings._load  # noqa: SLF001 - the derived defaults are already computed
 
 
 class CallKeywords(TypedDict, total=False):

@@ -1,7 +1,4 @@
-"""A program as a consumer writes it, with public names only: from enqueue to ``done``.
-
-The release check runs it beside what it has built, and nothing else of ours; the tests run it with the checkout.
-"""
+"""A small application that uses only public names. The release check runs it against the installed package."""
 
 from __future__ import annotations
 
@@ -55,7 +52,7 @@ def main() -> None:
         ids = [confirming.id, posting.id]
 
     with queue:
-        jobs = finished(ids)
+        jobs = wait_until_done(ids)
     with Session(engine) as session:
         is_posted = session.get_one(Order, 7).is_posted
 
@@ -63,11 +60,15 @@ def main() -> None:
     for job in jobs:
         print(f"{job.topic} {job.state} after {job.attempts} attempts: {job.result}")
     expected = [("order.confirm", 2, "order 7 is confirmed"), ("order.post", 1, None)]
-    if [(job.topic, job.attempts, job.result) for job in jobs] != expected or not is_posted or not plugins():
-        sys.exit("that is not what was to happen")
+    if (
+        [(job.topic, job.attempts, job.result) for job in jobs] != expected
+        or not is_posted
+        or not plugins_are_installed()
+    ):
+        sys.exit("unexpected result")
 
 
-def finished(ids: list[UUID]) -> list[brooq.Job]:
+def wait_until_done(ids: list[UUID]) -> list[brooq.Job]:
     """Wait until these jobs are done, and return them."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
@@ -79,8 +80,7 @@ def finished(ids: list[UUID]) -> list[brooq.Job]:
     sys.exit("the jobs were not done within 30 seconds")
 
 
-def plugins() -> bool:
-    """Whether pytest and alembic would find what is there for them."""
+def plugins_are_installed() -> bool:
     groups = ("pytest11", "alembic.plugins")
     found = [point for group in groups for point in entry_points(group=group) if "brooq" in point.name]
     return len(found) == len(groups) and all(find_spec(point.module) for point in found)
