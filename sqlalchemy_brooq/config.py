@@ -352,7 +352,7 @@ class Config(_Settings):
             names = list(given)
             for name in given.pop("_derived").intersection(names[names.index("_derived") :]):
                 del given[name]
-        values = _validate(SETTINGS, given)
+        values = _validate(_declared(self), given)
         derived = []
         for name, setting in SETTINGS.items():
             if setting.derived and values[name] == setting.validate(setting.default):
@@ -414,8 +414,6 @@ OPTIONS: Final = _declared(HandlerOptions)
 
 class ResolvedOptions(_HandlerOnlyOptions, Config):
     """The queue's settings, overridden and extended by the options of one handler."""
-
-    _load = _Settings._load  # noqa: SLF001 - the derived defaults are already computed
 
 
 class CallKeywords(TypedDict, total=False):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import dataclass
 from typing import Any, Final
 
 from sqlalchemy import URL, Engine, StaticPool, create_engine, event
@@ -19,32 +18,9 @@ from sqlalchemy_brooq.db.connection import READ_COMMITTED, commit_after_connect
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
-from sqlalchemy_brooq.payload import Serializer
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 
 DRIVER: Final = "psycopg"
-
-
-@dataclass(frozen=True, slots=True)
-class Sources:
-    """Where a worker gets its connections and sessions from."""
-
-    engine: Engine
-    """An engine with psycopg, for the worker's own connections."""
-    sessions: Callable[[], Session]
-    """The session factory for sync handlers."""
-    async_sessions: Callable[[], AsyncSession] | None
-    """The session factory for async handlers, or ``None`` if the application's engine is sync."""
-
-    @property
-    def serializer(self) -> Serializer | None:
-        """The engine's ``json_serializer``; ``None`` means the standard library's."""
-        return json_serializer(self.engine.dialect)
-
-    @property
-    def deserializer(self) -> Callable[[str], Any] | None:
-        """The engine's ``json_deserializer``; ``None`` means the standard library's."""
-        return json_deserializer(self.engine.dialect)
 
 
 class Database:
@@ -108,10 +84,6 @@ class Database:
             except BaseException:
                 await session.rollback()
                 raise
-
-    def sources(self, source: Engine) -> Sources:
-        """Return the connections and sessions for a worker. *source* is the engine for its own connections."""
-        return Sources(source, self.sessions(source), self.async_sessions())
 
     def sessions(self, sync_engine: Engine) -> Callable[[], Session]:
         """Return the session factory for sync handlers. It uses *sync_engine* if the application's engine is async."""

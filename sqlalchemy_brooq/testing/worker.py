@@ -26,7 +26,6 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
-from sqlalchemy_brooq.db.engines import Sources
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
@@ -34,7 +33,7 @@ from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log, sync_engine
 from sqlalchemy_brooq.util import pluralize
-from sqlalchemy_brooq.util.compat import json_deserializer
+from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
@@ -116,12 +115,14 @@ class InlineWorker:
         self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
 
         sessions, async_sessions = queue.database.sessions(self.engine), queue.database.async_sessions()
-        sources = Sources(
-            self.engine,
+        runner = Runner(
+            self.tracker,
             partial(_make_session, sessions),
             partial(_make_session, async_sessions) if async_sessions else None,
+            json_serializer(self.engine.dialect),
+            queue.around,
+            run_blocking=_call_inline,
         )
-        runner = Runner(self.tracker, sources, queue.around, run_blocking=_call_inline)
         self._executor = Executor(self.tracker, runner, HandlerLoop(), slots=1)
 
     def drain(self, limit: int) -> list[AttemptRecord]:

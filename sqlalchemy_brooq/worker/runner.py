@@ -16,7 +16,6 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.db.engines import Sources
 from sqlalchemy_brooq.errors import Interruption, InvalidPayload, PayloadError, Signal, delay_of, find_exception
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry.logs import current_claim, format_traceback
@@ -38,7 +37,9 @@ class Runner:
 
     Args:
         tracker: Receives the outcomes.
-        sources: Provides sessions and the JSON serializer.
+        sessions: The session factory for sync handlers.
+        async_sessions: The session factory for async handlers, if the application's engine is async.
+        serializer: The engine's ``json_serializer``, for results.
         around: Returns a context manager to enter around each handler.
         run_blocking: Runs a blocking function on behalf of an async handler.
     """
@@ -46,12 +47,16 @@ class Runner:
     def __init__(
         self,
         tracker: AttemptTracker,
-        sources: Sources,
+        sessions: Callable[[], Session],
+        async_sessions: Callable[[], AsyncSession] | None,
+        serializer: payload.Serializer | None,
         around: Around | None = None,
         run_blocking: Callable[[Callable[[], None]], Awaitable[None]] = run_in_thread,
     ) -> None:
         self._tracker = tracker
-        self._sources = sources
+        self._sessions = sessions
+        self._async_sessions = async_sessions
+        self._serializer = serializer
         self._around = around
         self._run_blocking = run_blocking
 
@@ -109,7 +114,7 @@ class Runner:
         return None
 
     async def _aexecute(self, attempt: Attempt) -> Outcome | None:
-        make_session = self._sources.async_sessions
+        make_session = self._async_sessions
         # Registration guarantees that a transactional async handler has an AsyncEngine.
         if attempt.handler.options.transactional and make_session is not None:
             await AttemptTransaction(self._tracker, attempt).run_async(make_session(), partial(self._acall, attempt))
@@ -124,7 +129,7 @@ class Runner:
         return None
 
     def _run_transaction(self, attempt: Attempt, outcome: Outcome | Callable[[Session], Outcome]) -> None:
-        AttemptTransaction(self._tracker, attempt).run_sync(self._sources.sessions(), outcome)
+        AttemptTransaction(self._tracker, attempt).run_sync(self._sessions(), outcome)
 
     def _call(self, attempt: Attempt, *args: Session) -> Outcome:
         with ExitIfForked():
@@ -153,7 +158,7 @@ class Runner:
         return SUCCESS
 
     def _encode(self, result: Any) -> str:
-        encoded = payload.encode_payload(result, self._sources.serializer, "the result")
+        encoded = payload.encode_payload(result, self._serializer, "the result")
         if len(encoded) > _MAX_RESULT_CHARS:
             raise PayloadError(f"the result must be at most {_MAX_RESULT_CHARS} characters of JSON, got {len(encoded)}")
         return encoded

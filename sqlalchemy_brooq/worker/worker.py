@@ -19,7 +19,7 @@ from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks, pluralize
-from sqlalchemy_brooq.util.compat import json_deserializer
+from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup, dispatcher_name
@@ -85,7 +85,8 @@ class Worker:
 
         self._hooks = Hooks(callbacks or {}, metrics)
         self._tracker = AttemptTracker(self.name, EventReporter(metrics, self._hooks))
-        runner = Runner(self._tracker, database.sources(self._engine), around)
+        serializer = json_serializer(self._engine.dialect)
+        runner = Runner(self._tracker, database.sessions(self._engine), database.async_sessions(), serializer, around)
         self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)
 
         capacity = config.workers + config.prefetch
