@@ -354,7 +354,10 @@ class Queue:
         return worker.health() if worker is not None else None
 
     def worker_engine(self) -> Engine:
-        """Return the psycopg engine that the worker connects with."""
+        """Return the psycopg engine that the worker connects with.
+
+        :meta private:
+        """
         return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
 
     def _was_started(self) -> bool:

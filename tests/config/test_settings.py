@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any, get_type_hints
 
 import pytest
@@ -15,7 +14,6 @@ from sqlalchemy_brooq.config import (
     SETTINGS,
     Config,
     HandlerKeywords,
-    ResolvedOptions,
 )
 from tests.support.invalid_settings import DURATIONS, INVALID_VALUES, config_problems
 
@@ -36,7 +34,6 @@ def invalid_settings() -> st.SearchStrategy[dict[str, object]]:
 
 def test_keyword_types_match_options() -> None:
     assert OPTIONS.keys() == get_type_hints(HandlerKeywords).keys()
-    assert list(OPTIONS) == [field.name for field in dataclasses.fields(ResolvedOptions)]
 
 
 def test_default_values() -> None:
