@@ -46,6 +46,7 @@ nitpick_ignore_regex = [
     ("py:class", r"sqlalchemy_brooq\.worker\.signals\.StopSignals"),
     # Applications use strings for events.
     ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
+    ("py:class", r"dataclasses\.InitVar"),
     # Projects without an inventory.
     ("py:class", r"TracerProvider|prometheus_client\.registry\.CollectorRegistry"),
 ]

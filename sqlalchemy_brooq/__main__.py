@@ -14,7 +14,7 @@ from sqlalchemy_brooq.util.log import log
 _THREAD_EXIT_TIMEOUT: Final = 3.0
 
 
-def program() -> None:
+def main() -> None:
     """Run the command, and exit within a few seconds even if threads are still running.
 
     At exit, Python waits for the threads that handlers have started, for example with ``asyncio.to_thread``.
@@ -46,4 +46,4 @@ def _schedule_forced_exit() -> None:
 
 
 if __name__ == "__main__":
-    program()
+    main()

@@ -147,14 +147,6 @@ def test_public_name_is_documented(module: ModuleType, name: str) -> None:
     assert re.search(rf"^\.\. (?:auto|py:)\w+:: {name}\b", documented(module), re.MULTILINE)
 
 
-"""Classes whose objects the library makes: nobody calls their constructors."""
-"""Methods that the library calls itself, and the reference leaves out."""
-"""What is said by a function that sends its reader to another one."""
-
-
-"""Classes whose attributes a page lists, which is compared with the code: the settings, and the columns."""
-
-
 def test_sql_replay_matches_python_replay(engine: Engine) -> None:
     page = blocks(ROOT / "docs/reference/sql.md")
     [statement] = [
