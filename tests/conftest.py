@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import compileall
+import gc
 import os
 import signal
 import tempfile
@@ -35,6 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
     Subprocesses inherit ignored signals (under nohup, or in a background job), so these are reset. They write no
     bytecode, so the package is compiled once here.
     """
+    gc.set_threshold(20_000)  # with the default, garbage collection takes a seventh of the time
     os.environ["PYTHONWARNINGS"] = DEPRECATIONS_ARE_ERRORS
     # Deadlines would measure the load on the machine.
     settings.register_profile("brooq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -59,6 +61,11 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         if any(fixtures[-1].scope == "module" for fixtures in item._fixtureinfo.name2fixturedefs.values()):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collection."""
+    gc.freeze()
 
 
 @pytest.fixture

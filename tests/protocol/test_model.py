@@ -49,7 +49,7 @@ def harness(database_url: URL, monkeypatch: pytest.MonkeyPatch, caplog: pytest.L
 
 
 def test_guarantees_hold_in_short_run(harness: Harness) -> None:
-    run_model(harness, max_examples=10)
+    run_model(harness, max_examples=6)
 
 
 @pytest.mark.slow

@@ -94,7 +94,10 @@ def has_runnable_blocks(page: Path) -> bool:
 
 def creates_table(page: Path) -> bool:
     """Return whether *page* runs the migrations itself, and so needs an empty database."""
-    return any(f"\n{command}" in page.read_text() for command in ("brooq-worker migrate\n", "brooq-worker migrate  ", "alembic upgrade "))
+    return any(
+        f"\n{command}" in page.read_text()
+        for command in ("brooq-worker migrate\n", "brooq-worker migrate  ", "alembic upgrade ")
+    )
 
 
 def read_table(page: Path, first: str) -> list[list[str]]:

@@ -199,7 +199,10 @@ MakeHarness = Callable[..., QueueHarness]
 
 only_async = pytest.mark.parametrize("make_harness", ["async"], indirect=True)
 only_sync = pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
-LEVELS = [None, "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"]
+LEVELS = [
+    None,
+    *(pytest.param(level, marks=pytest.mark.slow) for level in ("AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE")),
+]
 """Isolation levels that an application's engine may use."""
 IDLE = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in tr%'"
 """Counts idle open transactions."""

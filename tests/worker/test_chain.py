@@ -172,6 +172,7 @@ def longest_lock_wait(harness: QueueHarness) -> Any:
 
 @ordinary_and_transactional
 @pytest.mark.parametrize("committed", [False, True])
+@pytest.mark.slow
 def test_contended_key_is_retried_with_short_lock_waits(
     make_harness: MakeHarness, *, transactional: bool, committed: bool
 ) -> None:

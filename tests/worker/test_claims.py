@@ -71,7 +71,10 @@ WORKER_SCRIPT = """
 """
 
 
-@pytest.mark.parametrize("level", ["AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"])
+@pytest.mark.parametrize(
+    "level",
+    ["SERIALIZABLE", *(pytest.param(level, marks=pytest.mark.slow) for level in ("AUTOCOMMIT", "REPEATABLE READ"))],
+)
 def test_worker_processes_run_each_job_once_at_any_isolation_level(
     engine: Engine, database_url: URL, level: str
 ) -> None:

@@ -266,6 +266,7 @@ CRASHING_WORKER = """
 """
 
 
+@pytest.mark.slow
 def test_max_requeues_stops_job_that_kills_workers(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     for _ in range(3):

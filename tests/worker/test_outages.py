@@ -78,6 +78,7 @@ def test_worker_recovers_from_server_outage(
     assert lines <= 50
 
 
+@pytest.mark.slow
 def test_terminated_connections_lose_no_jobs(dedicated_engine: Engine, make_queue: MakeQueue) -> None:
     ids = add_jobs(dedicated_engine, *(brooq.Job("t", n) for n in range(300)))
     runs: list[UUID] = []
