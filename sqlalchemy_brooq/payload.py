@@ -10,13 +10,14 @@ Payloads may contain secrets, so their values never appear in error messages or 
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 import math
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
 
@@ -237,7 +238,7 @@ def _dump(value: Any) -> Any:
     if _is_sqlmodel_table(cls):
         raise PayloadError(f"{cls.__name__} is a table model: enqueue its primary key instead")
     if is_dataclass(value) and not _is_pydantic(cls):
-        return {field.name: _dump_field(getattr(value, field.name)) for field in fields(value) if field.init}
+        return {name: _dump_field(getattr(value, name)) for name in _stored_fields(cls)}
     try:
         if _is_struct(cls):
             return sys.modules["msgspec"].to_builtins(value, str_keys=True)
@@ -245,6 +246,17 @@ def _dump(value: Any) -> Any:
     except (TypeError, ValueError) as error:
         reason = type(error).__name__  # its message, like pydantic's warnings, may quote a value
     raise PayloadError(f"{cls.__name__} cannot be converted to JSON: {reason}")
+
+
+@lru_cache
+def _stored_fields(cls: Any) -> tuple[str, ...]:
+    """Return the fields to store for a dataclass, after checking that a worker can rebuild it from them."""
+    names = tuple(field.name for field in fields(cls) if field.init)
+    for name in cls.__dataclass_fields__.keys() - names:
+        parameter = inspect.signature(cls).parameters.get(name)
+        if parameter and parameter.default is parameter.empty:
+            raise PayloadError(f"{cls.__name__} requires {name!r}, which is not stored: make it a regular field")
+    return names
 
 
 def _dump_field(value: Any) -> Any:
@@ -292,6 +304,7 @@ def _pydantic_loader(annotation: Any) -> Loader:
     adapter = pydantic.TypeAdapter(list[annotation], config={"strict": True})
     if not getattr(adapter, "pydantic_complete", True):
         adapter.rebuild()  # raises for the undefined name, which pydantic 2.10+ would report only on first use
+    _check_loadable(adapter.core_schema, {})
     declared = frozenset(_iter_declared_names(adapter.core_schema))
 
     def validate(values: list[Any]) -> list[Any]:
@@ -313,6 +326,31 @@ def _pydantic_loader(annotation: Any) -> Loader:
         raise InvalidPayload(*problems)  # outside the except block, so that the original is not chained
 
     return load
+
+
+def _check_loadable(schema: Any, definitions: dict[str, Any]) -> None:
+    """Raise `TypeError` for field types that pydantic accepts, but cannot load from JSON."""
+    match schema:
+        case {"type": "function-before" | "function-wrap"} | {"init": False}:
+            pass  # converted by a validator, or not loaded
+        case {"type": "model" | "dataclass", "cls": cls} if _is_pydantic(cls):
+            pass  # pydantic's own models follow their own rules
+        case {"type": "callable" | "is-instance" | "is-subclass"}:
+            raise TypeError("a function or class cannot be loaded from JSON")
+        case {"type": "generator"}:
+            # It would be validated while the handler iterates, and that error quotes the invalid value.
+            raise TypeError("use list or Sequence instead of Iterable or Generator")
+        case {"type": "enum", "cls": cls} if not all(isinstance(item.value, str | int | float | None) for item in cls):
+            raise TypeError(f"the values of {cls.__name__} must be strings or numbers")
+        case {"type": "definition-ref", "schema_ref": ref}:
+            _check_loadable(definitions.pop(ref, None), definitions)  # only once, as types can be recursive
+        case {"type": str()}:
+            definitions.update((definition["ref"], definition) for definition in schema.get("definitions", ()))
+            for key in ("schema", "json_schema", "items_schema", "keys_schema", "values_schema", "fields"):
+                _check_loadable(schema.get(key), definitions)
+        case _:
+            for _, item in _items(schema):
+                _check_loadable(item, definitions)
 
 
 def _iter_declared_names(schema: Any) -> Iterator[str]:

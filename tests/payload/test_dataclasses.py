@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field, fields
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -25,12 +25,13 @@ from typing import (
 )
 from uuid import UUID
 
+import pydantic
 import pytest
 import typing_extensions
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq import InvalidPayload
+from sqlalchemy_brooq import InvalidPayload, PayloadError
 from sqlalchemy_brooq.payload import Loader, copy_payload, make_loader
 
 if TYPE_CHECKING:
@@ -367,6 +368,40 @@ def test_deeply_nested_payload_is_invalid() -> None:
 
     with pytest.raises(InvalidPayload, match=r"^payload: (nested too deeply|Invalid JSON)$"):
         make_loader(Node)(value)
+
+
+class Corner(Enum):
+    ORIGIN = (0, 0)
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [Callable[[], int], type, type[int], Iterable[int], Corner | None, Sequence[Corner], dict[Corner, Corner]],
+    ids=str,
+)
+def test_unloadable_field_type_is_rejected(annotation: Any) -> None:
+    with pytest.raises(TypeError, match="unsupported payload type"):
+        make_loader(Box[annotation])
+
+
+@dataclass
+class Shape:
+    corner: Annotated[Corner, pydantic.BeforeValidator(lambda value: Corner(tuple(value)))]
+    measure: Callable[..., int] = field(init=False, default=len)
+
+
+def test_converted_and_computed_fields_may_have_any_type() -> None:
+    assert make_loader(Shape)({"corner": [0, 0]}) == Shape(Corner.ORIGIN)
+
+
+def test_required_init_var_is_rejected_on_enqueue() -> None:
+    @dataclass
+    class Seeded:
+        seed: InitVar[int]
+
+    with pytest.raises(PayloadError, match="Seeded requires 'seed'"):
+        copy_payload(Seeded(1))
+    assert "seed" not in copy_payload(WithDefaults(1))
 
 
 @dataclass
