@@ -47,14 +47,14 @@ def test_only_one_of_concurrent_processes_migrates(empty_engine: Engine, admin: 
     with lock_held(empty_engine):
         processes = [
             subprocess.Popen([sys.executable, "-c", MIGRATE_SCRIPT, url], cwd=ROOT, stdout=subprocess.PIPE, text=True)
-            for _ in range(2)
+            for _ in range(4)
         ]
         eventually(all_wait, timeout=60, message="the processes never connected")
         assert not inspect(empty_engine).has_table("job")
     outputs = [process.communicate(timeout=WAIT_TIMEOUT)[0].strip() for process in processes]
 
-    assert [process.returncode for process in processes] == [0, 0]
-    assert sorted(outputs) == ["False", "True"]
+    assert [process.returncode for process in processes] == [0] * 4
+    assert sorted(outputs) == ["False"] * 3 + ["True"]
 
 
 def test_lock_timeout_reports_holder(empty_engine: Engine) -> None:

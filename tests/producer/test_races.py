@@ -131,7 +131,7 @@ def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: Thr
     barrier = threading.Barrier(2)
 
     def enqueue(seed: int) -> list[Enqueued]:
-        keys = [str(n) for n in range(2_000)]
+        keys = [str(n) for n in range(3_000)]
         random.Random(seed).shuffle(keys)
         barrier.wait(WAIT_TIMEOUT)
         with Session(engine) as session, session.begin():
@@ -140,11 +140,11 @@ def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: Thr
             session.add_all(map(keyed_job, keys))
             return []
 
-    for turn in range(2):
+    for turn in range(3):
         calls = [pool.submit(enqueue, 2 * turn + n) for n in range(2)]
         for call in calls:
             call.result()
-        assert len(committed_jobs(engine)) == 2_000
+        assert len(committed_jobs(engine)) == 3_000
         with engine.begin() as connection:
             connection.execute(text("DELETE FROM job"))
 

@@ -18,7 +18,7 @@ from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, 
 from tests.support.recording import await_statements
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-both_engines = pytest.mark.usefixtures("engine_kind")
+pytestmark = pytest.mark.usefixtures("engine_kind")
 
 CANCEL = (
     "UPDATE job SET state = 'canceled', updated_at = now()"
@@ -27,7 +27,6 @@ CANCEL = (
 
 
 @sync_and_async
-@both_engines
 def test_long_handler_keeps_lease(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE)
@@ -50,7 +49,6 @@ def test_long_handler_keeps_lease(engine: Engine, make_queue: MakeQueue, kind: s
 
 
 @sync_and_async
-@both_engines
 def test_cancel_interrupts_handler(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE, workers=1)
@@ -68,7 +66,6 @@ def test_cancel_interrupts_handler(engine: Engine, make_queue: MakeQueue, kind: 
     assert dict(job_row(engine, job_id)) == canceled
 
 
-@both_engines
 def test_local_cancel_is_detected_before_next_renewal(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease="10m", wakeup="poll")
@@ -81,7 +78,6 @@ def test_local_cancel_is_detected_before_next_renewal(engine: Engine, make_queue
     assert isinstance(recorder.causes[0], brooq.LeaseLost)
 
 
-@both_engines
 def test_remote_cancel_is_detected_before_next_renewal(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease="10m")
@@ -99,7 +95,6 @@ def test_remote_cancel_is_detected_before_next_renewal(engine: Engine, make_queu
     assert isinstance(cause, brooq.LeaseLost)
 
 
-@both_engines
 def test_heartbeat_detects_raw_sql_cancel(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE, wakeup="poll")
@@ -115,7 +110,6 @@ def test_heartbeat_detects_raw_sql_cancel(engine: Engine, make_queue: MakeQueue)
         assert connection.scalar(text("SELECT now() + interval '500 ms'")) < row["locked_until"]
 
 
-@both_engines
 def test_canceled_pending_job_never_runs(engine: Engine, make_queue: MakeQueue) -> None:
     canceled, other = add_jobs(engine, brooq.Job("t", 1), brooq.Job("t", 2))
     with Session(engine) as session, session.begin():
@@ -160,7 +154,6 @@ def test_locked_row_does_not_delay_other_jobs(engine: Engine, make_queue: MakeQu
     assert {job_row(engine, job_id)["attempts"] for job_id in ids} == {1}
 
 
-@both_engines
 def test_outcome_is_written_after_row_is_unlocked(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine)
@@ -177,7 +170,6 @@ def test_outcome_is_written_after_row_is_unlocked(engine: Engine, make_queue: Ma
     assert job_row(engine, job_id)["attempts"] == 1
 
 
-@both_engines
 def test_lease_is_lost_when_renewals_fail(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease="600ms", reaper_period="1h")
@@ -193,7 +185,6 @@ def test_lease_is_lost_when_renewals_fail(engine: Engine, make_queue: MakeQueue)
     assert (row["state"], row["attempts"], row["last_error"]) == ("processing", 1, None)
 
 
-@both_engines
 def test_stale_attempt_cannot_settle_next_attempt(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     runs: list[brooq.Claim] = []

@@ -17,11 +17,10 @@ from tests.support.proxies import muted
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-both_engines = pytest.mark.usefixtures("engine_kind")
+pytestmark = pytest.mark.usefixtures("engine_kind")
 
 
 @sync_and_async
-@both_engines
 def test_interrupted_job_is_released_unchanged(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     before = job_row(engine, job_id)
@@ -41,7 +40,6 @@ def test_interrupted_job_is_released_unchanged(engine: Engine, make_queue: MakeQ
     assert changed == {"claimed_at", "updated_at"}
 
 
-@both_engines
 def test_interrupted_handler_that_returns_succeeds(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     started = threading.Event()
@@ -107,7 +105,6 @@ def test_unresponsive_server_does_not_delay_interruption(engine: Engine, make_qu
         stopping.join()
 
 
-@both_engines
 def test_ctrl_c_during_stop_skips_grace_period(engine: Engine, make_queue: MakeQueue) -> None:
     before = set(threading.enumerate())
     recorder = BlockingHandler()
@@ -122,7 +119,6 @@ def test_ctrl_c_during_stop_skips_grace_period(engine: Engine, make_queue: MakeQ
     eventually(lambda: set(threading.enumerate()) <= before)
 
 
-@both_engines
 def test_stop_from_handler_raises(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
@@ -133,7 +129,6 @@ def test_stop_from_handler_raises(engine: Engine, make_queue: MakeQueue) -> None
     assert job_row(engine, job_id)["last_error"].startswith("LifecycleError: stop() in a handler")
 
 
-@both_engines
 def test_health_is_available_while_draining(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -154,7 +149,6 @@ def test_health_is_available_while_draining(
     assert queue.health() is None
 
 
-@both_engines
 def test_concurrent_stops_both_wait(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler(interruptible=False)
     queue = make_queue(engine)
@@ -174,7 +168,6 @@ def test_concurrent_stops_both_wait(engine: Engine, make_queue: MakeQueue) -> No
     assert count_by_state(engine) == {"done": 1}
 
 
-@both_engines
 def test_jobs_in_application_loop_are_released(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
     recorder = BlockingHandler()
@@ -193,7 +186,6 @@ def test_jobs_in_application_loop_are_released(engine: Engine, make_queue: MakeQ
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0
 
 
-@both_engines
 def test_job_is_released_when_application_loop_crashes(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)
@@ -215,7 +207,6 @@ def test_job_is_released_when_application_loop_crashes(engine: Engine, make_queu
     assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["attempts"]) == ("pending", 0)
 
 
-@both_engines
 def test_handler_that_cancels_itself_fails(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, max_attempts=1)

@@ -196,7 +196,7 @@ def test_throttle_evicts_only_expired_topics(
 @pytest.mark.slow
 def test_burst_sends_at_most_sixty_notifications_per_second(enqueue: Enqueue, notifications: Notifications) -> None:
     started_at = time.monotonic()
-    for n in range(200):
+    for n in range(500):
         enqueue(Job("t", n))
     elapsed = time.monotonic() - started_at
 
