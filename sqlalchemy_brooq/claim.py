@@ -1,4 +1,7 @@
-"""The `Claim` that a handler receives: its job's data, interruptions, and follow-up work."""
+"""The `Claim` that a handler receives: its job's data, interruptions, and follow-up work.
+
+Jobs are claimed by `worker.dispatcher`, with the statements in `db.sql.claim`.
+"""
 
 from __future__ import annotations
 

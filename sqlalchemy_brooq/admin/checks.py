@@ -28,6 +28,7 @@ from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import Difference, schema_state, table_differences, translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
 from sqlalchemy_brooq.util import pluralize, short_repr
@@ -128,7 +129,7 @@ def _run(engine: Engine, name: str, check: Callable[..., Iterator[Finding]], *ar
     """Call *check* with a connection and *args*, and label its findings with *name*."""
     try:
         with short_transaction(engine) as connection:
-            connection.execute(stats_sql.set_statement_timeout(), {"milliseconds": server_timeout(QUERY_TIMEOUT)})
+            connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(QUERY_TIMEOUT)})
             return [replace(finding, check=name) for finding in check(connection, *args)]
     except SQLAlchemyError as error:
         timed_out = sqlstate(error) == QUERY_CANCELED
@@ -272,8 +273,8 @@ def _index_finding(connection: Connection, difference: Difference) -> Finding:
 
 
 def _check_privileges(connection: Connection) -> Iterator[Finding]:
-    privileges = connection.execute(catalog_sql.privileges(translated_schema(connection)))
-    if missing := ", ".join(name for name, granted in privileges if not granted):
+    privileges = connection.execute(catalog_sql.privileges(translated_schema(connection))).mappings().one()
+    if missing := ", ".join(name for name, granted in privileges.items() if not granted):
         advice = f"as the table's owner: GRANT {missing} ON {_qualify(connection)} TO <role>"
         yield _problem(f"this role lacks {missing} on the table", advice)
     else:

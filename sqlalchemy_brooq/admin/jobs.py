@@ -24,8 +24,8 @@ from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, TimeBound
-from sqlalchemy_brooq.db.sql.stats import set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr

@@ -18,7 +18,6 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
 from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line, mask_secrets
-from sqlalchemy_brooq.cli.loader import load_queue
 from sqlalchemy_brooq.cli.options import (
     app_dir_option,
     database_engine,
@@ -26,6 +25,7 @@ from sqlalchemy_brooq.cli.options import (
     duration_option,
     json_option,
     load_dotenv,
+    load_queue,
     read_overrides,
     with_schema,
 )

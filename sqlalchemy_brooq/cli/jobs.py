@@ -17,7 +17,7 @@ from uuid import UUID
 import click
 
 from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection, cancel_jobs, replay_jobs, select_jobs
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, get_job, iter_jobs
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, get_job, iter_jobs
 from sqlalchemy_brooq.admin.redact import to_json
 from sqlalchemy_brooq.admin.stats import TopicStats, topic_stats
 from sqlalchemy_brooq.cli import output
@@ -156,10 +156,14 @@ def jobs_command(
     with _connect(url, schema) as transactions:
         # Fetch one extra job to find out whether there is another page.
         jobs = iter_jobs(transactions, query, limit=limit + 1, after=after, private=fields, timeout=timeout)
-        if as_json:
-            output.print_json_array(job.to_dict() for job in islice(jobs, limit))
-        else:
-            _print_jobs(jobs, limit)
+        try:
+            if as_json:
+                output.print_json_array(job.to_dict() for job in islice(jobs, limit))
+            else:
+                _print_jobs(jobs, limit)
+        except QueryTimeout as error:
+            hint = "narrow the search with --state, --topic or --ended-within, or increase --timeout"
+            raise CommandError(f"{error}: {hint}") from None
 
 
 def _print_jobs(jobs: Iterator[JobView], limit: int) -> None:

@@ -15,7 +15,6 @@ from typing import NamedTuple, NoReturn
 import click
 
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, mask_secrets, requires_extra
-from sqlalchemy_brooq.cli.loader import load_queue
 from sqlalchemy_brooq.cli.logs import log_to_stderr, print_banner
 from sqlalchemy_brooq.cli.options import (
     SETTING_FLAGS,
@@ -24,6 +23,7 @@ from sqlalchemy_brooq.cli.options import (
     apply_settings,
     json_option,
     load_dotenv,
+    load_queue,
     log_options,
     resolve_url,
     secret_origin,
@@ -34,7 +34,7 @@ from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
+from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.health import service_app
 from sqlalchemy_brooq.worker.worker import StopReport
@@ -110,7 +110,7 @@ def _run_standalone(queue: Queue) -> StopReport:
     # Bind the port first, so that a worker started twice by mistake exits without claiming a job.
     try:
         server = HealthServer(service_app(queue), *queue.config.listen) if queue.config.listen else None
-    except ServiceError as error:
+    except BindError as error:
         raise UsageError(str(error)) from None
 
     def announce() -> None:

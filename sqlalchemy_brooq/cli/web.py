@@ -13,7 +13,6 @@ from wsgiref.types import WSGIApplication
 import click
 
 from sqlalchemy_brooq.cli.errors import UsageError, requires_extra
-from sqlalchemy_brooq.cli.loader import load_queue
 from sqlalchemy_brooq.cli.logs import log_to_stderr
 from sqlalchemy_brooq.cli.options import (
     Parsed,
@@ -22,6 +21,7 @@ from sqlalchemy_brooq.cli.options import (
     database_engine,
     database_options,
     load_dotenv,
+    load_queue,
     log_options,
     read_secret,
 )

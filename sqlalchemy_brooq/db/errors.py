@@ -13,7 +13,6 @@ from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
 _T = TypeVar("_T")
 
 DATA_EXCEPTION: Final = "22"
-INSUFFICIENT_PRIVILEGE: Final = "42501"
 DEADLOCK_DETECTED: Final = "40P01"
 LOCK_NOT_AVAILABLE: Final = "55P03"
 """Also raised by ``lock_timeout``."""

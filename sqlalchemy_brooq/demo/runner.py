@@ -18,12 +18,12 @@ from sqlalchemy.orm import sessionmaker
 from sqlalchemy.schema import CreateSchema, DropSchema
 
 from sqlalchemy_brooq import BrooqError, Job
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
 from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from sqlalchemy_brooq.demo import shop
 from sqlalchemy_brooq.demo.worker import LEASE_SECONDS, WorkerProcess
 from sqlalchemy_brooq.migrations import migrate
 
-CONNECT_TIMEOUT: Final = 5
 WAIT_TIMEOUT: Final = 45.0
 POLL_INTERVAL: Final = 0.05
 EXTRA_ORDERS: Final = 47

@@ -5,9 +5,9 @@ The caller passes a connection in the configuration's attributes, so no URL has 
 
 from alembic import context
 from alembic.util import CommandError
-from sqlalchemy import func, select
 
 from sqlalchemy_brooq.config import server_timeout
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
 
 attributes = context.config.attributes
@@ -26,5 +26,5 @@ else:
 
 with context.begin_transaction():
     if timeout := attributes.get("lock_timeout"):
-        context.get_bind().execute(select(func.set_config("lock_timeout", str(server_timeout(timeout)), True)))
+        context.get_bind().execute(set_lock_timeout(), {"limit": f"{server_timeout(timeout)}ms"})
     context.run_migrations()

@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.schema import (
     schema_state,
     translated_schema,
 )
-from sqlalchemy_brooq.db.sql.catalog import visible_schema
+from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, revision_index
 from sqlalchemy_brooq.util.durations import format_duration
@@ -44,12 +44,6 @@ _RETRY_SECONDS: Final = 0.1
 _MAX_TABLE_WAIT_SECONDS: Final = 2.0
 """The longest single wait for the table lock. Workers and producers queue up behind a waiting migration."""
 
-_GRANTED_LOCKS: Final = (
-    "SELECT DISTINCT pid FROM pg_catalog.pg_locks WHERE granted AND pid <> pg_backend_pid()"
-    " AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())"
-)
-_IS_MIGRATION_LOCK: Final = f"locktype = 'advisory' AND (classid::bigint << 32) + objid::bigint = {LOCK_KEY}"
-_IS_TABLE_LOCK: Final = "relation IN (SELECT oid FROM pg_catalog.pg_class WHERE relname = 'job')"
 
 # Alembic's `op` and `context` are global, so only one thread can migrate at a time.
 _alembic_lock = threading.Lock()
@@ -115,7 +109,7 @@ def migrate(
             _check_no_table_is_hidden(connection, state)
         while not _try_migrate(connection, state, target, deadline):
             if time.monotonic() >= deadline:
-                raise _blocked_error(connection, "table job is in use", _IS_TABLE_LOCK, lock_timeout)
+                raise _blocked_error(connection, "table job is in use", catalog_sql.table_lock_holders(), lock_timeout)
             time.sleep(_RETRY_SECONDS)
     after = None if target == BASE else target
     return MigrationResult(before, after, f"migrated the schema {state.schema!r} from {before or BASE} to {target}")
@@ -224,14 +218,14 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
     The lock is polled. A session that waits in ``pg_advisory_lock()`` holds a snapshot, and would deadlock with a
     ``CREATE INDEX CONCURRENTLY`` in the running migration.
     """
-    key = sa.literal(LOCK_KEY, sa.BigInteger)
     deadline = time.monotonic() + timeout.total_seconds()
     with _get_engine(database).connect() as connection:
         connection.execution_options(isolation_level="READ COMMITTED")  # AUTOCOMMIT could leave half a migration
-        while not connection.scalar(sa.select(sa.func.pg_try_advisory_lock(key))):
+        while not connection.scalar(catalog_sql.try_advisory_lock(LOCK_KEY)):
             connection.commit()
             if time.monotonic() >= deadline:
-                raise _blocked_error(connection, "another migration is running", _IS_MIGRATION_LOCK, timeout)
+                holders = catalog_sql.advisory_lock_holders(LOCK_KEY)
+                raise _blocked_error(connection, "another migration is running", holders, timeout)
             time.sleep(_RETRY_SECONDS)
         try:
             connection.commit()
@@ -240,13 +234,13 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
             try:
                 if not connection.invalidated:
                     connection.rollback()
-                    connection.scalar(sa.select(sa.func.pg_advisory_unlock(key)))
+                    connection.scalar(catalog_sql.advisory_unlock(LOCK_KEY))
             except DBAPIError:
                 connection.invalidate()  # disconnecting releases the lock too
 
 
-def _blocked_error(connection: Connection, reason: str, lock_filter: str, timeout: timedelta) -> MigrationBlocked:
-    pids = connection.scalars(sa.text(f"{_GRANTED_LOCKS} AND {lock_filter} ORDER BY pid")).all()
+def _blocked_error(connection: Connection, reason: str, holders: sa.Executable, timeout: timedelta) -> MigrationBlocked:
+    pids = connection.scalars(holders).all()
     return MigrationBlocked(
         f"{reason} (backend pid {', '.join(map(str, pids)) or 'unknown'}); timed out after {format_duration(timeout)} "
         f"and nothing was changed. Try again later, or run SELECT pg_terminate_backend({pids[0] if pids else 'pid'})"
@@ -278,7 +272,7 @@ def _check_no_table_is_hidden(connection: Connection, state: SchemaState) -> Non
     if translated_schema(connection) is not None:
         return  # the schema was chosen explicitly
     with connection.begin():
-        other = connection.scalar(visible_schema())
+        other = connection.scalar(catalog_sql.visible_schema())
         if other is not None and schema_state(connection, other).revision is not None:
             raise SchemaMismatch(
                 f"a new job table in the schema {state.schema!r} would hide the one in {other!r} on the search_path: "

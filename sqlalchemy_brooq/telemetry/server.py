@@ -38,7 +38,7 @@ _SHUTDOWN_POLL_INTERVAL: Final = 0.1
 _INVALID_ACCEPT_VERSION: Final = re.compile(r"version=(?!\s*[0-9]{1,3}(\.[0-9]{1,3}){0,2}\s*([;,]|\Z))")
 
 
-class ServiceError(BrooqError, OSError):
+class BindError(BrooqError, OSError):
     """The health server cannot listen on `host` and `port`."""
 
     def __init__(self, host: str, port: int, reason: str) -> None:
@@ -115,7 +115,7 @@ class HealthServer(ThreadingMixIn, WSGIServer):
         port: The port, or 0 for any free port.
 
     Raises:
-        ServiceError: The address cannot be bound.
+        BindError: The address cannot be bound.
     """
 
     request_queue_size = 64
@@ -130,7 +130,7 @@ class HealthServer(ThreadingMixIn, WSGIServer):
             self.address_family, *_, address = candidates[0]
             super().__init__(address, _RequestHandler)
         except (OSError, UnicodeError) as error:  # a malformed host name raises UnicodeError
-            raise ServiceError(host, port, getattr(error, "strerror", None) or str(error)) from error
+            raise BindError(host, port, getattr(error, "strerror", None) or str(error)) from error
         self.set_app(app)
         self.address = self.server_name, self.server_port
         self.url = f"http://{_format_address(*self.address)}"

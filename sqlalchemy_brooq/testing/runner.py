@@ -28,6 +28,7 @@ from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_eng
 from sqlalchemy_brooq.testing.faults import apply_faults
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
+from sqlalchemy_brooq.worker.eventloop import running_loop
 
 _DEFAULT_LIMIT: Final = 1_000
 
@@ -134,7 +135,7 @@ def worker_factory(
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running: stop it before running jobs in a test")
     has_async_handlers = any(handler.is_async for handler in queue.handler_registry.handlers.values())
-    if has_async_handlers and not is_async and _in_event_loop():
+    if has_async_handlers and not is_async and running_loop() is not None:
         raise LifecycleError("cannot run async handlers from a running event loop: use the async test helpers")
     with _synchronized(target, is_async=is_async) as connection:
         shared, routes = route_engines([connection.engine, engine, *engines], connection)
@@ -197,11 +198,3 @@ def _refresh_all(session: Session) -> None:
                 session.refresh(instance, loaded)
             except InvalidRequestError:  # the row was deleted
                 session.expire(instance)
-
-
-def _in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

@@ -134,9 +134,8 @@ class InlineWorker:
                     f"jobs are still ready after {limit} attempts: check whether {self._records[-1].topic!r} chains"
                     " itself, or pass a higher limit"
                 )
-        for topic, count in self._connection.fetch_all(
-            statements.unhandled_counts(), {"served": list(self._queue.topics)}
-        ):
+        unhandled = self._connection.fetch_all(statements.unhandled_counts(), {"served": list(self._queue.topics)})
+        for topic, count in unhandled:
             log.warning("drain: skipped %s of %s: %r has no handler", pluralize(count, "ready job"), topic, self._queue)
         return self._records
 

@@ -6,14 +6,82 @@ extra.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from datetime import timedelta
+from typing import Final
+
+from sqlalchemy import Engine
+from sqlalchemy.ext.asyncio import AsyncEngine
+
 try:
-    import flask as _flask  # noqa: F401 - only to report the missing extra
+    from flask import Flask
 except ImportError as error:
     raise ImportError(
         f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
-from sqlalchemy_brooq.web.app import create_app
-from sqlalchemy_brooq.web.auth import Authorize, Grant, Role
+from sqlalchemy_brooq.db.engines import create_psycopg_engine, needs_psycopg_engine
+from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.web import api, views
+from sqlalchemy_brooq.web.auth import Auth, Authorize, Grant, Role
+from sqlalchemy_brooq.web.backend import Backend
+from sqlalchemy_brooq.web.errors import handle_error
 
 __all__ = ["Authorize", "Grant", "Role", "create_app"]
+
+MAX_BODY_BYTES: Final = 1024 * 1024
+
+
+def create_app(
+    source: Engine | AsyncEngine | Queue,
+    *,
+    token: str | None = None,
+    read_token: str | None = None,
+    authorize: Authorize | None = None,
+    anonymous: Role | None = None,
+    read_only: bool = False,
+    masks: Iterable[str] = (),
+    title: str = "Jobs",
+    schema: str | None = None,
+    budget: timedelta = timedelta(seconds=1),
+) -> Flask:
+    """Return the dashboard and the API as a WSGI application, which can be mounted under any prefix.
+
+    Every request returns 404 unless *token*, *read_token*, *authorize* or *anonymous* is set.
+
+    Args:
+        source: An ``Engine``, an ``AsyncEngine`` or a `Queue`.
+        token: The token for read and write access. Defaults to the queue's ``api_token``.
+        read_token: The token for read-only access.
+        authorize: Called with the WSGI environment of requests without a valid token. Returns a `Grant`, or ``None``
+            to deny access.
+        anonymous: The role of unauthenticated clients on the loopback interface.
+        read_only: Disable canceling and replaying for all users.
+        masks: Names or dotted paths of payload and result fields to hide.
+        title: The site name in the page header.
+        schema: The schema of the job table. Defaults to the connection's ``search_path``.
+        budget: The timeout of each SQL statement. Values whose query times out are shown as unknown.
+    """
+    ttls = None
+    if isinstance(source, Queue):
+        engine = source.worker_engine()
+        token = token or source.config.api_token
+        ttls = {state: getattr(source.config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
+    elif isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
+        engine = create_psycopg_engine(source)
+    else:
+        engine = source
+    if schema:
+        engine = engine.execution_options(schema_translate_map={None: schema})
+
+    app = Flask("sqlalchemy_brooq.web")
+    app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
+    app.extensions["brooq.backend"] = Backend(engine, budget, masks, ttls)
+    app.jinja_env.globals["title"] = title
+    auth = Auth(token=token, read_token=read_token, authorize=authorize, anonymous=anonymous, read_only=read_only)
+    auth.init_app(app)
+    app.register_blueprint(api.api)
+    app.register_blueprint(views.views)
+    app.register_error_handler(Exception, handle_error)
+    return app

@@ -165,7 +165,7 @@ class Dispatcher(Service):
             self._tracker.outcomes.put_back([attempt], delay=LOCKED_RETRY_DELAY * 2**attempt.rejections)
             action = "retrying with a simpler outcome"
         claim = attempt.claim
-        extra = {"event": LogEvent.OUTCOME_REFUSED.value, **claim_fields(claim)}
+        extra = {"event": LogEvent.OUTCOME_REJECTED.value, **claim_fields(claim)}
         log.error("the outcome of %s %s was rejected (%s); %s", claim.topic, claim.id, error, action, extra=extra)
 
     def _release_orphans(self, now: float) -> None:

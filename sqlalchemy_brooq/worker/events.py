@@ -91,7 +91,7 @@ class EventReporter:
     def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs that were requeued because the response to their claim was lost."""
         for topic, count in self._requeued(jobs, "answer_lost").items():
-            extra = {"event": LogEvent.ANSWER_LOST.value, "topic": topic, "count": count}
+            extra = {"event": LogEvent.RESPONSE_LOST.value, "topic": topic, "count": count}
             log.warning("%s: requeued %d after the response to a claim was lost", topic, count, extra=extra)
 
     def lost(self, claim: Claim) -> None:
@@ -107,14 +107,14 @@ class EventReporter:
     def result_dropped(self, claim: Claim, error: BaseException) -> None:
         """Report a return value that cannot be stored."""
         message = "%s succeeded, but its result could not be stored: %s"
-        log_attempt(logging.ERROR, LogEvent.RESULT_LEFT_OUT, claim, message, format_error(error))
+        log_attempt(logging.ERROR, LogEvent.RESULT_DROPPED, claim, message, format_error(error))
 
     def delay_capped(self, claim: Claim, delay: timedelta, cap: timedelta) -> None:
         """Report a `RetryLater` delay above ``backoff_max``, once per topic."""
         if claim.topic not in self._capped_topics:
             self._capped_topics.add(claim.topic)
             message = "%s: RetryLater(%s) was capped at the backoff_max of %s"
-            log_attempt(logging.WARNING, LogEvent.DELAY_CUT, claim, message, *map(format_duration, (delay, cap)))
+            log_attempt(logging.WARNING, LogEvent.DELAY_CAPPED, claim, message, *map(format_duration, (delay, cap)))
 
     def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:
         """Report a handler that has reached its ``attempt_timeout``."""

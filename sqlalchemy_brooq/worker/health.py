@@ -48,19 +48,19 @@ def health_report(health: Health | None) -> dict[str, Any]:
     return {
         "healthy": health.healthy,
         # Only database errors make an iteration of a service fail.
-        "database": all(loop.healthy or not loop.failures for loop in health.loops),
+        "database": all(service.healthy or not service.failures for service in health.loops),
         "worker": health.worker,
         "leases": health.leases,
         "slots": health.slots,
         "busy": health.busy,
         "hung": health.hung,
         "loops": {
-            loop.name: {
-                "healthy": loop.healthy,
-                "alive": loop.alive,
-                "failures": loop.failures,
-                "age_seconds": round(loop.age, 3),
+            service.name: {
+                "healthy": service.healthy,
+                "alive": service.alive,
+                "failures": service.failures,
+                "age_seconds": round(service.age, 3),
             }
-            for loop in health.loops
+            for service in health.loops
         },
     }

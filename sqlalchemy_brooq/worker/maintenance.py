@@ -21,7 +21,7 @@ from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.catalog import table_identity
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util.log import log
@@ -145,7 +145,7 @@ class Retention(Service):
         cause = diag.constraint_name or (diag.context if errors.is_from_function(error) else reason)
         if cause not in self._logged_causes:
             self._logged_causes.add(cause)
-            extra = {"event": LogEvent.ROWS_HELD.value, "constraint": diag.constraint_name}
+            extra = {"event": LogEvent.DELETION_SKIPPED.value, "constraint": diag.constraint_name}
             log.warning("retention: skipping referenced or locked jobs, such as %s: %s", row.id, reason, extra=extra)
 
 
@@ -189,7 +189,7 @@ class Sampler(Service):
         """Query one sample. Return ``None`` if that takes longer than *timeout* seconds."""
         try:
             with self._transactions() as connection:
-                connection.execute(stats_sql.set_statement_timeout(), {"milliseconds": round(timeout * 1_000)})
+                connection.execute(set_statement_timeout(), {"milliseconds": round(timeout * 1_000)})
                 table = connection.execute(table_identity(translated_schema(connection))).one()
                 rows = connection.execute(_SAMPLE_QUERIES[kind]).all()
         except OperationalError as error:

@@ -76,12 +76,12 @@ class Service(ABC):
         if self._thread.is_alive():
             self._thread.join(timeout)
 
-    def health(self) -> LoopHealth:
+    def health(self) -> ServiceHealth:
         """Return the health of the service."""
         age = time.monotonic() - self._succeeded_at
         alive = self._thread.is_alive()
         healthy = alive and self._failures < FAILURE_THRESHOLD and age < self.period + MAX_LATENESS
-        return LoopHealth(self.name, alive, self._failures, age, healthy)
+        return ServiceHealth(self.name, alive, self._failures, age, healthy)
 
     def _run(self) -> None:
         while not self._stopping.is_set():
@@ -99,7 +99,7 @@ class Service(ABC):
 
     def _on_success(self) -> None:
         if self._failures:
-            extra = {"event": LogEvent.LOOP_RECOVERED.value, "loop": self.name}
+            extra = {"event": LogEvent.SERVICE_RECOVERED.value, "loop": self.name}
             log.info("%s recovered after %d failed iterations", self.name, self._failures, extra=extra)
             self._failures = 0
             self._retry_delays = reconnect_delays()
@@ -111,7 +111,7 @@ class Service(ABC):
         message = format_error(error).partition("\n")[0]
         if not (hasattr(error, "orig") or hasattr(error, "diag")):  # a database error needs no traceback
             message += f"\n{format_traceback(error)}"
-        extra = {"event": LogEvent.LOOP_FAILED.value, "loop": self.name}
+        extra = {"event": LogEvent.SERVICE_FAILED.value, "loop": self.name}
         log.error("%s failed, retrying in %.1f s: %s", self.name, delay, message, extra=extra)
         try:
             self.recover()
@@ -122,7 +122,7 @@ class Service(ABC):
 
 
 @dataclass(frozen=True, slots=True)
-class LoopHealth:
+class ServiceHealth:
     """The health of a background service."""
 
     name: str

@@ -31,7 +31,7 @@ from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
 from sqlalchemy_brooq.worker.runner import Around, Runner
-from sqlalchemy_brooq.worker.service import LoopHealth, Service, WorkerConnections
+from sqlalchemy_brooq.worker.service import Service, ServiceHealth, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
 SECOND_DISPATCHER_CAPACITY: Final = 100
@@ -275,7 +275,7 @@ class Health:
     """The number of handlers that may run concurrently."""
     hung: int
     """The number of slots occupied by hung handlers."""
-    loops: tuple[LoopHealth, ...]
+    loops: tuple[ServiceHealth, ...]
     """The health of each background service."""
     busy: int = 0
     """The number of running handlers, including those whose job was canceled or whose lease was lost."""

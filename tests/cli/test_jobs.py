@@ -48,6 +48,15 @@ def test_jobs_are_paged_newest_first(engine: Engine, database_url: URL) -> None:
     assert rest.code == 0
 
 
+def test_jobs_timeout_suggests_filters(engine: Engine, database_url: URL) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("LOCK TABLE job"))
+        result = invoke("jobs", "--timeout", "50ms", url=database_url)
+
+    assert result.code == 1
+    assert "took longer than 50ms and was canceled: narrow the search" in result.error
+
+
 def test_jobs_json(engine: Engine, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "processing", idempotency_key="'k'", last_error="'e'", payload="'{\"n\": 1.50}'")
 

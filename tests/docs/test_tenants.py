@@ -1,4 +1,4 @@
-"""The program of ``docs/how-to/tenants.md`` that serves several schemas in one process."""
+"""The example in ``docs/how-to/tenants.md`` that serves several schemas in one process."""
 
 from __future__ import annotations
 

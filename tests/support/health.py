@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthServer
-from sqlalchemy_brooq.worker.service import LoopHealth
+from sqlalchemy_brooq.worker.service import ServiceHealth
 from sqlalchemy_brooq.worker.worker import Health
 
-HEALTHY_SERVICE = LoopHealth("dispatcher", alive=True, failures=0, age=0.25, healthy=True)
+HEALTHY_SERVICE = ServiceHealth("dispatcher", alive=True, failures=0, age=0.25, healthy=True)
 HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, loops=(HEALTHY_SERVICE,), busy=2)
 
 

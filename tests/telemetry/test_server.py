@@ -13,7 +13,7 @@ import pytest
 
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.telemetry import server as module
-from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
+from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.worker.health import service_app
 from tests.support.health import FakeQueue, get
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -84,7 +84,7 @@ def test_binds_before_start(fake_queue: FakeQueue) -> None:
 def test_busy_port_error_names_address_and_setting(fake_queue: FakeQueue, host: str, shown: str) -> None:
     first = HealthServer(service_app(fake_queue), host, 0)
     port = first.address[1]
-    with contextlib.closing(first), pytest.raises(ServiceError) as excinfo:
+    with contextlib.closing(first), pytest.raises(BindError) as excinfo:
         HealthServer(service_app(fake_queue), host, port)
 
     assert isinstance(excinfo.value, BrooqError)
@@ -95,8 +95,8 @@ def test_busy_port_error_names_address_and_setting(fake_queue: FakeQueue, host: 
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "x" * 70])
-def test_unusable_host_raises_service_error(fake_queue: FakeQueue, host: str) -> None:
-    with pytest.raises(ServiceError, match=f"can't listen on {host}:8090: "):
+def test_unusable_host_raises_bind_error(fake_queue: FakeQueue, host: str) -> None:
+    with pytest.raises(BindError, match=f"can't listen on {host}:8090: "):
         HealthServer(service_app(fake_queue), host, 8090)
 
 

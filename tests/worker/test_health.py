@@ -20,7 +20,7 @@ from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleKind
 from sqlalchemy_brooq.worker.health import MonitoredQueue, service_app
-from sqlalchemy_brooq.worker.service import LoopHealth
+from sqlalchemy_brooq.worker.service import ServiceHealth
 from tests.support.health import HEALTHY, HEALTHY_SERVICE, FakeQueue, Response
 
 TOKEN = "s3cr3t-tökén"  # noqa: S105 - a secret to look for
@@ -76,7 +76,7 @@ def test_healthy_worker_returns_200(fake_queue: FakeQueue) -> None:
 
 
 def test_failing_service_returns_503(fake_queue: FakeQueue) -> None:
-    bad = LoopHealth("reaper", alive=True, failures=7, age=31.0, healthy=False)
+    bad = ServiceHealth("reaper", alive=True, failures=7, age=31.0, healthy=False)
     fake_queue.result = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, bad))
 
     response = call_app(fake_queue)
@@ -88,7 +88,7 @@ def test_failing_service_returns_503(fake_queue: FakeQueue) -> None:
 
 
 def test_dead_service_is_not_a_database_failure(fake_queue: FakeQueue) -> None:
-    dead = LoopHealth("watchdog", alive=False, failures=0, age=90.0, healthy=False)
+    dead = ServiceHealth("watchdog", alive=False, failures=0, age=90.0, healthy=False)
     fake_queue.result = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, dead))
 
     assert json.loads(call_app(fake_queue).body)["database"] is True

@@ -30,7 +30,7 @@ from tests.support.waiting import eventually, job_row
 
 pytestmark = needs_pgbouncer
 
-#: The engine options recommended in docs/protocol-to/pgbouncer.md.
+#: The engine options recommended in docs/how-to/pgbouncer.md.
 PSYCOPG: dict[str, Any] = {"connect_args": {"prepare_threshold": None}}
 ASYNCPG: dict[str, Any] = {
     "connect_args": {
@@ -366,4 +366,4 @@ def test_run_command_with_multiple_processes(tmp_path: Path, pooled: PooledServe
 @pytest.mark.slow
 def test_documentation_page(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
     with PageRunner(tmp_path, pooled.url) as reader:
-        reader.run(ROOT / "docs/protocol-to/pgbouncer.md")
+        reader.run(ROOT / "docs/how-to/pgbouncer.md")

@@ -22,7 +22,7 @@ from typing import Final
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
 from sqlalchemy_brooq.cli.supervisor.process import Message, Replica, WorkerProcess
-from sqlalchemy_brooq.telemetry.server import HealthServer, ServiceError
+from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 
 log = logging.getLogger("sqlalchemy_brooq.supervisor")
 
@@ -198,7 +198,7 @@ class Supervisor:
             app = create_health_app(self._replicas, self._metrics, message["token"])
             try:
                 self._server = HealthServer(app, *message["listen"])
-            except ServiceError as error:
+            except BindError as error:
                 print(f"Error: {error}", file=sys.stderr)
                 self._exit_code = _EXIT_USAGE
                 self._stop_all()

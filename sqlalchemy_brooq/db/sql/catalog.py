@@ -1,4 +1,4 @@
-"""Read-only queries on PostgreSQL's system catalogs and statistics views.
+"""Queries on PostgreSQL's system catalogs and statistics views, and advisory locks.
 
 A *schema* argument names the schema of the ``job`` table; with ``None``, the ``search_path`` decides.
 """
@@ -6,9 +6,14 @@ A *schema* argument names the schema of the ``job`` table; with ``None``, the ``
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
-from sqlalchemy import Text, TextClause, bindparam, text
+from sqlalchemy import bindparam, case, cast, column, func, literal, select, table, text
+from sqlalchemy.sql.expression import ColumnElement, TableClause, TextClause
+from sqlalchemy.types import BigInteger, Float, Text
+
+from sqlalchemy_brooq.db.sql.common import AnySelect
+from sqlalchemy_brooq.models import JOB
 
 INVALID_SUFFIX: Final = " (not valid)"
 """What `definitions` appends to the definition of an invalid index."""
@@ -23,19 +28,33 @@ _JOB_CTE: Final = """
 """
 
 
-def table_comment(schema: str | None) -> TextClause:
+def _catalog(name: str, *columns: str) -> TableClause:
+    return table(name, *map(column, columns), schema="pg_catalog")
+
+
+_PG_CLASS: Final = _catalog("pg_class", "oid", "relname", "relnamespace")
+_PG_NAMESPACE: Final = _catalog("pg_namespace", "oid", "nspname")
+_PG_DATABASE: Final = _catalog("pg_database", "oid", "datname")
+_PG_LOCKS: Final = _catalog("pg_locks", "pid", "granted", "database", "locktype", "relation", "classid", "objid")
+_INDEX_BUILDS: Final = _catalog(
+    "pg_stat_progress_create_index", "relid", "phase", "blocks_done", "blocks_total", "tuples_done", "tuples_total"
+)
+
+
+def table_comment(schema: str | None) -> AnySelect:
     """Select the table's comment; no row if the table does not exist."""
-    return _about_table(schema, "SELECT obj_description(oid, 'pg_class') FROM job")
+    return _select_table_info(schema, func.obj_description(_PG_CLASS.c.oid, "pg_class"))
 
 
-def visible_schema() -> TextClause:
+def visible_schema() -> AnySelect:
     """Select the schema in which the ``search_path`` finds the table; no row if it does not."""
-    return _about_table(None, "SELECT nspname FROM job")
+    return _select_table_info(None, _PG_NAMESPACE.c.nspname)
 
 
-def table_identity(schema: str | None) -> TextClause:
+def table_identity(schema: str | None) -> AnySelect:
     """Select a row that identifies the table across servers, databases and schemas."""
-    return _about_table(schema, "SELECT pg_postmaster_start_time(), current_database(), (SELECT oid FROM job)")
+    oid = _select_table_info(schema, _PG_CLASS.c.oid).scalar_subquery()
+    return select(func.pg_postmaster_start_time(), func.current_database(), oid)
 
 
 def definitions(schema: str | None) -> TextClause:
@@ -74,23 +93,18 @@ def definitions(schema: str | None) -> TextClause:
     return _about_table(schema, sql)
 
 
-def index_build_progress(schema: str | None) -> TextClause:
+def index_build_progress(schema: str | None) -> AnySelect:
     """Select (phase, done, total) of an index that is being built on the table, if any."""
-    sql = """
-        SELECT phase, CASE WHEN blocks_total > 0 THEN blocks_done ELSE tuples_done END AS done,
-               CASE WHEN blocks_total > 0 THEN blocks_total ELSE tuples_total END AS total
-        FROM pg_catalog.pg_stat_progress_create_index JOIN job ON relid = job.oid
-    """
-    return _about_table(schema, sql)
+    build = _INDEX_BUILDS.c
+    done = case((build.blocks_total > 0, build.blocks_done), else_=build.tuples_done).label("done")
+    total = case((build.blocks_total > 0, build.blocks_total), else_=build.tuples_total).label("total")
+    return _select_table_info(schema, build.phase, done, total).where(build.relid == _PG_CLASS.c.oid)
 
 
-def privileges(schema: str | None) -> TextClause:
-    """Select (name, granted) of each table privilege that a worker needs."""
-    sql = """
-        SELECT name, has_table_privilege(oid, name)
-        FROM job CROSS JOIN unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS name
-    """
-    return _about_table(schema, sql)
+def privileges(schema: str | None) -> AnySelect:
+    """Select a boolean column for each table privilege that a worker needs."""
+    names = ("SELECT", "INSERT", "UPDATE", "DELETE")
+    return _select_table_info(schema, *(func.has_table_privilege(_PG_CLASS.c.oid, name).label(name) for name in names))
 
 
 def vacuum_status(schema: str | None) -> TextClause:
@@ -137,9 +151,9 @@ def server() -> TextClause:
     """)
 
 
-def clock() -> TextClause:
+def clock() -> AnySelect:
     """Select the server's current Unix time."""
-    return text("SELECT extract(epoch FROM clock_timestamp())::float")
+    return select(cast(func.extract("epoch", func.clock_timestamp()), Float))
 
 
 def old_sessions(age: timedelta) -> TextClause:
@@ -184,6 +198,51 @@ def lagging_standbys(transactions: int) -> TextClause:
         FROM pg_catalog.pg_stat_replication WHERE age(backend_xmin) >= :transactions
         ORDER BY 1
     """).bindparams(transactions=transactions)
+
+
+def try_advisory_lock(key: int) -> AnySelect:
+    """Take a session-level advisory lock without waiting; returns whether it was acquired."""
+    return select(func.pg_try_advisory_lock(literal(key, BigInteger)))
+
+
+def advisory_unlock(key: int) -> AnySelect:
+    """Release a session-level advisory lock."""
+    return select(func.pg_advisory_unlock(literal(key, BigInteger)))
+
+
+def advisory_lock_holders(key: int) -> AnySelect:
+    """Select the process IDs of the other sessions that hold an advisory lock."""
+    lock = _PG_LOCKS.c
+    high, low = divmod(key, 2**32)
+    return _lock_holders().where(
+        lock.locktype == "advisory", cast(lock.classid, BigInteger) == high, cast(lock.objid, BigInteger) == low
+    )
+
+
+def table_lock_holders() -> AnySelect:
+    """Select the process IDs of the other sessions that hold a lock on a ``job`` table in any schema."""
+    return _lock_holders().where(_PG_LOCKS.c.relation == _PG_CLASS.c.oid, _PG_CLASS.c.relname == JOB.name)
+
+
+def _lock_holders() -> AnySelect:
+    lock = _PG_LOCKS.c
+    return (
+        select(lock.pid)
+        .distinct()
+        .join(_PG_DATABASE, _PG_DATABASE.c.oid == lock.database)
+        .where(lock.granted, lock.pid != func.pg_backend_pid(), _PG_DATABASE.c.datname == func.current_database())
+        .order_by(lock.pid)
+    )
+
+
+def _select_table_info(schema: str | None, *columns: ColumnElement[Any]) -> AnySelect:
+    """Select *columns* from the table's rows in ``pg_class`` and ``pg_namespace``."""
+    in_schema = func.pg_table_is_visible(_PG_CLASS.c.oid) if schema is None else _PG_NAMESPACE.c.nspname == schema
+    return (
+        select(*columns)
+        .join_from(_PG_CLASS, _PG_NAMESPACE, _PG_NAMESPACE.c.oid == _PG_CLASS.c.relnamespace)
+        .where(_PG_CLASS.c.relname == JOB.name, in_schema)
+    )
 
 
 def _about_table(schema: str | None, sql: str) -> TextClause:

@@ -1,4 +1,4 @@
-"""Expressions shared by several statements: the fence, state predicates, array parameters and locks."""
+"""Expressions shared by several statements: the fence, state predicates, array parameters, timeouts and locks."""
 
 from __future__ import annotations
 
@@ -134,6 +134,11 @@ def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetim
 def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:
     """Like `clamp_timestamp`, but preserve NULL."""
     return case((timestamp.is_(None), null()), else_=clamp_timestamp(timestamp))
+
+
+def set_statement_timeout() -> Executable:
+    """Set ``statement_timeout`` for the current transaction. Parameter: ``milliseconds``; 0 disables it."""
+    return select(func.set_config("statement_timeout", cast(bindparam("milliseconds", type_=Integer), Text), True))
 
 
 @cache

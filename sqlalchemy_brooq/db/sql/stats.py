@@ -9,9 +9,9 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import bindparam, cast, func, literal_column, select
+from sqlalchemy import cast, func, literal_column, select
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
-from sqlalchemy.types import Float, Integer, Text
+from sqlalchemy.types import Float
 
 from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_nullable, clamp_timestamp, in_states, leased, state_literal
 from sqlalchemy_brooq.db.sql.jobs import match_topics
@@ -122,11 +122,6 @@ def due_for_deletion(state: JobState, ttl: timedelta, limit: int) -> AnySelect:
     """Count up to *limit* jobs that have been in *state* for longer than *ttl*."""
     due = select(JOB.c.id).where(in_states({state}), JOB.c.updated_at < func.now() - ttl).limit(limit)
     return select(func.count()).select_from(due.subquery())
-
-
-def set_statement_timeout() -> AnySelect:
-    """Set ``statement_timeout`` for the current transaction. Parameter: ``milliseconds``; 0 disables it."""
-    return select(func.set_config("statement_timeout", cast(bindparam("milliseconds", type_=Integer), Text), True))
 
 
 def _by_topic(topics: Collection[str], *columns: ColumnElement[Any]) -> AnySelect:
