@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import InitVar, dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -23,7 +24,10 @@ _lock: Final = fork_safe_lock()
 
 @dataclass(frozen=True, eq=False)
 class Claim:
-    """One attempt at a job. Its attributes are read-only."""
+    """One attempt at a job. Its attributes are read-only.
+
+    A pickled claim is a snapshot: it is not interrupted later, and rejects `chain` and `on_success`.
+    """
 
     id: UUID
     """The job's ID. It is the same in all attempts, so it can serve as an idempotency key in other systems."""
@@ -144,6 +148,10 @@ class ClaimState:
     callbacks: tuple[Callable[[Any], Any], ...] = ()
     closed: bool = False
     """Whether further jobs and callbacks are rejected, because they would be lost."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
+        return partial(ClaimState, cause=self.cause, closed=True), (self.worker, self.locked_until)
 
     def interrupt(self, cause: Interruption) -> None:
         """Set the cause, replacing an earlier one, and wake the handler if it is waiting."""

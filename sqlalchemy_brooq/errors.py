@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import TypeVar
+from typing import Any, TypeVar
 from uuid import UUID
 
 from sqlalchemy_brooq.util import short_repr
@@ -21,6 +21,9 @@ E = TypeVar("E", bound=BaseException)
 
 class BrooqError(Exception):
     """The base class of all errors that this library raises to its callers."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _reduce(self)
 
 
 class ConfigError(BrooqError, ValueError):
@@ -106,6 +109,9 @@ class Signal(Exception):
     from brooq.RetryLater("5m")``, and in exception groups.
     """
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _reduce(self)
+
 
 class RetryLater(Signal):
     """Fail the attempt and retry after *delay*.
@@ -184,3 +190,12 @@ def find_exception(error: BaseException, kind: type[E]) -> E | None:
         if current.__cause__ is not None:
             queue.append(current.__cause__)
     return None
+
+
+def _reduce(error: BaseException) -> tuple[Any, ...]:
+    """Pickle or copy *error* without calling its constructor, whose parameters may differ from ``args``."""
+    return _create_uninitialized, (type(error),), {**vars(error), "args": error.args}
+
+
+def _create_uninitialized(cls: type[E]) -> E:
+    return cls.__new__(cls)

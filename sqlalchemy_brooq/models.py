@@ -16,7 +16,7 @@ from sqlalchemy import CheckConstraint, Index, event, func, text
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.orm import DeclarativeBase, Mapped, Mapper, mapped_column
-from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.attributes import flag_modified, instance_state
 from sqlalchemy.orm.base import NO_VALUE
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
@@ -170,10 +170,21 @@ class Job(Base):
         # Bypass the instrumentation, which has nothing to track yet and would validate again.
         self.__dict__.update(values)
 
+    def __repr__(self) -> str:
+        # Reading an expired attribute would send SQL.
+        values, identity = self.__dict__, instance_state(self).identity
+        job_id = identity[0] if identity else values.get("id")
+        state = values.get("state", "?" if identity else JobState.PENDING)
+        return f"<{type(self).__name__} {values.get('topic', '?')} {job_id} {state}>"
+
     def __setattr__(self, name: str, value: Any) -> None:
         if name in PROTECTED_COLUMNS:
             _reject_if_stored(self, name)
-        super().__setattr__(name, value)
+        if name == "updated_at":  # can be assigned, so bypass `_keep_stored_value`
+            self.__dict__[name] = value
+            flag_modified(self, name)
+        else:
+            super().__setattr__(name, value)
 
     def __delattr__(self, name: str) -> None:
         if name in PROTECTED_COLUMNS:
@@ -269,7 +280,7 @@ def _keep_stored_value(job: Job, value: Any, stored: Any, _initiator: Any) -> An
 
 
 def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None:
-    @event.listens_for(getattr(Job, column), "set", retval=True)
+    @event.listens_for(getattr(Job, column), "set", retval=True, propagate=True)
     def on_set(job: Job, value: Any, _old: Any, _initiator: Any) -> Any:
         if instance_state(job).key is not None:
             is_computed = isinstance(value, sa.ClauseElement)
@@ -283,5 +294,5 @@ _validate_on_assignment("priority", _validate_priority)
 _validate_on_assignment("payload", payloads.copy_payload)
 _validate_on_assignment("idempotency_key", _validate_key)
 _validate_on_assignment("available_at", _validate_timestamp)
-for _column in PROTECTED_COLUMNS:
-    event.listen(getattr(Job, _column), "set", _keep_stored_value, retval=True, active_history=True)
+for _column in (*PROTECTED_COLUMNS, "updated_at"):  # retention would delete a job with a stale updated_at too early
+    event.listen(getattr(Job, _column), "set", _keep_stored_value, retval=True, active_history=True, propagate=True)

@@ -38,7 +38,7 @@ _REDACTED_KEY: Final = "[…]"
 _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
 """The placeholders with which pydantic's messages quote a part of the input."""
 
-Serializer = Callable[[Any], str]
+Serializer = Callable[[Any], str | bytes]
 Loader = Callable[[Any], Any]
 
 # json.dumps() with these options would create an encoder for each job.
@@ -96,9 +96,7 @@ def encode_payload(payload: Any, serializer: Serializer | None = None, what: str
 def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:
     """Serialize and check *payload*. An unsupported type raises ``TypeError``, anything else `PayloadError`."""
     try:
-        text = (serializer or _dumps)(payload)
-        if serializer:
-            _check_serializer_output(text)
+        text = _check_serializer_output(serializer(payload)) if serializer else _dumps(payload)
     except TypeError:
         raise
     except RecursionError as error:
@@ -108,10 +106,12 @@ def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:
     return _check_jsonb(text, what)
 
 
-def _check_serializer_output(text: object) -> None:
+def _check_serializer_output(output: object) -> str:
+    text = output.decode() if isinstance(output, bytes) else output
     if not isinstance(text, str):
-        raise ValueError(f"json_serializer must return a string, got {type(text).__name__}")  # noqa: TRY004
+        raise ValueError(f"json_serializer must return str or bytes, got {type(text).__name__}")  # noqa: TRY004
     json.loads(text, parse_constant=_check_finite, parse_float=_check_finite)
+    return text
 
 
 def _check_finite(number: str) -> None:

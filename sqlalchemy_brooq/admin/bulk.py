@@ -216,7 +216,7 @@ class _BulkAction:
             unchanged = [job_id for job_id in batch if job_id not in changed]
             rows = connection.execute(jobs_sql.job_statuses(), {"job_id": unchanged}) if unchanged else ()
             jobs = {row.id: row for row in rows}
-            notify.send(connection, changes)
+            notify.send_unthrottled(connection, changes, changes.wakeups())
         self.counts.changed += len(changed)  # right after the commit, in case of Ctrl-C
         notify.publish(changes)
         for job_id in unchanged:

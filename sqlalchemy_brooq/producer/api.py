@@ -6,6 +6,7 @@ so invalid input never aborts that transaction. The async functions call the syn
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -66,7 +67,7 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
         return orm.enqueue(target, job)
     changes = PendingChanges()
     result = _enqueue_on_connection(target, job, changes)
-    _record(target, changes)
+    _record(target, target, changes)
     return result
 
 
@@ -93,25 +94,33 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
         TypeError: *session*, *jobs* or one of the jobs has the wrong type.
     """
     target = resolve_session("enqueue_many", session)
-    changes = PendingChanges()
+    changes: defaultdict[Connection, PendingChanges] = defaultdict(PendingChanges)
+    inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)
     results: list[Enqueued] = []
-    inserted: list[Enqueued] = []
+
+    def write(batch: _Batch) -> list[Enqueued]:
+        by_index = _enqueue_attached(target, batch)
+        orm.autoflush(target)
+        rows = {index: row for index, (_, row) in enumerate(batch) if row and index not in by_index}
+        for connection, group in orm.group_by_connection(target, rows).items():
+            written = insert.insert_transient(connection, list(group.values()), changes[connection])
+            inserted[connection] += written
+            by_index.update(zip(group, written, strict=True))
+        return [by_index[index] for index in range(len(batch))]
+
     try:
         for batch in _read_batches(target, jobs):
-            attached = _enqueue_attached(target, batch)
-            rows = [row for index, (_, row) in enumerate(batch) if row and index not in attached]
-            transient = insert.insert_transient(orm.autoflush_and_connect(target), rows, changes)
-            inserted += transient
-            remaining = iter(transient)
-            results += [attached.get(index) or next(remaining) for index in range(len(batch))]
-            del batch, rows  # free the jobs before the next batch is read
+            results += write(batch)
+            del batch  # free the jobs before the next batch is read
     except Exception:
         # A savepoint cannot be used instead: the iterable may flush the session, which would not notice the rollback.
-        if ids := [result.id for result in inserted if result.created]:
-            with suppress(DBAPIError, PendingRollbackError):  # an aborted transaction has to be rolled back anyway
-                insert.delete_inserted(orm.get_connection(target), ids)
+        for connection, written in inserted.items():
+            if ids := [result.id for result in written if result.created]:
+                with suppress(DBAPIError, PendingRollbackError):  # an aborted transaction has to be rolled back anyway
+                    insert.delete_inserted(_reconnect(target, connection), ids)
         raise
-    _record(target, changes)
+    for connection, pending in changes.items():
+        _record(target, _reconnect(target, connection), pending)
     return results
 
 
@@ -134,7 +143,7 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
     """
     target = resolve_session("cancel", session)
     job_id = parse_job_id(job_id)
-    connection = orm.autoflush_and_connect(target)
+    connection, shard = orm.locate(target, job_id)
     # Another transaction may change the job between the two statements.
     for _ in range(insert.MAX_TRIES):
         canceled = connection.execute(cancel_job(), {"job_id": job_id}).one_or_none()
@@ -144,8 +153,8 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
         state = JobState.CANCELED.value if canceled else row.state
         if state in TERMINAL:
             if isinstance(target, Session):
-                orm.synchronize(target, job_id, state, row.updated_at)
-            _record(target, PendingChanges(holders={row.locked_by} if canceled and row.locked_by else ()))
+                orm.synchronize(target, job_id, shard, state, row.updated_at)
+            _record(target, connection, PendingChanges(holders={row.locked_by} if canceled and row.locked_by else ()))
             return canceled is not None
     raise BrooqError(
         f"could not cancel job {job_id} after {insert.MAX_TRIES} tries; check triggers and row-level security"
@@ -172,8 +181,9 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     """
     target = resolve_session("replay", session)
     job_id = parse_job_id(job_id)
-    topic, result = insert.insert_replay(orm.autoflush_and_connect(target), job_id)
-    _record(target, PendingChanges({(topic, result.created): 1}))
+    connection, _ = orm.locate(target, job_id)
+    topic, result = insert.insert_replay(connection, job_id)
+    _record(target, connection, PendingChanges({(topic, result.created): 1}))
     return result
 
 
@@ -212,6 +222,7 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
         notify.send(connection, changes)
         if dialect not in _defaults_to_read_committed:
             _defaults_to_read_committed[dialect] = connection.scalar(default_isolation()) == "read committed"
+    notify.send_overdue(connection, changes)
     notify.publish(changes)
     return result
 
@@ -263,12 +274,12 @@ def _enqueue_on_connection(connection: Connection, job: Job, changes: PendingCha
 
 def _read_batches(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[_Batch]:
     """Validate *jobs* and yield them in batches. A session validates its own jobs when it inserts them."""
-    serializer = orm.get_serializer(target)
+    prepare = orm.get_preparer(target)
     batch: _Batch = []
     chars = 0
     for job in jobs:
         _require_job("enqueue_many", job)
-        row = None if _is_attached(target, job) else insert.prepare(job, serializer)
+        row = None if _is_attached(target, job) else prepare(job)
         batch.append((job, row))
         chars += len(row.payload) if row else 0
         if len(batch) >= MAX_BATCH_JOBS or chars >= MAX_BATCH_CHARS:
@@ -296,10 +307,16 @@ def _enqueue_attached(target: Session | Connection, batch: _Batch) -> dict[int, 
     return results
 
 
-def _record(target: Session | Connection, changes: PendingChanges) -> None:
+def _reconnect(target: Session | Connection, connection: Connection) -> Connection:
+    """Return the current connection to the database of *connection*. The iterable may have committed the session."""
+    bind = connection.engine if connection.closed else connection
+    return target.connection(bind_arguments={"bind": bind}) if isinstance(target, Session) else target
+
+
+def _record(target: Session | Connection, connection: Connection, changes: PendingChanges) -> None:
     """Arrange for workers to learn of *changes* when the transaction of *target* commits."""
     if isinstance(target, Session):
-        orm.get_state(target).record(target, changes)
+        orm.get_state(target).record(target, connection, changes)
     elif changes:
         notify.send(target, changes)  # now, because a Connection has no before_commit event
         notify.publish_on_commit(target, changes)

@@ -9,17 +9,19 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import Connection
+from sqlalchemy import Column, Connection
+from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
 
 from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import JOB, Job, NowPlus, validate_topic
+from sqlalchemy_brooq.models import JOB, MAPPER, Job, NowPlus, validate_topic
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued
@@ -77,12 +79,16 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         serializer: The engine's ``json_serializer``, or ``None`` for that of the standard library.
 
     Raises:
-        InvalidJob: The job has no topic, or its id is not a UUID.
+        InvalidJob: The job has no topic, its id is not a UUID, or it has a value for a column of a subclass.
         PayloadError: The payload or meta cannot be serialized, or ``jsonb`` cannot store it.
     """
     if tracing.active and instance_state(job).session_id is None:  # a pending job keeps the span of session.add()
         attach_span(job)
     values = job.__dict__
+    if type(job) is not Job:
+        for name, column in _subclass_columns(instance_state(job).mapper).items():
+            if values.get(name) is not None:
+                raise InvalidJob(f"{type(job).__name__} cannot add the column {column}; put the value in the payload")
     job_id = values.get("id")
     if job_id is None:  # unsetting the id is the usual way to clone an ORM object
         job_id = values["id"] = new_id()
@@ -177,6 +183,13 @@ def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
     with _savepoint(connection):
         for start in range(0, len(ids), _MAX_STATEMENT_ROWS):
             connection.execute(sql.delete_unclaimed(), {"id": ids[start : start + _MAX_STATEMENT_ROWS]})
+
+
+@cache
+def _subclass_columns(mapper: Mapper[Job]) -> dict[str, Column[Any]]:
+    """Return the columns that the INSERT would omit, by attribute. With joined table inheritance, ``id`` is one."""
+    own = set(MAPPER.columns)
+    return {name: column for name, column in mapper.columns.items() if isinstance(column, Column) and column not in own}
 
 
 def _savepoint(connection: Connection) -> AbstractContextManager[Any]:

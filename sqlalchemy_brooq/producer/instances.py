@@ -53,9 +53,9 @@ def attach_existing(session: Session, job: Job, result: InsertResult) -> None:
             set_committed_value(job, name, result.existing[name])
 
 
-def find_loaded(session: Session, mapper: Mapper[Any], job_id: UUID) -> Job | None:
+def find_loaded(session: Session, mapper: Mapper[Any], job_id: UUID, shard: Any) -> Job | None:
     """Return the object of *mapper* for a row from the identity map. Subclasses of `Job` have separate entries."""
-    return session.identity_map.get(mapper.identity_key_from_primary_key((job_id,)))
+    return session.identity_map.get(mapper.identity_key_from_primary_key((job_id,), identity_token=shard))
 
 
 def replace_references(session: Session, replacements: Mapping[Job, Job]) -> None:

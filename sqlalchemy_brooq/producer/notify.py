@@ -2,6 +2,10 @@
 
 `send` reaches other processes with ``NOTIFY`` inside the transaction. `publish` calls the subscribers in this process
 when it commits. Both are hints that may get lost, so workers also poll.
+
+A notification is skipped while workers are still checking for jobs because of the previous one. The transaction may
+outlast that, so skipped notifications are reconsidered as late as possible: after the commit of a session, and just
+before that of a ``Connection``, which has no later event.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, ExceptionContext, TwoPhaseTransaction, event
 
+from sqlalchemy_brooq.db.errors import sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX
 
@@ -23,6 +28,7 @@ log = logging.getLogger(__name__)
 
 THROTTLE_INTERVAL: Final = 0.020
 """Minimum seconds between two notifications for a topic. A notified worker keeps checking for longer than this."""
+_IN_FAILED_TRANSACTION: Final = "25P02"
 _MAX_PAYLOAD_BYTES: Final = 7_999
 _PRUNE_THRESHOLD: Final = 1_000
 """The number of throttled topics above which expired entries are removed."""
@@ -31,12 +37,13 @@ _PRUNE_THRESHOLD: Final = 1_000
 class PendingChanges:
     """What an open transaction or savepoint has enqueued and canceled. See `CommittedChanges` for the attributes."""
 
-    __slots__ = ("counts", "holders", "sent")
+    __slots__ = ("counts", "holders", "sent", "skipped")
 
     def __init__(self, counts: Mapping[tuple[str, bool], int] | None = None, holders: Iterable[str] = ()) -> None:
         self.counts = defaultdict(int, counts or {})
         self.holders = set(holders)
         self.sent: list[SentNotifications] = []
+        self.skipped: set[str] = set()
 
     def __bool__(self) -> bool:
         return bool(self.counts or self.holders)
@@ -48,6 +55,7 @@ class PendingChanges:
                 self.counts[key] += count
             self.holders |= other.holders
             self.sent += other.sent
+            self.skipped |= other.skipped
         return self
 
     def wakeups(self) -> set[str]:
@@ -85,11 +93,29 @@ def send(connection: Connection, changes: PendingChanges, wakeups: set[str] | No
     """Send the *wakeups* that are not throttled, by default all of *changes*. PostgreSQL delivers them on commit."""
     if isinstance(connection.get_transaction(), TwoPhaseTransaction):
         return  # PostgreSQL cannot prepare a transaction that has executed NOTIFY
-    now = time.monotonic()
-    if due := _throttle.due(connection.dialect, changes.wakeups() if wakeups is None else wakeups, now):
-        connection.execute(notify(), {"wakeups": sorted(due)})
-        topics = frozenset(wakeup for wakeup in due if not wakeup.startswith(CANCEL_PREFIX))
+    wakeups = changes.wakeups() if wakeups is None else wakeups
+    due = _throttle.due(connection.dialect, wakeups, time.monotonic())
+    changes.skipped |= wakeups - due
+    send_unthrottled(connection, changes, due)
+
+
+def send_unthrottled(connection: Connection, changes: PendingChanges, wakeups: set[str]) -> None:
+    """Send all *wakeups*, and record them in *changes*."""
+    if wakeups:
+        now = time.monotonic()
+        connection.execute(notify(), {"wakeups": sorted(wakeups)})
+        topics = frozenset(wakeup for wakeup in wakeups if not wakeup.startswith(CANCEL_PREFIX))
         changes.sent.append(SentNotifications(connection.dialect, topics, now))
+
+
+def send_overdue(connection: Connection, changes: PendingChanges) -> None:
+    """After a commit that outlasted the throttle interval, send the skipped notifications in a new transaction."""
+    if overdue := _throttle.due(connection.dialect, changes.skipped, time.monotonic(), committed=True):
+        try:
+            with connection.begin():
+                send_unthrottled(connection, changes, overdue)
+        except Exception:
+            log.exception("could not notify the workers; the commit is not affected")
 
 
 def is_throttled(connection: Connection, topic: str) -> bool:
@@ -143,17 +169,18 @@ class _Throttle:
         # topic -> (time of the commit, seconds between NOTIFY and the commit)
         self._sent: WeakKeyDictionary[Dialect, dict[str, tuple[float, float]]] = WeakKeyDictionary()
 
-    def due(self, dialect: Dialect, wakeups: Iterable[str], now: float) -> set[str]:
+    def due(self, dialect: Dialect, wakeups: Iterable[str], now: float, *, committed: bool = False) -> set[str]:
         """Return the *wakeups* that have to be sent.
 
         One can be skipped if, when the transaction commits, workers will still be checking for jobs because of an
-        earlier one. The commit is assumed to take as long as the previous one. Cancellations are never skipped.
+        earlier one. Unless it has *committed*, that is assumed to take as long as last time. Cancellations are never
+        skipped.
         """
         recent = self._sent.get(dialect, {})
         due = set()
         for wakeup in wakeups:
             committed_at, duration = recent.get(wakeup, (-math.inf, 0.0))
-            if now + duration >= committed_at + THROTTLE_INTERVAL:
+            if (now if committed else now + duration) >= committed_at + THROTTLE_INTERVAL:
                 due.add(wakeup)
         return due
 
@@ -218,9 +245,16 @@ class _ConnectionState:
         self._changes.clear()
         self._savepoints.clear()
 
-    def _commit(self, *_: object) -> None:
+    def _commit(self, connection: Connection, *_: object) -> None:
         changes = PendingChanges().merge(*self._changes)
         self._reset()
+        try:
+            send(connection, changes, changes.skipped)
+        except BaseException as error:
+            if sqlstate(error) == _IN_FAILED_TRANSACTION:
+                return  # the COMMIT will roll back
+            connection.invalidate()  # SQLAlchemy assumes that a failed commit has ended the transaction
+            raise
         publish(changes)
 
 

@@ -2,7 +2,7 @@
 
 If the flush inserted the jobs, a duplicate idempotency key would abort the application's transaction. So they are
 inserted just before the flush, with ``ON CONFLICT DO NOTHING``, and their objects are made persistent. A rollback makes
-them transient again.
+them transient again. An invalid job stays pending and fails every flush, so the other changes cannot commit without it.
 
 The listeners are registered on the `sqlalchemy.orm.Session` class, so they work in every session without setup. A
 session without jobs pays one ``isinstance()`` per added or changed object, and one dictionary lookup per event.
@@ -11,9 +11,9 @@ session without jobs pays one ``isinstance()`` per added or changed object, and 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection
 from datetime import datetime
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, TypeGuard, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -21,7 +21,7 @@ from sqlalchemy import ClauseElement, Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_value
 
-from sqlalchemy_brooq.errors import InvalidJob, PayloadError
+from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, NowPlus
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import insert, instances, notify
@@ -29,13 +29,16 @@ from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
 
-_INFO_KEY: Final = "sqlalchemy_brooq"
+_IndexedRows: TypeAlias = dict[int, insert.InsertParams]
+
+_STATE_ATTRIBUTE: Final = "_brooq_state"
 
 
 class SessionState:
     """The jobs in a session's transaction: what to insert, what to report on commit and what to undo on rollback.
 
-    It is stored in ``Session.info`` when the session first handles a job.
+    It becomes an attribute of the session when that first handles a job. ``Session.info`` belongs to the application,
+    which may clear it or copy it to another session.
     """
 
     def __init__(self, *, notify_immediately: bool) -> None:
@@ -55,8 +58,8 @@ class SessionState:
         """Objects of any class that a rollback has made transient."""
         self.synchronized: WeakKeyDictionary[Job, SessionTransaction] = WeakKeyDictionary()
         """Objects that `synchronize` has updated."""
-        self.changes: defaultdict[SessionTransaction, PendingChanges] = defaultdict(PendingChanges)
-        self._notified: set[str] = set()
+        self.changes: defaultdict[tuple[SessionTransaction, Connection], PendingChanges] = defaultdict(PendingChanges)
+        self._notified: dict[Connection, set[str]] = {}
         self._snapshots: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
 
     def pending_jobs(self, session: Session) -> list[Job]:
@@ -67,21 +70,22 @@ class SessionState:
         """Save the attributes of *job*, to restore them if the transaction or savepoint is rolled back."""
         self._snapshots.setdefault(job, (_current_transaction(session), instances.snapshot(job)))
 
-    def record(self, session: Session, changes: PendingChanges) -> None:
+    def record(self, session: Session, connection: Connection, changes: PendingChanges) -> None:
         """Add *changes* to the current transaction or savepoint."""
-        self.changes[_current_transaction(session)].merge(changes)
+        self.changes[_current_transaction(session), connection].merge(changes)
         self.notify(session)
 
     def notify(self, session: Session) -> None:
         """Send the outstanding notifications, unless they are still deferred."""
         if not self.notify_immediately or session.in_nested_transaction():
             return
-        if wakeups := {wakeup for changes in self.changes.values() for wakeup in changes.wakeups()} - self._notified:
-            self._notified |= wakeups
-            # session.connection() raises if the session is committed inside `with session.begin_nested()`.
-            transaction = _current_transaction(session)
-            connection = transaction.connection(MAPPER, clause=BIND_ARGUMENTS["clause"])
-            notify.send(connection, self.changes[transaction], wakeups)
+        wakeups: dict[Connection, set[str]] = {}
+        for (_, connection), changes in self.changes.items():
+            wakeups.setdefault(connection, set()).update(changes.wakeups())
+        notified, self._notified = self._notified, wakeups
+        for connection, wanted in wakeups.items():
+            if outstanding := wanted.difference(notified.get(connection, ())):
+                notify.send(connection, self.changes[_current_transaction(session), connection], outstanding)
 
     def rollback(self, session: Session, ended: SessionTransaction) -> None:
         """Restore the jobs that were written in the transaction *ended* or in its savepoints."""
@@ -104,8 +108,8 @@ class SessionState:
                 del self.synchronized[job]
                 if job in session:
                     session.expire(job, ["state", "updated_at"])
-        for transaction in [key for key in self.changes if _is_within(key, ended)]:
-            del self.changes[transaction]
+        for key in [key for key in self.changes if _is_within(key[0], ended)]:
+            del self.changes[key]
 
     def reset(self) -> None:
         """Prepare for the next transaction."""
@@ -129,7 +133,7 @@ def enqueue(session: Session, job: Job) -> Enqueued:
     if identity := instance_state(job).identity:
         return Enqueued(identity[0], created=False)
     if is_flushing(session) and _flush_can_insert(job):
-        _prepare(session, [job])
+        get_preparer(session)(job)
         add_quietly(session, job)
         return Enqueued(job.id, created=is_new)
     earlier = get_state(session).pending_jobs(session) if session.autoflush else []
@@ -147,10 +151,10 @@ def insert_pending(session: Session, jobs: Collection[Job]) -> set[Job]:
     return {job for job in pending if job.created}
 
 
-def synchronize(session: Session, job_id: UUID, job_state: str, updated_at: datetime) -> None:
+def synchronize(session: Session, job_id: UUID, shard: Any, job_state: str, updated_at: datetime) -> None:
     """Copy the state of a row to the session's objects for it, without marking them as changed."""
     for mapper in MAPPER.self_and_descendants:
-        if (job := instances.find_loaded(session, mapper, job_id)) is not None:
+        if (job := instances.find_loaded(session, mapper, job_id, shard)) is not None:
             set_committed_value(job, "state", job_state)
             set_committed_value(job, "updated_at", updated_at)
             get_state(session).synchronized.setdefault(job, _current_transaction(session))
@@ -163,19 +167,55 @@ def start_notifying(session: Session) -> None:
         state.notify(session)
 
 
-def get_connection(target: Session | Connection) -> Connection:
-    """Return the connection to the database that has the job table.
+def get_connection(target: Session | Connection, job: Job | None = None) -> Connection:
+    """Return the connection to the database that has the job table, or to the shard of *job*.
 
     Statements run on it instead of ``session.execute()`` to bypass the session's events, autoflush and loader criteria.
     """
-    return target.connection(bind_arguments=BIND_ARGUMENTS) if isinstance(target, Session) else target
+    if not isinstance(target, Session):
+        return target
+    if job is None or target.connection_callable is None:
+        return target.connection(bind_arguments=BIND_ARGUMENTS)
+    # This is how a flush routes an object. ShardedSession neither begins a transaction nor a savepoint for it.
+    if not target.in_transaction():
+        target.begin()
+    return target.connection(bind_arguments={"bind": target.connection_callable(MAPPER, job)})
 
 
-def autoflush_and_connect(target: Session | Connection) -> Connection:
-    """Like `get_connection`, but first insert the pending jobs of a session that has autoflush enabled."""
+def group_by_connection(target: Session | Connection, rows: _IndexedRows) -> dict[Connection, _IndexedRows]:
+    """Split *rows* by the connection on which they are inserted."""
+    if not _is_sharded(target):
+        return {get_connection(target): rows}
+    groups: defaultdict[Connection, _IndexedRows] = defaultdict(dict)
+    for index, row in rows.items():
+        groups[get_connection(target, row.job)][index] = row
+    return groups
+
+
+def locate(target: Session | Connection, job_id: UUID) -> tuple[Connection, Any]:
+    """Autoflush, and return the connection and the shard (usually ``None``) of an existing job."""
+    autoflush(target)
+    if not _is_sharded(target):
+        return get_connection(target), None
+    with target.no_autoflush:
+        job = target.get(Job, job_id)
+    if job is None:
+        raise JobNotFound(job_id)
+    return get_connection(target, job), instance_state(job).identity_token
+
+
+def autoflush(target: Session | Connection) -> None:
+    """Insert the pending jobs of a session that has autoflush enabled."""
     if isinstance(target, Session):
         _insert(target, _jobs_to_autoflush(target))
-    return get_connection(target)
+
+
+def get_preparer(target: Session | Connection) -> Callable[[Job], insert.InsertParams]:
+    """Return a function that calls `insert.prepare` with the serializer of the job's engine."""
+    if _is_sharded(target):
+        return lambda job: insert.prepare(job, get_serializer(get_connection(target, job)))
+    serializer = get_serializer(target)
+    return lambda job: insert.prepare(job, serializer)
 
 
 def get_serializer(target: Session | Connection) -> Serializer | None:
@@ -188,12 +228,16 @@ def get_state(session: Session) -> SessionState:
     """Return the state of *session*, creating it if necessary."""
     if (state := _find_state(session)) is None:
         # A running flush may be part of a commit, whose before_commit event has already passed.
-        state = session.info[_INFO_KEY] = SessionState(notify_immediately=is_flushing(session))
+        state = session.__dict__[_STATE_ATTRIBUTE] = SessionState(notify_immediately=is_flushing(session))
     return state
 
 
 def _find_state(session: Session) -> SessionState | None:
-    return session.info.get(_INFO_KEY)
+    return session.__dict__.get(_STATE_ATTRIBUTE)
+
+
+def _is_sharded(target: Session | Connection) -> TypeGuard[Session]:
+    return isinstance(target, Session) and target.connection_callable is not None
 
 
 def _jobs_to_autoflush(session: Session) -> list[Job]:
@@ -205,13 +249,18 @@ def _insert(session: Session, jobs: Collection[Job]) -> None:
     """Insert *jobs*, and make their objects represent the rows."""
     if not jobs:
         return
-    rows = _prepare(session, dict.fromkeys(jobs))
-    state, connection = get_state(session), get_connection(session)
+    rows = dict(enumerate(map(get_preparer(session), dict.fromkeys(jobs))))
+    for connection, group in group_by_connection(session, rows).items():
+        _insert_rows(session, connection, list(group.values()))
+
+
+def _insert_rows(session: Session, connection: Connection, rows: list[insert.InsertParams]) -> None:
+    state = get_state(session)
     # Fetch no values that the running commit is about to expire.
     timestamps = not (state.committing and session.expire_on_commit and not session.twophase)
     load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
     results = insert.insert_rows(connection, rows, timestamps=timestamps, load_existing=load_existing)
-    counts = state.changes[_current_transaction(session)].counts
+    counts = state.changes[_current_transaction(session), connection].counts
     duplicates = {}
     for row, result in zip(rows, results, strict=True):
         state.save(session, row.job)
@@ -231,11 +280,10 @@ def _resolve_duplicates(session: Session, duplicates: dict[Job, insert.InsertRes
     deleted_ids = []
     replacements = {}
     for job, result in duplicates.items():
-        loaded = instances.find_loaded(session, object_mapper(job), result.id)
+        loaded = _find_loaded(session, job, result.id)
         if loaded is None:
             instances.attach_existing(session, job, result)
         elif loaded in deleted:
-            _expunge(session, job)
             deleted_ids.append(result.id)
         else:
             replacements[job] = loaded
@@ -246,42 +294,28 @@ def _resolve_duplicates(session: Session, duplicates: dict[Job, insert.InsertRes
     if is_flushing(session):
         get_state(session).replacements.update(replacements)
     if deleted_ids:
-        raise InvalidJob(f"job {deleted_ids[0]} has the same key and is marked for deletion; flush the deletion first")
+        raise InvalidJob(
+            f"job {deleted_ids[0]} has the same key and is marked for deletion; flush the deletion first,"
+            " without the new job in the session"
+        )
 
 
-def _prepare(session: Session, jobs: Iterable[Job]) -> list[insert.InsertParams]:
-    """Validate *jobs*. Expunge all invalid ones, so that the next flush succeeds, and raise the first error."""
-    serializer = get_serializer(session)
-    rows, errors = [], []
-    for job in jobs:
-        try:
-            rows.append(insert.prepare(job, serializer))
-        except InvalidJob as error:
-            errors.append(error)
-            _expunge(session, job)
-    if errors:
-        raise errors[0]
-    return rows
+def _find_loaded(session: Session, job: Job, job_id: UUID) -> Job | None:
+    """Return the session's object for the row *job_id*, of the same class and shard as *job*."""
+    return instances.find_loaded(session, object_mapper(job), job_id, instance_state(job).identity_token)
 
 
 def _validate_dirty(session: Session) -> None:
-    """Validate the changed payload and meta of persistent jobs. Discard invalid changes, and raise the first error.
+    """Validate the changed payload and meta of persistent jobs.
 
     Validating on assignment is not enough: the engine's serializer may reject a value, and a payload may be changed in
     place and marked with ``flag_modified()``.
     """
-    errors = []
     for job in [instance for instance in session.dirty if isinstance(instance, Job)]:
         for name in ("payload", "meta"):
             value = job.__dict__.get(name)
             if name in instance_state(job).committed_state and not isinstance(value, ClauseElement | None):
-                try:
-                    encode_payload(value, get_serializer(session), f"the {name}")
-                except PayloadError as error:
-                    errors.append(error)
-                    session.expire(job, [name])
-    if errors:
-        raise errors[0]
+                encode_payload(value, get_serializer(get_connection(session, job)), f"the {name}")
 
 
 def _flush_can_insert(job: Job) -> bool:
@@ -322,12 +356,17 @@ def _on_add(session: Session, instance: object) -> None:
         state.has_flush_listener = True
     if not (is_flushing(session) and state.past_insert):
         state.added.append(instance)
-    elif _flush_can_insert(instance):
-        _prepare(session, [instance])
-        state.save(session, instance)
-        state.left_to_flush.append(instance)
-    else:
-        _insert(session, [instance])
+        return
+    try:
+        if _flush_can_insert(instance):
+            get_preparer(session)(instance)
+            state.save(session, instance)
+            state.left_to_flush.append(instance)
+        else:
+            _insert(session, [instance])
+    except Exception:
+        state.added.append(instance)  # the next flush tries again
+        raise
 
 
 @event.listens_for(Session, "before_flush")
@@ -343,14 +382,19 @@ def _before_flush(session: Session, *_: object) -> None:
 
 def _insert_added(session: Session, *_: object) -> None:
     """Insert the jobs that were added since the last flush."""
-    _validate_dirty(session)
     state = get_state(session)
     state.past_insert = True
-    if jobs := state.pending_jobs(session):
+    jobs = state.pending_jobs(session)
+    try:
+        _validate_dirty(session)
         _insert(session, jobs)
+    except InvalidJob:
+        state.committing = False  # the transaction continues
+        raise
+    if jobs:
         # A flush with nothing left to do would skip the application's listeners.
         has_listeners = len(session.dispatch.after_flush) > 1 or session.dispatch.after_flush_postexec
-        if has_listeners and (job := instances.find_loaded(session, object_mapper(jobs[-1]), jobs[-1].id)):
+        if has_listeners and (job := _find_loaded(session, jobs[-1], jobs[-1].id)):
             flag_dirty(job)
     state.added.clear()
 
@@ -371,7 +415,7 @@ def _after_flush(session: Session, _context: object) -> None:
         for job in state.left_to_flush:
             if job.created is None:
                 job.created = True
-                state.changes[_current_transaction(session)].counts[job.topic, True] += 1
+                state.changes[_current_transaction(session), get_connection(session, job)].counts[job.topic, True] += 1
         if state.left_to_flush:
             state.left_to_flush.clear()
             state.notify(session)
@@ -387,13 +431,16 @@ def _before_commit(session: Session) -> None:
 @event.listens_for(Session, "after_commit")
 def _after_commit(session: Session) -> None:
     if (state := _find_state(session)) and not session.in_nested_transaction():
-        changes = PendingChanges().merge(*state.changes.values())
+        committed: dict[Connection, PendingChanges] = {}
+        for (_, connection), changes in state.changes.items():
+            committed[connection] = committed[connection].merge(changes) if connection in committed else changes
         state.reset()
-        bind = session.get_bind(**BIND_ARGUMENTS) if changes else None
-        if isinstance(bind, Connection) and bind.in_transaction():
-            notify.publish_on_commit(bind, changes)  # the session joined a transaction that is still open
-        else:
-            notify.publish(changes)
+        for connection, changes in committed.items():
+            if connection.in_transaction():
+                notify.publish_on_commit(connection, changes)  # the session joined a transaction that is still open
+            else:
+                notify.send_overdue(connection, changes)
+                notify.publish(changes)
 
 
 @event.listens_for(Session, "persistent_to_transient")

@@ -7,7 +7,7 @@ import functools
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 import pydantic
@@ -18,8 +18,9 @@ from sqlalchemy.orm import Session
 from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import HandlerOptions, InvalidPayload, Job
+from sqlalchemy_brooq import Claim, HandlerOptions, InvalidPayload, Job
 from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.recording import committed_jobs
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import eventually, job_row
 
@@ -378,3 +379,30 @@ def test_payload_uses_engine_deserializer(engine: Engine, make_queue: MakeQueue,
 
     eventually(all_settled(engine))
     assert recorder.payloads == [Order(5, [])]
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+class Shape(pydantic.BaseModel):
+    size: tuple[int, int] = (0, 0)
+    points: list[Point] = []
+    labels: dict[int, tuple[str, str] | int] = {}
+
+
+def test_tuple_of_wrong_length_is_invalid_payload(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+
+    @queue.handler("t", on_invalid="dead")
+    def handle(claim: Claim, shape: Shape) -> None: ...
+
+    payloads: list[object] = [{"size": [1]}, {"size": [1, 2, 3]}, {"points": [[1]]}, {"labels": {"1": []}}, []]
+    for payload in payloads:
+        queue.enqueue(Job("t", payload))
+    with queue:
+        eventually(all_settled(engine))
+
+    outcomes = {(row.state, row.attempts, row.last_error.split(":")[0]) for row in committed_jobs(engine)}
+    assert outcomes == {("dead", 1, "InvalidPayload")}

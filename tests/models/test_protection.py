@@ -9,13 +9,13 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, inspect, text
+from sqlalchemy import URL, Column, Engine, ForeignKey, MetaData, Table, create_engine, inspect, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import flag_modified
 
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, ProtectedColumn
-from tests.support.producer_app import Order, keyed_job
+from tests.support.producer_app import LoggedJob, Order, keyed_job
 from tests.support.recording import capture_statements, committed_jobs
 from tests.support.waiting import job_row
 
@@ -49,14 +49,15 @@ def test_protected_columns_are_read_only(session: Session, column: str) -> None:
         session.close()
 
 
-def test_merging_stale_copy_keeps_state(shop: Engine, session: Session) -> None:
-    job = Job("t")
+@pytest.mark.parametrize("cls", [Job, LoggedJob])
+def test_merging_stale_copy_keeps_state(shop: Engine, session: Session, cls: type[Job]) -> None:
+    job = cls("t")
     session.add(job)
     session.commit()
     session.refresh(job)
     session.expunge(job)
     with shop.begin() as connection:
-        connection.execute(text("UPDATE job SET state = 'done', attempts = 1"))
+        connection.execute(text("UPDATE job SET state = 'done', attempts = 1, updated_at = now()"))
 
     job.priority = 2
     merged = session.merge(job)
@@ -65,6 +66,16 @@ def test_merging_stale_copy_keeps_state(shop: Engine, session: Session) -> None:
     assert (merged.state, merged.attempts, merged.priority) == ("done", 1, 2)
     found = job_row(shop, job.id)
     assert (found["state"], found["attempts"], found["priority"]) == ("done", 1, 2)
+    assert found["updated_at"] > job.updated_at
+
+
+def test_updated_at_can_be_assigned(session: Session) -> None:
+    session.add(job := Job("t"))
+    session.commit()
+    job.updated_at = timestamp = datetime(2020, 5, 17, tzinfo=UTC)
+    session.commit()
+
+    assert job.updated_at == timestamp
 
 
 def test_new_job_can_be_merged(shop: Engine, session: Session) -> None:
@@ -98,8 +109,9 @@ def test_new_job_can_be_merged(shop: Engine, session: Session) -> None:
         ("available_at", None),
     ],
 )
-def test_assignment_is_validated(session: Session, column: str, value: Any) -> None:
-    job = Job("t")
+@pytest.mark.parametrize("cls", [Job, LoggedJob])
+def test_assignment_is_validated(session: Session, column: str, value: Any, cls: type[Job]) -> None:
+    job = cls("t")
     session.add(job)
     session.commit()
 
@@ -149,6 +161,9 @@ def test_invalid_change_is_rejected_before_sql(
             later.flush()
 
         assert statements == []
+        with pytest.raises(PayloadError, match=message):
+            later.commit()
+        later.expire(job, ["payload", "meta"])
         later.execute(text("SELECT 1"))
         later.commit()
         assert (job.priority, job.payload, job.meta) == (2, {"n": 1}, None)
@@ -178,3 +193,29 @@ def test_delete_and_foreign_key_errors_work_as_usual(shop: Engine, session: Sess
     session.add(Order(id=1, job_id=UUID(int=1)))
     with pytest.raises(IntegrityError):
         session.flush()
+
+
+class JoinedJob(Job):
+    __table__ = Table("joined_job", MetaData(), Column("id", ForeignKey(Job.id), primary_key=True))
+
+
+def test_subclass_with_own_table_is_rejected(session: Session) -> None:
+    session.add(JoinedJob("t"))
+
+    with pytest.raises(InvalidJob, match=r"JoinedJob .* joined_job\.id"):
+        session.commit()
+
+
+def test_repr_sends_no_sql_and_hides_payload(shop: Engine, session: Session) -> None:
+    job = LoggedJob("email.send", "secret")
+    job_id = job.id
+    assert repr(job) == f"<LoggedJob email.send {job_id} pending>"
+    session.add(job)
+    session.commit()
+
+    with capture_statements(shop) as statements:
+        assert repr(job) == f"<LoggedJob ? {job_id} ?>"
+    assert statements == []
+    session.execute(text("UPDATE job SET state = 'done'"))
+    session.refresh(job)
+    assert repr(job) == f"<LoggedJob email.send {job_id} done>"

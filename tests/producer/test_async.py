@@ -166,3 +166,17 @@ def test_existing_job_attributes_need_no_lazy_load(run: Run, engine: Engine) -> 
         session.add_all([Job("t", 0, idempotency_key="1"), Job("t", 0, idempotency_key="2")])
 
     run(work)
+
+
+def test_invalid_job_blocks_commit_until_fixed(run: Run) -> None:
+    async def work(async_engine: AsyncEngine) -> None:
+        async with AsyncSession(async_engine) as session:
+            session.add(job := Job("t", {"what": object}))
+            for _ in range(2):
+                with pytest.raises(PayloadError):
+                    await session.commit()
+            job.payload = {}
+            await session.flush()
+            assert job.created_at == job.available_at  # loaded, although a commit had begun
+
+    run(work)

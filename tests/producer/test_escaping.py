@@ -148,6 +148,7 @@ def test_invalid_strings_are_rejected_before_sql(database_url: URL, driver: str,
             with pytest.raises(InvalidJob) as caught:
                 entry_point(session, build(value))
             assert len(str(caught.value)) < 400
+            session.expunge_all()
 
     _, statements = run_with_driver(driver, database_url, work)
 

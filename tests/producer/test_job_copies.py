@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 
 import pytest
 from sqlalchemy import Engine, insert, select
@@ -127,3 +128,10 @@ def test_bulk_methods_do_not_notify(engine: Engine) -> None:
         with Session(engine) as session, session.begin():
             session.add(Job("t"))
         assert notifications() == ["t"]
+
+
+@each_copier
+def test_copy_keeps_delay(session: Session, copier: Callable[[Job], Job]) -> None:
+    brooq.enqueue(session, job := copier(Job("t", delay="1h")))
+
+    assert job.available_at - job.created_at == timedelta(hours=1)

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event, inspect, select, text
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError, metadata
@@ -137,6 +137,7 @@ def test_session_without_jobs_has_no_state(shop: Engine) -> None:
             session.add(Order())
 
     assert session.info == {}
+    assert not any("brooq" in name for name in vars(session))
 
 
 def test_payload_attribute_of_other_models_is_ignored(session: Session) -> None:
@@ -275,9 +276,11 @@ def test_duplicate_of_job_marked_for_deletion_is_rejected(shop: Engine, session:
     new = keyed_job()
     session.add(new)
 
-    with pytest.raises(InvalidJob, match="marked for deletion; flush the deletion first"):
-        session.flush()
+    for _ in range(2):
+        with pytest.raises(InvalidJob, match="marked for deletion; flush the deletion first"):
+            session.commit()
 
+    session.expunge(new)
     session.flush()
     session.add(new)
     session.commit()
@@ -337,7 +340,7 @@ def test_collections_are_usable_after_rollback(session: Session) -> None:
     assert session.scalars(select(Entry.job_id)).all() == [job.id]
 
 
-def test_invalid_jobs_are_expunged(shop: Engine, session: Session) -> None:
+def test_invalid_jobs_block_commit_until_expunged(shop: Engine, session: Session) -> None:
     good, bad, worse = Job("t"), Job("t"), keyed_job()
     bad.payload["late"] = "\x00"
     worse.payload = {}
@@ -352,8 +355,10 @@ def test_invalid_jobs_are_expunged(shop: Engine, session: Session) -> None:
         session.flush()
 
     assert statements == []
-    assert inspect(bad).transient
-    assert inspect(worse).transient
+    for job in (bad, worse):
+        with pytest.raises(PayloadError):
+            session.commit()
+        session.expunge(job)
     session.commit()
     assert [row.id for row in committed_jobs(shop)] == [good.id]
 
@@ -363,3 +368,22 @@ def test_job_without_topic_is_rejected(session: Session) -> None:
 
     with pytest.raises(InvalidJob, match=r"topic must be .* got ''"):
         session.flush()
+
+
+def test_sessions_can_share_info(shop: Engine, session: Session) -> None:
+    session.add(keyed_job())
+    session.commit()
+
+    for other in (Session(shop, info=session.info), sessionmaker(shop, info=session.info)()):
+        with other, other.begin():
+            other.add(job := keyed_job())
+        assert job.created is False
+
+
+def test_clearing_info_loses_no_job(shop: Engine, session: Session) -> None:
+    commit_keyed_job(shop)
+    session.add(job := keyed_job())
+    session.info.clear()
+    session.commit()
+
+    assert job.created is False

@@ -1,19 +1,21 @@
-"""Sessions with a custom ``get_bind()``, such as those that read from a replica."""
+"""Sessions with a custom ``get_bind()``, such as those that read from a replica or use shards."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import URL, Delete, Engine, Update, select
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.support.entry_points import create_job_in_state
+from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, create_job_in_state, invalid_job
+from tests.support.producer_app import listen_once
 from tests.support.queues import MakeQueue
 from tests.support.recording import capture_notifications, committed_jobs
 from tests.support.transaction_cases import Base, Note
@@ -120,3 +122,76 @@ def test_flask_sqlalchemy_bind_key(
             item.dispose()
 
     assert [job.topic for job in committed_jobs(engine)] == ["t"]
+
+
+@pytest.fixture
+def shards(engine: Engine, empty_engine: Engine) -> dict[str, Engine]:
+    brooq.metadata.create_all(empty_engine)
+    return {"eu": engine, "us": empty_engine}
+
+
+@pytest.fixture
+def sharded(shards: dict[str, Any]) -> Iterator[Session]:
+    """A session that writes a job to the shard that its payload names."""
+
+    def choose_shard(mapper: Any, instance: Any, clause: Any = None) -> str:
+        return "us" if instance.payload == "us" else "eu"
+
+    def all_shards(*_: Any, **__: Any) -> list[str]:
+        return list(shards)
+
+    with ShardedSession(choose_shard, all_shards, all_shards, shards) as session:
+        yield session
+
+
+@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+def test_job_is_written_to_its_shard(shards: dict[str, Engine], sharded: Session, entry_point: EntryPoint) -> None:
+    jobs = [Job("t", shard, idempotency_key="K") for shard in ("us", "eu", "us")]
+    with capture_notifications(shards["eu"].url) as eu, capture_notifications(shards["us"].url) as us:
+        assert [entry_point(sharded, job).created for job in jobs] == [True, True, False]
+        with sharded.begin_nested() as savepoint:
+            entry_point(sharded, Job("rolled.back", "us"))
+            savepoint.rollback()
+        entry_point(sharded, Job("u", "us"))
+        sharded.commit()
+
+        assert (eu(), us()) == (["t"], ["t", "u"])
+    assert jobs[0].id == jobs[2].id
+    assert [[row.payload for row in committed_jobs(shard)] for shard in shards.values()] == [["eu"], ["us", "us"]]
+
+
+def test_flush_spans_shards(shards: dict[str, Engine], sharded: Session) -> None:
+    sharded.add_all([Job("a", "us"), Job("b", "eu")])
+    listen_once(sharded, "before_flush", lambda: sharded.add(Job("c", "us")))
+    with capture_notifications(shards["us"].url) as notifications:
+        sharded.commit()
+        assert notifications() == ["a", "c"]
+
+    assert [[row.topic for row in committed_jobs(shard)] for shard in shards.values()] == [["b"], ["a", "c"]]
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_enqueue_many_spans_shards(shards: dict[str, Engine], sharded: Session) -> None:
+    with pytest.raises(brooq.PayloadError):
+        brooq.enqueue_many(sharded, [*(Job("undone", shard) for shard in ["us", "eu"] * 100), invalid_job()])
+    results = brooq.enqueue_many(sharded, [Job("t", shard) for shard in ["us", "eu"] * 110])
+    sharded.commit()
+
+    assert [row.id for row in committed_jobs(shards["us"])] == [result.id for result in results[::2]]
+    assert [row.id for row in committed_jobs(shards["eu"])] == [result.id for result in results[1::2]]
+
+
+def test_cancel_and_replay_find_shard(shards: dict[str, Engine], sharded: Session) -> None:
+    dead = create_job_in_state(shards["us"], "dead")
+    sharded.add(job := Job("added", "us"))
+
+    with capture_notifications(shards["us"].url) as notifications:
+        assert brooq.cancel(sharded, job.id)
+        assert job.state == "canceled"
+        replayed = brooq.replay(sharded, dead)
+        with pytest.raises(brooq.JobNotFound):
+            brooq.cancel(sharded, Job("t").id)
+        sharded.commit()
+        assert notifications() == ["added", "t"]
+
+    assert job_row(shards["us"], replayed.id)["state"] == "pending"

@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, PayloadError
+from tests.support.entry_points import invalid_job
 from tests.support.producer_app import Batch, Order, commit_keyed_job, keyed_job, listen_once
 from tests.support.recording import capture_statements, committed_jobs
 
@@ -128,6 +129,8 @@ def test_invalid_job_raises_inside_listener(
     def listener() -> None:
         with pytest.raises(PayloadError):
             entry_point(session, invalid)
+        if entry_point is Session.add:
+            session.expunge(invalid)
 
     listen_once(session, "before_flush", listener)
     session.add_all([Order(), *([Job("first")] if has_earlier_job else [])])
@@ -227,3 +230,29 @@ def test_references_to_duplicates_from_listener_are_replaced(shop: Engine, sessi
     (job,) = committed_jobs(shop)
     assert [order.job_id for order in orders] == [job.id] * 3
     assert [item.id for item in batch.jobs] == [job.id]
+
+
+@pytest.mark.parametrize("key", [None, "K"])
+def test_invalid_job_added_by_listener_blocks_commit(shop: Engine, session: Session, key: str | None) -> None:
+    job = invalid_job()
+    job.idempotency_key = key
+    listen_once(session, "before_flush", lambda: session.add(job))
+    session.add(Order())
+
+    for _ in range(2):
+        with pytest.raises(PayloadError):
+            session.commit()
+
+    job.payload = "fixed"
+    session.commit()
+    assert [row.payload for row in committed_jobs(shop)] == ["fixed"]
+
+
+def test_session_events_surround_insert(engine: Engine, session: Session) -> None:
+    created = []
+    event.listen(session, "transient_to_pending", lambda _, job: setattr(job, "priority", 2))
+    event.listen(session, "detached_to_persistent", lambda _, job: created.append(job.created))
+    session.add(Job("t"))
+    session.commit()
+
+    assert (created, [row.priority for row in committed_jobs(engine)]) == ([True], [2])

@@ -8,13 +8,15 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy import URL, Engine, create_engine, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, committed_probes, insert_probe
+from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, committed_probes, insert_probe, invalid_job
+from tests.support.queues import MakeQueue, all_settled
 from tests.support.recording import capture_statements, committed_jobs
+from tests.support.waiting import eventually
 
 INVALID_JOB_FACTORIES: list[Callable[[], Job]] = [
     lambda: Job("t", {"a": "x\x00y"}),
@@ -49,6 +51,7 @@ def test_invalid_job_sends_no_sql(probe_engine: Engine, session: Session, entry_
         with capture_statements(probe_engine) as statements, pytest.raises(InvalidJob):
             entry_point(session, build())
         assert statements == []
+        session.expunge_all()
     result = entry_point(session, Job("t", {"a": "\\u0000 literal"}))
     insert_probe(session, 2)
     session.commit()
@@ -61,6 +64,7 @@ def test_invalid_job_sends_no_sql(probe_engine: Engine, session: Session, entry_
 def test_error_distinguishes_payload_and_meta(session: Session, entry_point: EntryPoint) -> None:
     with pytest.raises(PayloadError, match=r"^the payload is not JSON"):
         entry_point(session, with_payload_value(Job("t"), object()))
+    session.expunge_all()
     job = Job("t")
     job.meta = {"note": "\x00"}
     with pytest.raises(PayloadError, match=r"^the meta contains a NUL"):
@@ -98,7 +102,8 @@ def test_engine_serializer_handles_custom_types(database_url: URL) -> None:
 @pytest.mark.parametrize(
     ("dumps", "message"),
     [
-        (lambda value: json.dumps(value).encode(), "got bytes"),
+        (lambda _: None, "got NoneType"),
+        (lambda _: b'"\xff"', "can't decode"),
         (lambda _: "{", "the payload is not JSON"),
         (lambda _: "NaN", "not a finite double"),
         (lambda _: "1e999", "not a finite double"),
@@ -133,3 +138,43 @@ def test_wrong_argument_type_raises_type_error(
     if entry_point is brooq.enqueue_many:
         with pytest.raises(TypeError, match="'Job' object is not iterable"):
             entry_point(session, Job("t"))
+
+
+FLUSH_TRIGGERS: dict[str, Callable[[Session], Any]] = {
+    "commit": Session.commit,
+    "savepoint": Session.begin_nested,
+    "query": lambda session: session.scalar(select(Job)),
+    "enqueue": lambda session: brooq.enqueue(session, Job("other")),
+    "enqueue_many": lambda session: brooq.enqueue_many(session, [Job("other")]),
+}
+
+
+@pytest.mark.parametrize("trigger", FLUSH_TRIGGERS)
+def test_data_does_not_commit_without_invalid_job(probe_engine: Engine, session: Session, trigger: str) -> None:
+    for job in (invalid_job(), with_id(Job("t"), "order-42")):
+        insert_probe(session, 1)
+        session.add(job)
+        for flush in (FLUSH_TRIGGERS[trigger], Session.commit):
+            with pytest.raises(InvalidJob):
+                flush(session)
+        session.rollback()
+    insert_probe(session, 2)
+    session.commit()
+
+    assert (committed_probes(probe_engine), committed_jobs(probe_engine)) == ({2}, [])
+
+
+def test_serializer_may_return_bytes(database_url: URL, make_queue: MakeQueue) -> None:
+    engine = create_engine(database_url, json_serializer=lambda value: json.dumps(value, ensure_ascii=False).encode())
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: claim.payload, brooq.HandlerOptions(keep_result=True))
+    with Session(engine) as session, session.begin():
+        session.add(job := Job("t"))
+        brooq.enqueue_many(session, [Job("t", ["é"]) for _ in range(100)])  # enough for COPY
+        job.payload = ["é"]
+
+    with queue:
+        eventually(all_settled(engine))
+
+    assert [row.result for row in committed_jobs(engine)] == [["é"]] * 101
+    engine.dispose()

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import URL, Engine, create_engine, event, text
+from sqlalchemy.exc import DataError, IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -16,10 +18,10 @@ from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.notify import SentNotifications
 from sqlalchemy_brooq.worker.planner import FAST_POLL_WINDOW
-from tests.support.entry_points import open_transaction
+from tests.support.entry_points import create_job_in_state, open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
-from tests.support.recording import Notifications, capture_notifications
+from tests.support.recording import Notifications, capture_notifications, committed_jobs
 from tests.support.waiting import eventually
 
 Enqueue = Callable[[Job], Any]
@@ -83,6 +85,117 @@ def test_topic_is_notified_again_after_throttle_interval(
     enqueue(Job("a"))
 
     assert notifications() == ["a", "a"]
+
+
+@pytest.fixture
+def expire_throttle(long_throttle: None, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """A function that ends the throttle interval, as if time had passed."""
+    return lambda *_: monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
+
+
+@pytest.mark.parametrize("method", ["enqueue", "replay", "joined session"])
+def test_long_transaction_notifies(
+    engine: Engine, notifications: Notifications, expire_throttle: Callable[..., None], method: str
+) -> None:
+    with engine.begin() as connection:
+        brooq.enqueue(connection, Job("t"))
+
+    with engine.begin() as connection:
+        if method == "enqueue":
+            brooq.enqueue(connection, Job("t"))
+        elif method == "replay":
+            brooq.replay(connection, create_job_in_state(engine, "dead"))
+        else:
+            with Session(connection) as session, session.begin():
+                session.add(Job("t"))
+        expire_throttle()
+
+    assert notifications() == ["t", "t"]
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+@pytest.mark.parametrize("kind", ["connection", "session"])
+def test_long_async_transaction_notifies(
+    database_url: URL, notifications: Notifications, expire_throttle: Callable[..., None], driver: str, kind: str
+) -> None:
+    async def main() -> None:
+        engine = create_async_engine(database_url.set(drivername=f"postgresql+{driver}"))
+        async with engine.begin() as connection:
+            await brooq.aenqueue(connection, Job("t"))
+        async with engine.connect() as connection:
+            event.listen(connection.sync_connection, "commit", expire_throttle)
+            target = connection if kind == "connection" else AsyncSession(connection)
+            await brooq.aenqueue(target, Job("t"))
+            await target.commit()
+        await engine.dispose()
+
+    asyncio.run(main())
+
+    assert notifications() == ["t", "t"]
+
+
+@pytest.mark.parametrize("notify_fails", [False, True])
+def test_slow_session_commit_notifies(
+    engine: Engine,
+    session: Session,
+    notifications: Notifications,
+    expire_throttle: Callable[..., None],
+    notify_fails: bool,
+) -> None:
+    session.add(Job("t"))
+    session.commit()
+
+    with session.begin():
+        session.add(Job("t"))
+        event.listen(session.connection(), "commit", expire_throttle)
+        if notify_fails:
+            event.listen(session.connection(), "before_cursor_execute", break_notify, retval=True)
+
+    assert notifications() == (["t"] if notify_fails else ["t", "t"])
+    assert len(committed_jobs(engine)) == 2
+
+
+def break_notify(_connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+    return "SELECT 1 / 0" if "pg_notify" in statement else statement, parameters
+
+
+@pytest.mark.parametrize("already_aborted", [False, True])
+def test_failed_notification_leaves_no_open_transaction(
+    engine: Engine, expire_throttle: Callable[..., None], already_aborted: bool
+) -> None:
+    with engine.connect() as connection:
+        brooq.enqueue(connection, Job("t"))
+        connection.commit()
+        brooq.enqueue(connection, Job("t"))
+        expire_throttle()
+        if already_aborted:
+            with pytest.raises(DataError):
+                connection.execute(text("SELECT 1 / 0"))
+            connection.commit()
+        else:
+            event.listen(connection, "before_cursor_execute", break_notify, retval=True)
+            with pytest.raises(DataError):
+                connection.commit()
+
+    assert len(committed_jobs(engine)) == 1
+
+
+def test_slow_handler_commit_notifies(
+    engine: Engine, make_queue: MakeQueue, notifications: Notifications, expire_throttle: Callable[..., None]
+) -> None:
+    queue = make_queue(engine)
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        claim.chain(Job("next"))
+        event.listen(session.connection(), "commit", expire_throttle)
+
+    queue.enqueue(Job("t"))
+    queue.enqueue(Job("next"))
+    with queue:
+        eventually(lambda: committed_jobs(engine)[0].state == "done")
+
+    assert notifications().count("next") == 2
 
 
 def test_rollback_does_not_start_throttle(
