@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import socket
 import threading
@@ -42,6 +41,9 @@ class PrivateConnection:
     cannot starve it. Any error other than a rejected row discards the connection, because it could have stale settings
     after a failover, such as read-only mode. Calls from several threads are serialized.
 
+    Only the thread that holds ``_use_lock`` may touch the driver. psycopg calls libpq without the GIL, so closing the
+    connection from another thread would free memory that is in use.
+
     Args:
         engine: The engine whose pool is copied.
         pooler_mode: Avoid session state, for a pooler in transaction mode: use no prepared statements, and set the
@@ -58,6 +60,7 @@ class PrivateConnection:
         self._pool = engine.pool.recreate()
         self._connection: Connection | None = None
         self._driver: Any = None
+        self._socket = SocketHandle(None)
         self._limit_connect = ConnectLimit(engine)
         self._state_lock = threading.Lock()
         self._deadline: float | None = None
@@ -108,7 +111,7 @@ class PrivateConnection:
             if self._deadline is None or now < self._deadline or self._connection is None:
                 return False
             self._deadline = None
-            return abort_connection(self._driver)
+            return self._socket.abort()
 
     def enable_pooler_mode(self) -> None:
         """Switch to *pooler_mode* from the next call. Thread-safe."""
@@ -123,50 +126,69 @@ class PrivateConnection:
         self._generic_plans = True
 
     def drop(self) -> None:
-        """Discard the connection. The next call opens a new one."""
+        """Discard the connection, once no call is in progress. The next call opens a new one."""
+        with self._use_lock:
+            self._disconnect()
+        self._finish_closing()
+
+    def detach_after_fork(self) -> None:
+        """Detach from the connection in a forked child process: it belongs to the parent.
+
+        Replaces the locks, since a thread of the parent may have held them at the fork.
+        """
+        with contextlib.suppress(Exception):  # it may be closed, or not yet open
+            detach_socket(self._driver)
+        self._socket.close_after_fork()
+        self._use_lock, self._state_lock = threading.Lock(), threading.Lock()
+
+    def close(self) -> None:
+        """Close the connection for good. A call in progress is aborted, and closes it on return. Thread-safe."""
+        self._closed = True
+        self.expire(float("inf"))
+        self._finish_closing()
+        self._limit_connect.close()
+
+    def _finish_closing(self) -> None:
+        """Complete a `close` unless the connection is in use. Must be called after each release of ``_use_lock``."""
+        if self._closed and self._use_lock.acquire(blocking=False):
+            try:
+                self._disconnect()
+                self._pool.dispose()
+            finally:
+                self._use_lock.release()
+
+    def _disconnect(self) -> None:
         with self._state_lock:
             connection, self._connection = self._connection, None
+        self._socket.close()
         if connection is not None:
             with contextlib.suppress(Exception):
                 connection.invalidate()
             with contextlib.suppress(Exception):
                 connection.close()
 
-    def detach_after_fork(self) -> None:
-        """Detach from the connection in a forked child process: it belongs to the parent.
-
-        Takes no lock, since a thread of the parent may have held it at the fork.
-        """
-        with contextlib.suppress(Exception):  # it may be closed, or not yet open
-            detach_socket(self._driver)
-
-    def close(self) -> None:
-        """Close the connection, so that it can't be used again. May be called more than once."""
-        self._closed = True
-        self.drop()
-        self._pool.dispose()
-        self._limit_connect.close()
-
     @contextlib.contextmanager
     def _connected(self, timeout: float) -> Iterator[Connection]:
-        with self._use_lock:
+        self._use_lock.acquire()
+        try:
             with self._state_lock:
                 self._deadline = time.monotonic() + timeout
-            if self._must_reconnect:
+            if self._must_reconnect or self._closed:
                 self._must_reconnect = False
-                self.drop()
-            try:
-                connection = self._connection or self._connect()
-                if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
-                    self._set_generic_plans(connection)
-                yield connection
-            except BaseException as error:
-                if not is_row_rejected(error):  # a rejected row leaves the connection usable
-                    self.drop()
-                raise
-            finally:
-                with self._state_lock:
-                    self._deadline = None
+                self._disconnect()
+            connection = self._connection or self._connect()
+            if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
+                self._set_generic_plans(connection)
+            yield connection
+        except BaseException as error:
+            if not is_row_rejected(error):  # a rejected row leaves the connection usable
+                self._disconnect()
+            raise
+        finally:
+            with self._state_lock:
+                self._deadline = None
+            self._use_lock.release()
+            self._finish_closing()
 
     def _connect(self) -> Connection:
         """Connect, and use autocommit mode if the server's default isolation level is READ COMMITTED."""
@@ -176,6 +198,7 @@ class PrivateConnection:
         connection = Connection(self._engine, connection=pooled)
         with self._state_lock:
             self._connection, self._driver = connection, pooled.driver_connection
+            self._socket = SocketHandle(self._driver)
         if self._closed:
             raise RuntimeError("the connection was closed while connecting")
         configure_session(self._driver)
@@ -242,6 +265,46 @@ class ConnectLimit:
             event.remove(self._engine, "do_connect", self._on_connect)
 
 
+class SocketHandle:
+    """A duplicate of a connection's socket, through which other threads can abort the connection.
+
+    Create it in the thread that uses the connection. Another thread cannot safely ask the driver for its descriptor:
+    the driver may be closing it, and the number may then belong to an unrelated socket.
+    """
+
+    def __init__(self, driver_connection: Any) -> None:
+        self._lock = threading.Lock()
+        self._fd: int | None = None
+        # Some drivers have no fileno(). A lost connection is reported by its next statement.
+        with contextlib.suppress(Exception):
+            self._fd = socket.dup(driver_connection.fileno())
+
+    def abort(self) -> bool:
+        """Shut down the socket to unblock the thread that is waiting on it, and return whether that worked.
+
+        Unlike a cancel request, this does not need a responsive server.
+        """
+        with self._lock, contextlib.suppress(OSError):
+            fd, self._fd = self._fd, None
+            if fd is not None:
+                with socket.socket(fileno=fd) as sock:
+                    sock.shutdown(socket.SHUT_RDWR)
+                return True
+        return False
+
+    def close(self) -> None:
+        """Close the duplicate, but not the connection. Once this has returned, `abort` has no effect."""
+        with self._lock:
+            fd, self._fd = self._fd, None
+        if fd is not None:
+            socket.close(fd)
+
+    def close_after_fork(self) -> None:
+        """`close` in a forked child process, which may have inherited the lock while it was held."""
+        self._lock = threading.Lock()
+        self.close()
+
+
 @contextlib.contextmanager
 def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> Iterator[Connection]:
     """Yield a connection from the pool of *engine*, in a READ COMMITTED transaction that commits at the end.
@@ -284,18 +347,6 @@ def configure_session(driver_connection: Any, _record: object = None) -> None:
         if not is_supported:  # a connect listener only has the driver's connection
             driver_connection.execute("SELECT set_config(%s, %s, false)", [name, value])
     driver_connection.commit()
-
-
-def abort_connection(driver_connection: Any) -> bool:
-    """Shut down a psycopg connection's socket to unblock the thread that is waiting on it; return whether it worked.
-
-    Unlike a cancel request, this does not need a responsive server.
-    """
-    with contextlib.suppress(Exception):
-        with socket.socket(fileno=os.dup(driver_connection.fileno())) as sock:
-            sock.shutdown(socket.SHUT_RDWR)
-        return True
-    return False
 
 
 def wait_for_database(engine: Engine, check: Callable[[Connection], None]) -> None:

@@ -8,8 +8,8 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
 from uuid import UUID
@@ -21,7 +21,7 @@ from sqlalchemy.exc import DataError, SQLAlchemyError
 from sqlalchemy_brooq.admin import bulk, jobs, stats
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor
-from sqlalchemy_brooq.db.connection import ConnectLimit, abort_connection, short_transaction
+from sqlalchemy_brooq.db.connection import ConnectLimit, SocketHandle, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import Enqueued, JobState
@@ -225,14 +225,15 @@ class Backend:
     def _client_timeout(self, connection: Connection) -> Iterator[None]:
         """Abort *connection* if the block takes too long. A frozen server does not enforce its statement timeout."""
         seconds = (self._timeout + CLIENT_TIMEOUT_MARGIN).total_seconds()
-        timer = threading.Timer(seconds, abort_connection, [connection.connection.driver_connection])
-        timer.name, timer.daemon = "brooq-web-timeout", True
-        timer.start()
-        try:
-            yield
-        finally:
-            timer.cancel()
-            timer.join()  # an abort in progress must finish before the connection returns to the pool
+        with closing(SocketHandle(connection.connection.driver_connection)) as handle:
+            timer = threading.Timer(seconds, handle.abort)
+            timer.name, timer.daemon = "brooq-web-timeout", True
+            timer.start()
+            try:
+                yield
+            finally:
+                timer.cancel()
+                timer.join()
 
 
 class Cache:
@@ -273,12 +274,13 @@ class Cache:
                 now = self._clock()
                 live = {k: entry for k, entry in self._entries.items() if entry.expires_at > now or entry.lock.locked()}
                 self._entries = live if len(live) < MAX_CACHE_ENTRIES else {}
-            return self._entries.setdefault(key, _CacheEntry())
+            # Not a default_factory, which would miss a later gevent patch and then block all greenlets.
+            return self._entries.setdefault(key, _CacheEntry(threading.Lock()))
 
 
 @dataclass(slots=True)
 class _CacheEntry:
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: threading.Lock
     expires_at: float = -math.inf
     value: Any = None
 

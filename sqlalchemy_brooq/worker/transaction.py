@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, abort_connection
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, SocketHandle
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, LOCK_ERRORS, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.common import is_blocking_lock_holder, set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
@@ -244,6 +244,7 @@ class GuardedSession:
     def __init__(self, session: Session) -> None:
         self.session = session
         self._transaction: Transaction | None = None
+        self._socket: SocketHandle | None = None
         self._listening = False
         self._guarding = False
         self._state_unknown = False
@@ -259,6 +260,7 @@ class GuardedSession:
             bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED}
         )
         self._driver_connection: Any = self.connection.connection.driver_connection
+        self._socket = SocketHandle(self._driver_connection)
         self._loop = running_loop()
         self._session_transaction = self.session.get_transaction()
         self._transaction = self.connection.get_transaction()
@@ -297,6 +299,9 @@ class GuardedSession:
         except Exception as error:  # noqa: BLE001 - the server rolls back, so the outcome is unaffected
             log.warning("could not close a session; discarding its connection: %s", format_error(error))
             self._state_unknown = True
+        finally:
+            if self._socket is not None:
+                self._socket.close()
         if self._state_unknown and self._transaction is not None and not self.connection.closed:
             with contextlib.suppress(Exception):
                 self.connection.invalidate()
@@ -309,8 +314,8 @@ class GuardedSession:
         if self._loop is not None and hasattr(self._driver_connection, "terminate"):  # asyncpg has no fileno()
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._driver_connection.terminate)
-        else:
-            abort_connection(self._driver_connection)
+        elif self._socket is not None:
+            self._socket.abort()
 
     def _listen(self) -> None:
         self._listening = True

@@ -144,3 +144,24 @@ def test_psycopg_engine_drops_options_of_other_drivers() -> None:
 
     assert derived.driver == "psycopg"
     assert derived.url.query == {"sslmode": "disable", "host": "db1:5433", "application_name": "shop"}
+
+
+def test_close_leaves_busy_connection_to_its_thread(connection: PrivateConnection) -> None:
+    with connection.driver(timeout=TIMEOUT) as driver:
+        closer = threading.Thread(target=connection.close)
+        closer.start()
+        closer.join()
+
+        assert driver.pgconn.pgconn_ptr is not None  # libpq's memory has not been freed
+
+    assert driver.pgconn.pgconn_ptr is None
+
+
+def test_expire_does_not_call_driver(connection: PrivateConnection, monkeypatch: pytest.MonkeyPatch) -> None:
+    with connection.driver(timeout=TIMEOUT) as driver:
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "pgconn", None)
+            assert connection.expire(float("inf"))
+
+        with pytest.raises(psycopg.OperationalError):
+            driver.execute("SELECT 1")
