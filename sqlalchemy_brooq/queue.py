@@ -29,6 +29,7 @@ from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.eventloop import resolve_future, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.runner import Around
@@ -251,12 +252,13 @@ class Queue:
 
         Raises:
             SchemaMismatch: The table is missing or has an incompatible revision.
-            LifecycleError: The queue is running or closed.
+            LifecycleError: The queue is running or closed, or gevent or eventlet has patched threading.
         """
         self._start(running_loop())
 
     async def astart(self) -> None:
         """`start` without blocking the event loop. If the call is canceled, the worker is stopped again."""
+        require_native_threads()
         loop = asyncio.get_running_loop()
         starting = asyncio.ensure_future(run_in_thread(lambda: self._start(loop)))
         try:
@@ -336,6 +338,7 @@ class Queue:
             SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
+        require_native_threads()
         # Wait before installing the signal handlers, so that a signal still terminates the process.
         wait_for_database(self.worker_engine(), check_schema)
         with signals or StopSignals() as stop_signals:
@@ -377,6 +380,7 @@ class Queue:
                 raise LifecycleError("the queue is closed; create a new one")
             if self._worker is not None:
                 raise LifecycleError("the queue is already running")
+            require_native_threads()
             self.database.check_pool()
             handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
             worker = Worker(

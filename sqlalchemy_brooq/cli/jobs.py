@@ -6,7 +6,7 @@ import io
 import select
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -377,10 +377,11 @@ def _confirm(description: str) -> bool:
 
 def _read_piped_line() -> str:
     """Read a line from stdin, without hanging on a pipe that stays open and empty."""
-    with suppress(io.UnsupportedOperation):  # in-memory streams never block
-        if not select.select([sys.stdin], [], [], _STDIN_TIMEOUT)[0]:
-            return ""
-    return sys.stdin.readline()
+    try:
+        ready = bool(select.select([sys.stdin], [], [], _STDIN_TIMEOUT)[0])
+    except OSError as error:  # in-memory streams never block, but Windows cannot tell whether a pipe would
+        ready = isinstance(error, io.UnsupportedOperation)
+    return sys.stdin.readline() if ready else ""
 
 
 @contextmanager

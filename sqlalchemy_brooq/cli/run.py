@@ -36,6 +36,7 @@ from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.health import service_app
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -77,7 +78,10 @@ def run_command(
         _exec_supervisor(processes=processes, log_level=log_level, log_format=log_format)
 
     load_dotenv(app_dir)
-    queue = load_queue(target, app_dir, show_traceback=log_level == "debug")
+    try:
+        queue = load_queue(target, app_dir, show_traceback=log_level == "debug")
+    finally:  # under a supervisor, gevent's patch already breaks the import
+        require_native_threads(UsageError)
     log_to_stderr(log_level, log_format)
     config = apply_settings(queue, **settings)
     if not queue.topics:
@@ -99,6 +103,8 @@ def run_command(
 
 def _exec_supervisor(**arguments: object) -> NoReturn:
     """Replace this process, keeping its ID, with a supervisor that runs the current command line for each worker."""
+    if not IS_POSIX:
+        raise UsageError("--processes needs a POSIX system: on Windows, start several workers instead")
     if not any(argument.startswith("--processes") for argument in sys.argv):
         raise UsageError("--processes works only on the command line, not when the command is called from Python")
     arguments["command"] = [sys.executable, *sys.orig_argv[1:]]
@@ -216,6 +222,8 @@ def demo_command(url: str | None, seed: int) -> None:
     Two worker processes run the jobs, and one of them is killed. The demo takes less than a minute and cleans up after
     itself. It ignores DATABASE_URL, so that it never touches a database by accident.
     """
+    if not IS_POSIX:
+        raise UsageError("the demo needs a POSIX system: on Windows, run it in WSL or a container")
     if url is not None:
         url = resolve_url(url).render_as_string(hide_password=False)
     with requires_extra("demo"):

@@ -35,6 +35,7 @@ _PROXY_HEADERS: Final = frozenset({"x-forwarded-for", "x-forwarded-host", "x-for
 _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
     "threads": _THREADS,
     "ident": None,
+    "asyncore_use_poll": True,  # select() rejects a descriptor above 1023
     # Limit what unauthenticated clients can consume.
     "max_request_body_size": 2 << 20,
     "connection_limit": 1_000,

@@ -25,6 +25,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
+from sqlalchemy_brooq.util.platforms import new_event_loop
 
 _PSYCOPG_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 """These count as one driver, because a sync psycopg connection can also serve an async engine."""
@@ -156,7 +157,7 @@ def _initialize_dialect(engine: Engine, connection: Connection) -> None:
     if getattr(engine.dialect, "server_version_info", None) is not None:
         return
     if engine.dialect.is_async and not connection.dialect.is_async:
-        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_connect_once(AsyncEngine(engine)))
     else:
         engine.dialect.initialize(Connection(engine, connection=connection.connection))

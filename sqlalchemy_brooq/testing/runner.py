@@ -28,6 +28,7 @@ from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_eng
 from sqlalchemy_brooq.testing.faults import apply_faults
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
+from sqlalchemy_brooq.util.platforms import new_event_loop
 from sqlalchemy_brooq.worker.eventloop import running_loop
 
 _DEFAULT_LIMIT: Final = 1_000
@@ -140,7 +141,7 @@ def worker_factory(
     with _synchronized(target, is_async=is_async) as connection:
         shared, routes = route_engines([connection.engine, engine, *engines], connection)
         # With closing(), the runner creates its event loop only if a handler needs one.
-        with routes, closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
+        with routes, closing(asyncio.Runner(loop_factory=new_event_loop)) as runner:
             yield partial(InlineWorker, queue, shared, await_only if is_async else runner.run)
 
 

@@ -6,6 +6,7 @@ No other module uses such names. Tests check that they exist in the installed ve
 from __future__ import annotations
 
 import atexit
+from _queue import SimpleQueue
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -20,6 +21,9 @@ DRIVER_CONNECTION: Final = "_connection"
 
 OBJECT_FILTERS: Final = "_object_filters"
 """The attribute of alembic's `AutogenContext` with the filters that exclude objects from a comparison."""
+
+NativeQueue = SimpleQueue
+"""The original ``queue.SimpleQueue``. Even with ``thread=False``, gevent replaces it with one that hangs in threads."""
 
 
 def is_flushing(session: Session) -> bool:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy_brooq.util.forks import register_after_fork
+
 _VERSION: Final = 0x7 << 76
 _VARIANT: Final = 0b10 << 62
 _TAIL_BITS: Final = 74
@@ -53,4 +55,4 @@ class UUID7Generator:
 
 
 new_id = UUID7Generator()
-os.register_at_fork(after_in_child=new_id.renew_lock)
+register_after_fork(new_id.renew_lock)

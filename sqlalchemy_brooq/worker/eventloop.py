@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.platforms import new_event_loop
 
 T = TypeVar("T")
 
@@ -41,7 +42,7 @@ class HandlerLoop:
     def start(self) -> None:
         """Start a private loop, unless the application has provided one."""
         if self._loop is None:
-            loop = asyncio.new_event_loop()
+            loop = new_event_loop()
             thread = threading.Thread(target=self._run, args=[loop], name="brooq-loop", daemon=True)
             try:
                 thread.start()

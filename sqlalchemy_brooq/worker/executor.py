@@ -10,10 +10,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from queue import SimpleQueue
 from typing import Final
 
 from sqlalchemy_brooq.errors import Interruption, Shutdown
+from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
@@ -242,7 +242,7 @@ class DaemonThreadPool:
     def __init__(self, name: str) -> None:
         self._name = name
         self._lock = threading.Lock()
-        self._queue: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._queue: NativeQueue[Callable[[], object] | None] = NativeQueue()
         self._threads: list[threading.Thread] = []
         self._busy = 0
         self._limit_logged = False

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import select
 import signal
+import socket
 import threading
 from typing import Any, Self
 
@@ -16,7 +15,7 @@ from sqlalchemy_brooq.util.forks import STOP_SIGNALS, register_after_fork
 class StopSignals:
     """A context manager that counts stop signals, and restores the previous handlers on exit and in forked children.
 
-    The signal handler wakes `wait` through a pipe. A lock would be unsafe, because the interrupted code may hold it.
+    The signal handler wakes `wait` through a socket. A lock would be unsafe, because the interrupted code may hold it.
 
     Args:
         once: Count any number of signals as one, so that only `force_stop` counts as a second. A supervised worker
@@ -30,14 +29,13 @@ class StopSignals:
         self.count = 0
         self._once = once
         self._previous_handlers: dict[signal.Signals, Any] = {}
-        self._pipe: tuple[int, ...] = ()
+        self._sockets: tuple[socket.socket, ...] = ()
 
     def __enter__(self) -> Self:
         if threading.current_thread() is not threading.main_thread():
             raise LifecycleError("run() handles signals and must be called in the main thread; use start() instead")
-        self._pipe = os.pipe()
-        for fd in self._pipe:
-            os.set_blocking(fd, False)
+        self._sockets = socket.socketpair()
+        self._sockets[1].setblocking(False)
         for signum in STOP_SIGNALS:
             self._previous_handlers[signum] = signal.signal(signum, self._on_signal)
         register_after_fork(self.__exit__)
@@ -48,15 +46,15 @@ class StopSignals:
             signum, handler = self._previous_handlers.popitem()
             # None stands for a handler installed outside Python, which cannot be restored.
             signal.signal(signum, handler if handler is not None else signal.SIG_DFL)
-        for fd in self._pipe:
-            os.close(fd)
-        self._pipe = ()
+        sockets, self._sockets = self._sockets, ()
+        for sock in sockets:
+            sock.close()
 
     def wait(self, timeout: float) -> bool:
         """Wait up to *timeout* seconds for a signal, and return whether any has been received so far."""
-        readable, _, _ = select.select([self._pipe[0]], [], [], timeout)
-        if readable:
-            os.read(self._pipe[0], 64)
+        self._sockets[0].settimeout(timeout)  # select() would reject a descriptor above 1023
+        with contextlib.suppress(TimeoutError, BlockingIOError):
+            self._sockets[0].recv(64)
         return self.count > 0
 
     def force_stop(self) -> None:
@@ -68,6 +66,6 @@ class StopSignals:
 
     def _set_count(self, count: int) -> None:
         self.count = max(self.count, count)
-        if self._pipe:
-            with contextlib.suppress(BlockingIOError):
-                os.write(self._pipe[1], b"!")
+        if sockets := self._sockets:
+            with contextlib.suppress(OSError):  # full, or just closed by the main thread
+                sockets[1].send(b"!")

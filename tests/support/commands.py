@@ -100,7 +100,7 @@ def brooq_worker(
         timeout=WAIT_TIMEOUT,
         check=False,
     )
-    assert ("Traceback" in result.stdout + result.stderr) is traceback, result
+    assert ("Traceback" in result.stdout + result.stderr) is traceback, result.stdout + result.stderr
     return CommandResult(result.returncode, result.stdout, result.stderr)
 
 
@@ -279,7 +279,8 @@ def http_get(url: str) -> tuple[int, str]:
         with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as response:  # noqa: S310
             return response.status, response.read().decode()
     except HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
 
 
 def render_url(url: URL) -> str:

@@ -34,7 +34,9 @@ def private_names(tree: ast.AST) -> Iterator[str]:
             case ast.Call(func=ast.Name(id="getattr" | "hasattr"), args=[_, ast.Constant(value=str(name)), *_]):
                 if name.startswith("_") and not name.startswith("__"):
                     yield name
-            case ast.keyword(arg=str(name)) if name.startswith("_") and not name.startswith("__"):
+            case ast.keyword(arg=str(name)) | ast.ImportFrom(module=str(name)) if name.startswith(
+                "_"
+            ) and not name.startswith("__"):
                 yield name
 
 

@@ -1,0 +1,35 @@
+"""Differences between platforms and runtimes: Windows, gevent and eventlet."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from typing import Final
+
+from sqlalchemy_brooq.errors import LifecycleError
+
+IS_POSIX: Final = hasattr(os, "register_at_fork")
+"""Whether the platform has forks and POSIX signals."""
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop that psycopg supports, which the default one on Windows is not."""
+    return asyncio.new_event_loop() if IS_POSIX else asyncio.SelectorEventLoop()
+
+
+def require_native_threads(error_class: type[Exception] = LifecycleError) -> None:
+    """Raise *error_class* if threads have been replaced with greenlets.
+
+    A busy handler would then block the heartbeat and lose its lease, and locks created before the patch would deadlock.
+    """
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise error_class(
+        f"{library} has monkey-patched threading, but a worker needs native threads:"
+        " run the worker in a process that does not apply the patch"
+    )
