@@ -18,7 +18,7 @@ _HEADER_SIZE: Final = 5
 
 @contextmanager
 def without_notifications(url: URL) -> Iterator[URL]:
-    """Yield the URL of a proxy that drops notifications. *url* must use a Unix socket."""
+    """Yield the URL of a proxy that drops notifications."""
     with _proxy(url, _drop_notifications) as proxy_url:
         yield proxy_url
 
@@ -33,24 +33,31 @@ def muted(url: URL) -> Iterator[tuple[URL, threading.Event]]:
 
 @contextmanager
 def _proxy(url: URL, relay: Callable[[socket.socket, socket.socket], None]) -> Iterator[URL]:
-    server = f"{url.query['host']}/.s.PGSQL.{url.query['port']}"
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=_accept, args=(listener, server, relay), daemon=True).start()
+        threading.Thread(target=_accept, args=(listener, url, relay), daemon=True).start()
         port = str(listener.getsockname()[1])
         unencrypted = {"sslmode": "disable", "gssencmode": "disable"}
-        yield url.set(query={"host": "127.0.0.1", "port": port, **unencrypted})
+        yield url._replace(host=None, port=None).set(query={"host": "127.0.0.1", "port": port, **unencrypted})
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def _accept(listener: socket.socket, server: str, relay: Callable[[socket.socket, socket.socket], None]) -> None:
+def _accept(listener: socket.socket, url: URL, relay: Callable[[socket.socket, socket.socket], None]) -> None:
     with suppress(OSError):
         while True:
             client, _ = listener.accept()
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            upstream = socket.socket(socket.AF_UNIX)
-            upstream.connect(server)
+            upstream = _connect(url)
             for target in (_forward, relay):
                 threading.Thread(target=target, args=(client, upstream), daemon=True).start()
+
+
+def _connect(url: URL) -> socket.socket:
+    host, port = str(url.query.get("host", url.host)), int(str(url.query.get("port", url.port or 5432)))
+    if not host.startswith("/"):
+        return socket.create_connection((host, port))
+    upstream = socket.socket(socket.AF_UNIX)
+    upstream.connect(f"{host}/.s.PGSQL.{port}")
+    return upstream
 
 
 def _forward(client: socket.socket, upstream: socket.socket) -> None:

@@ -1,0 +1,84 @@
+"""Python 3.14 evaluates annotations on demand. This module must not import ``annotations`` from ``__future__``."""
+
+# ruff: noqa: TC004
+
+import functools
+import sys
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypedDict
+
+import pytest
+from sqlalchemy import Engine, orm
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
+from tests.support.queues import MakeQueue
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy.orm import Session
+
+    from sqlalchemy_brooq import Claim, JobEvent
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+
+
+@pytest.mark.parametrize("kind", ["function", "partial", "wrapped", "method", "object"])
+def test_handlers_and_callbacks_may_use_undefined_names(
+    engine: Engine, session: orm.Session, make_queue: MakeQueue, kind: str
+) -> None:
+    calls: list[object] = []
+
+    @dataclass
+    class Order:
+        number: int
+
+    def on_success(session: Session) -> None:
+        calls.append("on_success")
+
+    def on_done(event: JobEvent) -> None:
+        calls.append("on_done")
+
+    def handle(claim: Claim, order: Order | None, session: Session) -> Sequence[int]:
+        calls.append(order)
+        claim.on_success(on_success)
+        return []
+
+    class Handler:
+        def __call__(self, claim: Claim, session: Session, order: Order) -> None:
+            handle(claim, order, session)
+
+    handlers: dict[str, Any] = {
+        "function": handle,
+        "partial": functools.partial(handle),
+        "wrapped": functools.lru_cache(0)(handle),
+        "method": Handler().__call__,
+        "object": Handler(),
+    }
+    queue = make_queue(engine)
+    queue.register("t", handlers[kind], brooq.HandlerOptions(transactional=True))
+    queue.on("JobDone", on_done)
+
+    testing.run_job(session, queue, brooq.Job("t", Order(1)))
+
+    assert calls == [Order(1), "on_success", "on_done"]
+
+
+def test_payload_with_undefined_name_can_be_enqueued_but_not_loaded(engine: Engine, make_queue: MakeQueue) -> None:
+    @dataclass
+    class Order:
+        items: Sequence[int]
+
+    class Cart(TypedDict):
+        items: Sequence[int]
+
+    def takes_dataclass(claim: Claim, payload: Order) -> None: ...
+    def takes_typed_dict(claim: Claim, payload: Cart) -> None: ...
+    def takes_undefined(claim: Claim, payload: Sequence[int]) -> None: ...
+
+    assert brooq.Job("t", Order([1])).payload == {"items": [1]}
+    handlers: list[Any] = [takes_dataclass, takes_typed_dict, takes_undefined]
+    for handler in handlers:
+        with pytest.raises(brooq.RegistrationError, match="Sequence"):
+            make_queue(engine).register("t", handler)
