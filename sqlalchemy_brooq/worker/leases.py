@@ -11,6 +11,7 @@ from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.util.durations import format_duration
+from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
@@ -144,6 +145,7 @@ class Watchdog(Service):
             else:
                 self._check_timeouts(attempt, now - attempt.started_at)
                 self._check_hung(attempt, now)
+        require_native_threads()  # a handler may import a module that applies the patch
         return WATCHDOG_BUSY_INTERVAL if running or len(self._tracker) else self.period
 
     def _check_timeouts(self, attempt: Attempt, elapsed: float) -> None:

@@ -121,6 +121,16 @@ def test_worker_runs_if_gevent_leaves_threads_alone(database_url: URL, tmp_path:
     run_python(patch + APPLICATION + RUN_WORKER, database_url, tmp_path)
 
 
+@pytest.mark.slow
+def test_worker_reports_gevent_patch_after_start(database_url: URL, tmp_path: Path) -> None:
+    start = "import logging; logging.basicConfig(filename='worker.log'); queue.start()\n"
+    wait = "while queue.health().healthy: time.sleep(0.05)\nos._exit(0)"
+
+    run_python(APPLICATION + start + GEVENT + wait, database_url, tmp_path)
+
+    assert "gevent has monkey-patched" in (tmp_path / "worker.log").read_text()
+
+
 def test_windows_migrates_enqueues_and_runs_worker(empty_database_url: URL, tmp_path: Path) -> None:
     migrate = """
 import alembic, click
