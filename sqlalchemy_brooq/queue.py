@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
@@ -16,11 +18,12 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
+from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
-from sqlalchemy_brooq.db.connection import wait_for_database
+from sqlalchemy_brooq.db.connection import check_out, short_transaction, wait_for_database
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed
-from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, validate_topic
@@ -39,7 +42,7 @@ from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 HEALTH_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks by `Queue.run` for hung handlers in all slots."""
 SIGNAL_POLL_INTERVAL: Final = 0.1
-"""Seconds between checks for a second signal during shutdown."""
+"""Seconds between checks for a signal during startup and shutdown."""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -55,7 +58,8 @@ class Queue:
         around: Returns a context manager to enter around each handler, such as Flask's ``app.app_context``.
         registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
-            driver, the default is created from its URL alone, without its ``connect_args`` and event listeners.
+            driver, the default copies its URL, ``connect_args`` and event listeners; starting raises `LifecycleError`
+            if psycopg cannot use one of them.
 
     Raises:
         TypeError: *engine* is not a PostgreSQL ``Engine`` or ``AsyncEngine``.
@@ -214,8 +218,7 @@ class Queue:
             InvalidJob: The job is invalid; no SQL was sent.
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
-        with self.database.require_sync("enqueue", "aenqueue").connect() as connection:
-            return api.enqueue_and_commit(connection, job)
+        return _enqueue(self.database.require_sync("enqueue", "aenqueue"), job)
 
     def cancel(self, job_id: UUID | str) -> bool:
         """Cancel the job *job_id* in its own transaction.
@@ -228,20 +231,15 @@ class Queue:
             InvalidJob: *job_id* is not a UUID or a UUID string.
             LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
         """
-        with Session(self.database.require_sync("cancel", "acancel")) as session, session.begin():
-            begin_read_committed(session)
-            return api.cancel(session, job_id)
+        return _cancel(self.database.require_sync("cancel", "acancel"), job_id)
 
     async def aenqueue(self, job: Job) -> Enqueued:
         """`enqueue` for a queue with an ``AsyncEngine``."""
-        async with self.database.require_async("aenqueue", "enqueue").connect() as connection:
-            return await connection.run_sync(api.enqueue_and_commit, job)
+        return await greenlet_spawn(_enqueue, self.database.require_async("aenqueue", "enqueue").sync_engine, job)
 
     async def acancel(self, job_id: UUID | str) -> bool:
         """`cancel` for a queue with an ``AsyncEngine``."""
-        async with AsyncSession(self.database.require_async("acancel", "cancel")) as session, session.begin():
-            await session.run_sync(begin_read_committed)
-            return await api.acancel(session, job_id)
+        return await greenlet_spawn(_cancel, self.database.require_async("acancel", "cancel").sync_engine, job_id)
 
     # -- running the worker
 
@@ -252,7 +250,8 @@ class Queue:
 
         Raises:
             SchemaMismatch: The table is missing or has an incompatible revision.
-            LifecycleError: The queue is running or closed, or gevent or eventlet has patched threading.
+            LifecycleError: The queue is running or closed, needs a ``worker_engine``, or gevent or eventlet has
+                patched threading.
         """
         self._start(running_loop())
 
@@ -339,10 +338,10 @@ class Queue:
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
         require_native_threads()
-        # Wait before installing the signal handlers, so that a signal still terminates the process.
-        wait_for_database(self.worker_engine(), check_schema)
         with signals or StopSignals() as stop_signals:
-            self.start()
+            if not self._wait_for_database(stop_signals):
+                return StopReport(0, 0)
+            self._start(running_loop(), checked=True)
             try:
                 if ready is not None:
                     ready()
@@ -374,7 +373,7 @@ class Queue:
             worker.detach_after_fork()
         self.database.detach_after_fork()
 
-    def _start(self, loop: asyncio.AbstractEventLoop | None) -> None:
+    def _start(self, loop: asyncio.AbstractEventLoop | None, *, checked: bool = False) -> None:
         with self._lock:
             if self._closed:
                 raise LifecycleError("the queue is closed; create a new one")
@@ -382,12 +381,14 @@ class Queue:
                 raise LifecycleError("the queue is already running")
             require_native_threads()
             self.database.check_pool()
+            if not checked:
+                with self.database.explain_connect_errors(), short_transaction(self.worker_engine()) as connection:
+                    check_startup(connection)
             handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
             worker = Worker(
                 self.database, self.config, handlers, self.metrics, loop=loop, around=self.around, callbacks=callbacks
             )
-            with self.database.explain_connect_errors():
-                worker.start()
+            worker.start()
             self._worker, self._loop = worker, loop
             self.metrics.workers.inc(self.config.workers)
             self.metrics.init_topics(self.topics)
@@ -411,6 +412,24 @@ class Queue:
             # Only now, because health() must keep working while the handlers drain.
             self._worker = self._loop = None
             self.metrics.workers.dec(self.config.workers)
+
+    def _wait_for_database(self, signals: StopSignals) -> bool:
+        """Run the startup checks on another thread, because connecting can hang. Return False on a signal."""
+        stop = threading.Event()
+        result: Future[None] = Future()
+        wait = partial(contextvars.copy_context().run, wait_for_database, self.worker_engine(), check_startup, stop)
+        thread = threading.Thread(target=resolve_future, args=[result, wait], name="brooq-connect", daemon=True)
+        thread.start()
+        try:
+            while thread.is_alive() and not signals.count:
+                thread.join(SIGNAL_POLL_INTERVAL)
+        finally:
+            stop.set()
+        if signals.count:
+            return False
+        with self.database.explain_connect_errors():
+            result.result()
+        return True
 
     def _wait_for_signal(self, signals: StopSignals) -> int:
         """Block until the worker should stop. Return the number of slots if all of them are hung, otherwise 0."""
@@ -442,3 +461,14 @@ class Queue:
             worker.check_for_jobs()
         if worker.name in changes.holders:
             worker.check_leases()
+
+
+def _enqueue(engine: Engine, job: Job) -> Enqueued:
+    with check_out(engine) as connection:
+        return api.enqueue_and_commit(connection, job)
+
+
+def _cancel(engine: Engine, job_id: UUID | str) -> bool:
+    with check_out(engine) as connection, Session(connection) as session, session.begin():
+        begin_read_committed(session)
+        return api.cancel(session, job_id)

@@ -1,4 +1,4 @@
-"""The diagnostics behind ``brooq-worker check``.
+"""The diagnostics behind ``brooq-worker check``, some of which also run when a worker starts.
 
 The checks only read, so they also work on a standby and with few privileges. Each runs in its own short transaction;
 if one fails or times out, the others still run.
@@ -12,29 +12,31 @@ import secrets
 import shlex
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
 from typing import Final
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import PrivateConnection, short_transaction
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
-from sqlalchemy_brooq.db.schema import Difference, schema_state, table_differences, translated_schema
+from sqlalchemy_brooq.db.schema import Difference, check_schema, schema_state, table_differences, translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
-from sqlalchemy_brooq.db.sql.common import set_statement_timeout
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
 from sqlalchemy_brooq.util import pluralize, short_repr
 from sqlalchemy_brooq.util.durations import format_duration
+from sqlalchemy_brooq.util.log import log
 
 QUERY_TIMEOUT: Final = timedelta(seconds=10)
+STARTUP_LOCK_TIMEOUT: Final = "100ms"
 NOTIFY_TIMEOUT: Final = 3.0  # seconds
 MAX_CLOCK_SKEW: Final = 2.0  # seconds
 CLOCK_SAMPLES: Final = 5
@@ -123,6 +125,21 @@ def run_checks(
         yield from _run(engine, "dead rows", _check_dead_rows)
         yield from _run(engine, "old transactions", _check_old_transactions, old_transaction)
     yield from _run(engine, "wake-up", _check_notifications, wakeup)
+
+
+def check_startup(connection: Connection) -> None:
+    """Raise `SchemaMismatch` for the wrong table, and warn about other conditions under which jobs cannot run.
+
+    These are not errors, because the worker recovers without a restart: after a ``GRANT``, or a standby's promotion.
+    """
+    check_schema(connection)
+    findings = [*_check_writable(connection), *_check_version(connection), *_check_privileges(connection)]
+    with suppress(OperationalError), connection.begin_nested():  # do not wait for a migration's lock
+        connection.execute(set_lock_timeout(), {"limit": STARTUP_LOCK_TIMEOUT})
+        findings += _check_table(connection, columns_only=True)
+    for finding in findings:
+        if finding.level.needs_attention:
+            log.warning("startup check: %s (%s)", finding.text, "; ".join(finding.advice))
 
 
 def _run(engine: Engine, name: str, check: Callable[..., Iterator[Finding]], *args: object) -> list[Finding]:
@@ -233,11 +250,11 @@ def _check_revision(connection: Connection) -> Iterator[Finding]:
     yield _ok(state.found) if state.problem is None else _problem(*state.problem.split(": ", 1))
 
 
-def _check_table(connection: Connection) -> Iterator[Finding]:
+def _check_table(connection: Connection, *, columns_only: bool = False) -> Iterator[Finding]:
     alter = f"ALTER TABLE {_qualify(connection)}"
     for difference in table_differences(connection):
         kind, name, expected, actual = difference
-        if kind == "index":
+        if kind == "index" or (columns_only and kind != "column"):
             continue
         if expected is not None and kind == "setting":
             yield _problem(str(difference), f"{alter} SET ({name} = {expected})")
@@ -273,10 +290,17 @@ def _index_finding(connection: Connection, difference: Difference) -> Finding:
 
 
 def _check_privileges(connection: Connection) -> Iterator[Finding]:
+    row_security, schema_usage = connection.execute(catalog_sql.restrictions(translated_schema(connection))).one()
     privileges = connection.execute(catalog_sql.privileges(translated_schema(connection))).mappings().one()
     if missing := ", ".join(name for name, granted in privileges.items() if not granted):
         advice = f"as the table's owner: GRANT {missing} ON {_qualify(connection)} TO <role>"
         yield _problem(f"this role lacks {missing} on the table", advice)
+    elif not schema_usage:
+        yield _problem("this role lacks USAGE on the table's schema", "GRANT USAGE ON SCHEMA <schema> TO <role>")
+    elif row_security:
+        yield _problem(
+            "row-level security may hide jobs from this role", "use the table's owner or a role with BYPASSRLS"
+        )
     else:
         yield _ok("this role can read and write the table")
 

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import random
+import re
+import selectors
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import Any, Final, cast
 
-from sqlalchemy import Connection, Engine, Executable, PoolProxiedConnection, event, func, select
-from sqlalchemy.exc import DBAPIError, InvalidRequestError, OperationalError
+from sqlalchemy import Connection, Engine, Executable, NullPool, PoolProxiedConnection, QueuePool, event, func, select
+from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
+from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import default_isolation
+from sqlalchemy_brooq.util.compat import invalidate_pool, socket_of
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
 
@@ -24,8 +29,20 @@ CONNECT_TIMEOUT: Final = 5
 """Seconds per host. psycopg's default is 130."""
 MIN_RECONNECT_DELAY: Final = 0.1
 MAX_RECONNECT_DELAY: Final = 2.0
-_TRANSIENT_MESSAGES: Final = ("starting up", "shutting down", "recovery", "too many clients", "connection slots")
-"""Fragments of the messages with which a server temporarily rejects connections."""
+PING_AFTER: Final = 0.25
+"""Seconds since its last checkout after which a pooled connection is pinged. A busy worker never pings."""
+_TRANSIENT_REJECTION: Final = re.compile(
+    "the database system is|shutting down|recovery|too many (clients|connections)|connection slots|terminating conn"
+)
+"""Matches the messages with which a server temporarily rejects connections."""
+_PERMANENT_FAILURE: Final = re.compile(
+    "FATAL|fe_sendauth|authentication method|channel binding|(SSL was|encryption) required|sslmode|certificate"
+    "|private key|unknown ca|invalid (?!socket|response)|bad value|definition of service|service file|could not match"
+    "|requirepeer|require_auth|is too long"
+)
+"""Matches other rejections, and the client's complaints about its credentials, TLS and options."""
+_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
+_limited_options: Final[ContextVar[list[dict[str, Any]]]] = ContextVar("limited_options")
 
 Rows = Sequence[Any]
 Transactions = Callable[[], AbstractContextManager[Connection]]
@@ -61,7 +78,6 @@ class PrivateConnection:
         self._connection: Connection | None = None
         self._driver: Any = None
         self._socket = SocketHandle(None)
-        self._limit_connect = ConnectLimit(engine)
         self._state_lock = threading.Lock()
         self._deadline: float | None = None
         self._autocommit = False
@@ -146,7 +162,6 @@ class PrivateConnection:
         self._closed = True
         self.expire(float("inf"))
         self._finish_closing()
-        self._limit_connect.close()
 
     def _finish_closing(self) -> None:
         """Complete a `close` unless the connection is in use. Must be called after each release of ``_use_lock``."""
@@ -208,7 +223,8 @@ class PrivateConnection:
         connection = connection.execution_options(isolation_level=READ_COMMITTED)
         with connection.begin():
             default = connection.scalar(default_isolation())
-        self._autocommit = default == READ_COMMITTED.lower() and not self._pooler_mode
+        # A begin listener may use SET LOCAL, which needs a transaction.
+        self._autocommit = default == READ_COMMITTED.lower() and not (self._pooler_mode or self._engine.dispatch.begin)
         self._restore_autocommit(connection)
         return connection
 
@@ -220,7 +236,7 @@ class PrivateConnection:
     def _check_out(self) -> PoolProxiedConnection:
         dbapi = self._engine.dialect.loaded_dbapi
         try:
-            with self._limit_connect():
+            with limit_connect():
                 return self._pool.connect()
         except dbapi.Error as error:
             # Wrap the error as an engine would.
@@ -233,36 +249,61 @@ class PrivateConnection:
         self._generic_plans_set_on = self._connection
 
 
-class ConnectLimit:
-    """Applies `CONNECT_TIMEOUT` to an engine that has no ``connect_timeout`` of its own."""
+@contextlib.contextmanager
+def limit_connect() -> Iterator[None]:
+    """Apply `CONNECT_TIMEOUT` to psycopg connections opened in the block, unless they have a ``connect_timeout``."""
+    token = _limited_options.set([])
+    try:
+        yield
+    finally:
+        for options in _limited_options.get():  # SQLAlchemy 2.0.40 passes the same dictionary for each connection
+            options.pop("connect_timeout", None)  # another listener may have removed it
+        _limited_options.reset(token)
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        self._local = threading.local()
-        event.listen(engine, "do_connect", self._on_connect)
 
-    @contextlib.contextmanager
-    def __call__(self) -> Iterator[None]:
-        """Apply the timeout to connections that the current thread opens within the block."""
-        modified: list[dict[str, Any]] = []
-        self._local.modified = modified
-        try:
-            yield
-        finally:
-            self._local.modified = None
-            for options in modified:  # SQLAlchemy 2.0.40 passes the same dictionary for each connection
-                options.pop("connect_timeout", None)  # another listener may have removed it
+# On the class, because changing the listeners of an engine would break the threads that are calling them.
+@event.listens_for(PGDialect_psycopg, "do_connect")
+def _apply_connect_limit(_dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
+    if (limited := _limited_options.get(None)) is not None and "connect_timeout" not in options:
+        options["connect_timeout"] = CONNECT_TIMEOUT
+        limited.append(options)
 
-    def _on_connect(self, _dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
-        modified = getattr(self._local, "modified", None)
-        if modified is not None and "connect_timeout" not in options:
-            options["connect_timeout"] = CONNECT_TIMEOUT
-            modified.append(options)
 
-    def close(self) -> None:
-        """Stop listening to the engine. May be called more than once."""
-        with contextlib.suppress(InvalidRequestError):  # already closed
-            event.remove(self._engine, "do_connect", self._on_connect)
+def check_out(engine: Engine, guard: Guard = contextlib.nullcontext) -> Connection:
+    """Return a live connection from the pool of *engine*, outside a transaction. *guard* is entered around a ping."""
+    connection = engine.connect()
+    try:
+        if isinstance(engine.pool, QueuePool) and _may_be_dead(connection.connection) and not _ping(connection, guard):
+            invalidate_pool(connection)
+            connection.close()
+            connection = engine.connect()
+        if isinstance(engine.pool, QueuePool) or type(engine.pool) is NullPool:  # other pools share their connections
+            # A pool listener that runs SET leaves a transaction open, in which the isolation level cannot be changed.
+            connection.connection.commit()
+    except BaseException:
+        if not connection.closed:
+            connection.invalidate()
+            connection.close()
+        raise
+    return connection
+
+
+def _may_be_dead(pooled: PoolProxiedConnection) -> bool:
+    """Return whether the connection was idle for a while, or has unread data such as the server's last message."""
+    now = time.monotonic()
+    previous, pooled.info["brooq_checkout"] = pooled.info.get("brooq_checkout", 0.0), now
+    with contextlib.suppress(Exception), _Selector() as selector:  # it is closed, or the driver hides its socket
+        selector.register(socket_of(pooled.driver_connection), selectors.EVENT_READ)
+        return now - previous > PING_AFTER or bool(selector.select(0))
+    return True
+
+
+def _ping(connection: Connection, guard: Guard) -> bool:
+    dbapi_connection: Any = connection.connection.dbapi_connection
+    with guard(connection), contextlib.suppress(Exception):  # asyncpg also raises errors that are not the DBAPI's
+        dbapi_connection.commit()  # a ping switches to autocommit mode
+        return connection.dialect.do_ping(dbapi_connection)
+    return False
 
 
 class SocketHandle:
@@ -316,7 +357,7 @@ def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> 
         engine: The engine.
         guard: Entered around the transaction, and left before the connection goes back to the pool.
     """
-    with engine.connect() as connection, guard(connection):
+    with check_out(engine, guard) as connection, guard(connection):
         connection.execution_options(isolation_level=READ_COMMITTED)
         try:
             with connection.begin():
@@ -324,14 +365,6 @@ def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> 
         except DBAPIError as error:
             connection.invalidate(error)
             raise
-
-
-def commit_after_connect(dbapi_connection: Any, _record: object = None) -> None:
-    """Commit the work of the application's ``connect`` listeners. Must be registered after them.
-
-    A listener that runs ``SET`` leaves a transaction open, in which the isolation level cannot be changed.
-    """
-    dbapi_connection.commit()
 
 
 def configure_session(driver_connection: Any, _record: object = None) -> None:
@@ -349,16 +382,16 @@ def configure_session(driver_connection: Any, _record: object = None) -> None:
     driver_connection.commit()
 
 
-def wait_for_database(engine: Engine, check: Callable[[Connection], None]) -> None:
-    """Run *check* in a transaction, logging and retrying for as long as the server is unreachable.
+def wait_for_database(engine: Engine, check: Callable[[Connection], None], stop: threading.Event) -> None:
+    """Run *check* in a transaction, logging and retrying until the server is reachable or *stop* is set.
 
     Raises:
         sqlalchemy.exc.OperationalError: The failure is permanent, such as a wrong password.
     """
     delays = reconnect_delays()
-    while True:
+    while not stop.is_set():
         try:
-            with short_transaction(engine) as connection:
+            with limit_connect(), short_transaction(engine) as connection:
                 check(connection)
                 return
         except OperationalError as error:
@@ -366,7 +399,7 @@ def wait_for_database(engine: Engine, check: Callable[[Connection], None]) -> No
                 raise
             delay, text = next(delays), format_error(error).partition("\n")[0]
             log.error("cannot reach the database, retrying in %.1f s: %s", delay, text)
-        time.sleep(delay)
+        stop.wait(delay)
 
 
 def reconnect_delays() -> Iterator[float]:
@@ -382,5 +415,5 @@ def _is_transient(error: OperationalError) -> bool:
     state = sqlstate(error)
     if state is not None:
         return state.startswith(OUTAGE_CLASSES)
-    text = str(error.orig)
-    return "FATAL" not in text or any(fragment in text for fragment in _TRANSIENT_MESSAGES)
+    text = re.sub(r"\"[^\"\n]*\"|'[^'\n]*'", "", str(error.orig))  # names of hosts and roles must not match
+    return bool(_TRANSIENT_REJECTION.search(text)) or not _PERMANENT_FAILURE.search(text)

@@ -7,20 +7,19 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Final
+from typing import Any
 
-from sqlalchemy import URL, Engine, StaticPool, create_engine, event
+from sqlalchemy import Engine, StaticPool
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, commit_after_connect
+from sqlalchemy_brooq.db.connection import READ_COMMITTED
+from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine, sync_engine
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
-from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
-
-DRIVER: Final = "psycopg"
+from sqlalchemy_brooq.util.compat import event_listeners
 
 
 class Database:
@@ -46,6 +45,7 @@ class Database:
         self._session_factory = session_factory
         self._worker_engine = worker_engine
         self._derived: Engine | None = None
+        self._derived_from: object = None
 
     def require_sync(self, name: str, alternative: str) -> Engine:
         """Return the ``Engine`` for the queue method *name*, or raise `LifecycleError` suggesting *alternative*."""
@@ -85,10 +85,10 @@ class Database:
                 await session.rollback()
                 raise
 
-    def sessions(self, sync_engine: Engine) -> Callable[[], Session]:
-        """Return the session factory for sync handlers. It uses *sync_engine* if the application's engine is async."""
+    def sessions(self, fallback: Engine) -> Callable[[], Session]:
+        """Return the session factory for sync handlers. It uses *fallback* if the application's engine is async."""
         if isinstance(self.engine, AsyncEngine):
-            return sessionmaker(sync_engine)
+            return sessionmaker(fallback)
         return self._session_factory or sessionmaker(self.engine)
 
     def async_sessions(self) -> Callable[[], AsyncSession] | None:
@@ -97,20 +97,19 @@ class Database:
 
     def worker_engine(self, *, pooler_mode: bool = False) -> Engine:
         """Return the psycopg engine for the worker's own connections, creating one if necessary."""
-        for engine in map(_sync_engine, filter(None, (self.engine, self._worker_engine))):
-            if not event.contains(engine, "connect", commit_after_connect):
-                event.listen(engine, "connect", commit_after_connect)
-        if self._worker_engine is not None:
-            return self._worker_engine
-        if isinstance(self.engine, Engine) and not needs_psycopg_engine(self.engine):
-            return self.engine
-        if self._derived is None:
-            self._derived = create_psycopg_engine(self.engine, pooler_mode=pooler_mode)
+        source = sync_engine(self._worker_engine or self.engine)
+        if not needs_psycopg_engine(source):
+            return source
+        # The dashboard may have asked for the engine before the application was fully configured.
+        inputs = event_listeners(source), pooler_mode
+        if self._derived is None or inputs != self._derived_from:
+            self.close()
+            self._derived, self._derived_from = create_psycopg_engine(source, pooler_mode=pooler_mode), inputs
         return self._derived
 
     def check_pool(self) -> None:
         """Raise `LifecycleError` if the engine's pool shares one connection between all threads."""
-        pool = _sync_engine(self.engine).pool
+        pool = sync_engine(self.engine).pool
         if isinstance(pool, StaticPool):
             raise LifecycleError(
                 f"the engine's {type(pool).__name__} gives all threads the same connection, so handlers would commit"
@@ -119,7 +118,7 @@ class Database:
 
     @contextlib.contextmanager
     def explain_connect_errors(self) -> Iterator[None]:
-        """Add a hint to errors in the block if the worker's engine was created from a URL, which may not be enough."""
+        """Add a hint to errors in the block if the worker's engine was derived from the application's."""
         try:
             yield
         except SQLAlchemyError as error:
@@ -127,7 +126,7 @@ class Database:
                 raise
             raise LifecycleError(
                 f"the worker cannot connect to {self._derived.url!r} ({format_error(error)}): check that the server is"
-                " reachable; if your engine needs more than its URL, such as connect_args, pass"
+                " reachable; if your own engine can connect, pass"
                 " worker_engine=create_engine(...) to the queue"
             ) from error
 
@@ -135,7 +134,7 @@ class Database:
         """Make the engines open new connections in a forked child, without closing the parent's."""
         for engine in (self.engine, self._worker_engine, self._derived):
             if engine is not None:
-                _sync_engine(engine).dispose(close=False)
+                sync_engine(engine).dispose(close=False)
 
     def close(self) -> None:
         """Dispose of the engine that was created here, if any."""
@@ -146,46 +145,9 @@ class Database:
         return self._session_factory or async_sessionmaker(engine)
 
 
-def needs_psycopg_engine(engine: Engine) -> bool:
-    """Return whether *engine* uses a driver other than psycopg."""
-    return engine.dialect.driver != DRIVER
-
-
-def create_psycopg_engine(engine: Engine | AsyncEngine, *, pooler_mode: bool = False) -> Engine:
-    """Create a sync psycopg engine from the URL of *engine*. With *pooler_mode*, it does not prepare statements.
-
-    It inherits the JSON functions and ``schema_translate_map``, but not ``connect_args``, listeners or pool settings.
-    """
-    source = _sync_engine(engine)
-    options: dict[str, Any] = {
-        "json_serializer": json_serializer(source.dialect),
-        "json_deserializer": json_deserializer(source.dialect),
-    }
-    if pooler_mode:
-        options["connect_args"] = {"prepare_threshold": None}
-    derived = create_engine(_psycopg_url(source.url), **options)
-    translation = source.get_execution_options().get("schema_translate_map")
-    return derived.execution_options(schema_translate_map=translation) if translation else derived
-
-
 def begin_read_committed(session: Session) -> None:
     """Begin a transaction with the isolation level READ COMMITTED, whatever the engine's default is."""
     session.connection(bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED})
-
-
-def _sync_engine(engine: Engine | AsyncEngine) -> Engine:
-    return engine.sync_engine if isinstance(engine, AsyncEngine) else engine
-
-
-def _psycopg_url(url: URL) -> URL:
-    """Return *url* for psycopg, without the options that only another driver knows."""
-    from psycopg.pq import Conninfo  # importing the library must not import a driver
-
-    known = {option.keyword.decode() for option in Conninfo.get_defaults()}
-    # asyncpg calls sslmode "ssl".
-    query = {"sslmode" if name == "ssl" else name: value for name, value in url.query.items()}
-    query = {name: value for name, value in query.items() if name in known}
-    return url.set(drivername=f"postgresql+{DRIVER}", query=query)
 
 
 def _check_engine(engine: object) -> None:

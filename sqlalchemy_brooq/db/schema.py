@@ -159,7 +159,7 @@ def state_from_comment(comment: str | None, schema: str | None = None) -> Schema
 
 
 def table_differences(connection: Connection, schema: str | None = None) -> list[Difference]:
-    """Compare every part of the table with its expected definition. This is too slow for worker startup."""
+    """Compare every part of the table with its expected definition."""
     rows = connection.execute(definitions(schema or translated_schema(connection)))
     expected, actual = expected_definitions(), {(kind, name): definition for kind, name, definition in rows}
     changed = (part for part in sorted({*expected, *actual}) if expected.get(part) != actual.get(part))

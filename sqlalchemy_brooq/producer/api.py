@@ -217,6 +217,7 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     dialect, changes = connection.dialect, PendingChanges()
     topic = job.__dict__.get("topic", "")  # the attribute of a persistent job may be expired
     autocommit = _defaults_to_read_committed.get(dialect) and notify.is_throttled(connection, topic)
+    autocommit = autocommit and not connection.engine.dispatch.begin  # a begin listener may use SET LOCAL
     with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED").begin():
         result = _enqueue_on_connection(connection, job, changes)
         notify.send(connection, changes)

@@ -22,6 +22,7 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
@@ -89,11 +90,6 @@ def get_engine(queue: Queue) -> Engine | AsyncEngine:
     if not isinstance(queue, Queue):
         raise TypeError(f"queue must be a Queue, got {type(queue).__name__}")
     return queue.database.engine
-
-
-def sync_engine(engine: AnyEngine) -> Engine:
-    """Return *engine*, or the sync engine inside an async one."""
-    return engine.sync_engine if isinstance(engine, AsyncEngine) else engine
 
 
 def route_engines(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedConnection, ExitStack]:
@@ -426,6 +422,7 @@ class _SharedPool(NullPool):
 
     def __init__(self, shared: SharedConnection, engine: Engine) -> None:
         super().__init__(lambda: _VirtualConnection(shared), dialect=engine.dialect)
+        self.original = engine.pool
         self.shared = shared
 
     def recreate(self) -> _SharedPool:

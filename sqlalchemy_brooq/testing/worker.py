@@ -26,12 +26,13 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
+from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
-from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log, sync_engine
+from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler

@@ -6,11 +6,12 @@ No other module uses such names. Tests check that they exist in the installed ve
 from __future__ import annotations
 
 import atexit
+import inspect
 from _queue import SimpleQueue
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from sqlalchemy import Dialect
+from sqlalchemy import Connection, Dialect, Engine, Pool
 from sqlalchemy.orm import Session
 
 INSTANCE_STATE: Final = "_sa_instance_state"
@@ -44,6 +45,34 @@ def json_serializer(dialect: Dialect) -> Callable[[Any], str] | None:
 def json_deserializer(dialect: Dialect) -> Callable[[Any], Any] | None:
     """Return the ``json_deserializer`` of the engine with this *dialect*; ``None`` if it has none."""
     return getattr(dialect, "_json_deserializer", None)
+
+
+def connect_arguments(pool: Pool) -> tuple[Sequence[Any], Mapping[str, Any]] | None:
+    """Return the driver's arguments from the URL and ``connect_args``; ``None`` if *pool* has a custom creator."""
+    creator = pool._creator  # noqa: SLF001
+    if not inspect.isfunction(creator) or creator.__module__ != "sqlalchemy.engine.create":
+        return None
+    variables = inspect.getclosurevars(creator).nonlocals
+    return variables["cargs" if "cargs" in variables else "cargs_tup"], variables["cparams"]
+
+
+def event_listeners(engine: Engine) -> list[tuple[str, Callable[..., Any]]]:
+    """Return the event name and function of each listener of *engine* and its pool."""
+    dispatchers: list[Any] = [engine.dispatch, engine.pool.dispatch]
+    return [(name, fn) for each in dispatchers for name in each._event_names for fn in getattr(each, name)]  # noqa: SLF001
+
+
+def invalidate_pool(connection: Connection) -> None:
+    """Invalidate *connection* and all others that its pool has opened so far, as SQLAlchemy does on a disconnect."""
+    pooled = connection.connection
+    connection.invalidate()
+    connection.engine.pool._invalidate(pooled)  # noqa: SLF001
+
+
+def socket_of(driver_connection: Any) -> Any:
+    """Return the object that has the ``fileno()`` of a psycopg, psycopg2 or asyncpg connection."""
+    transport = getattr(driver_connection, "_transport", None)
+    return driver_connection if transport is None else transport.get_extra_info("socket")
 
 
 def run_exit_functions() -> None:

@@ -20,7 +20,7 @@ except ImportError as error:
         f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
-from sqlalchemy_brooq.db.engines import create_psycopg_engine, needs_psycopg_engine
+from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.web import api, views

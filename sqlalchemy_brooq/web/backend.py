@@ -21,7 +21,7 @@ from sqlalchemy.exc import DataError, SQLAlchemyError
 from sqlalchemy_brooq.admin import bulk, jobs, stats
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor
-from sqlalchemy_brooq.db.connection import ConnectLimit, SocketHandle, short_transaction
+from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import Enqueued, JobState
@@ -77,7 +77,6 @@ class Backend:
         self._redactor = Redactor(masks)
         self._ttls = ttls
         self._cache = Cache()
-        self._limit_connect = ConnectLimit(engine)
 
     def list_topics(self) -> list[stats.TopicOverview]:
         """Return the statistics of each topic (cached)."""
@@ -218,7 +217,7 @@ class Backend:
 
     @contextmanager
     def _transaction(self) -> Iterator[Connection]:
-        with self._limit_connect(), short_transaction(self.engine, self._client_timeout) as connection:
+        with limit_connect(), short_transaction(self.engine, self._client_timeout) as connection:
             yield connection
 
     @contextmanager

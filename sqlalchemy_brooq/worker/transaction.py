@@ -13,14 +13,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection, Transaction, TwoPhaseTransaction, event
+from sqlalchemy import Connection, Engine, Transaction, TwoPhaseTransaction, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, SocketHandle
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, LOCK_ERRORS, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.common import is_blocking_lock_holder, set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
@@ -147,8 +147,17 @@ class AttemptTransaction:
         self._tracker.fail(self._attempt, error)
 
     def _begin(self) -> None:
-        self._guarded.begin()
+        self._guarded.begin(self._watch_ping)
         self._attempt.abort_handler = self._guarded.abort
+
+    @contextlib.contextmanager
+    def _watch_ping(self, connection: Connection) -> Iterator[None]:
+        self._guarded.attach(connection)
+        self._attempt.watch_connection(self._guarded.abort)
+        try:
+            yield
+        finally:
+            self._attempt.abort = None
 
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
@@ -245,25 +254,34 @@ class GuardedSession:
         self.session = session
         self._transaction: Transaction | None = None
         self._socket: SocketHandle | None = None
+        self._checked_out: Connection | None = None
         self._listening = False
         self._guarding = False
         self._state_unknown = False
 
-    def begin(self) -> None:
+    def begin(self, watch_ping: Guard) -> None:
         """Begin a transaction on the bind of the ``job`` table.
 
         It uses READ COMMITTED: at a stricter level, a lease renewal would make writing the outcome fail.
         """
+        arguments: dict[str, Any] = dict(BIND_ARGUMENTS)
         if not self.session.in_transaction():
             self.session.begin()  # for a sessionmaker with autobegin=False
-        self.connection = self.session.connection(
-            bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED}
-        )
-        self._driver_connection: Any = self.connection.connection.driver_connection
-        self._socket = SocketHandle(self._driver_connection)
-        self._loop = running_loop()
+            if isinstance(bind := self.session.get_bind(**arguments), Engine):
+                # The session then uses this connection whenever it needs one from that engine.
+                arguments["bind"] = self._checked_out = check_out(bind, watch_ping)
+        self.attach(self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED}))
         self._session_transaction = self.session.get_transaction()
         self._transaction = self.connection.get_transaction()
+
+    def attach(self, connection: Connection) -> None:
+        """Make *connection* the one that `abort` breaks."""
+        self.connection = connection
+        self._driver_connection: Any = connection.connection.driver_connection
+        if self._socket is not None:
+            self._socket.close()
+        self._socket = SocketHandle(self._driver_connection)
+        self._loop = running_loop()
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
@@ -307,6 +325,9 @@ class GuardedSession:
                 self.connection.invalidate()
             with contextlib.suppress(Exception):
                 self.connection.close()
+        if self._checked_out is not None:
+            with contextlib.suppress(Exception):
+                self._checked_out.close()
 
     def abort(self) -> None:
         """Break the connection to an unresponsive server. May be called from any thread."""

@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db import schema
-from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
 from sqlalchemy_brooq.states import LogEvent
@@ -121,15 +119,8 @@ class Worker:
         return JobStore(self._connections.get(name), self.name, lease, timeout, json_deserializer(self._engine.dialect))
 
     def start(self) -> None:
-        """Check the schema and start all services.
-
-        Raises:
-            SchemaMismatch: The table is missing or has an incompatible revision.
-            sqlalchemy.exc.DBAPIError: The database is unreachable.
-        """
+        """Start all services."""
         try:
-            with short_transaction(self._engine) as connection:
-                schema.check_schema(connection)
             self._hooks.start()
             self._executor.start()
             for service in self._services.values():

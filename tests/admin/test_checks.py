@@ -28,6 +28,7 @@ from tests.support.doc_pages import read_table
 from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 from tests.support.proxies import without_notifications
+from tests.support.queues import MakeQueue
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 
@@ -551,3 +552,31 @@ def test_standby_and_inactive_slot(
 def slot_has_xmin(engine: Engine) -> bool:
     with engine.connect() as connection:
         return bool(connection.scalar(text("SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL")))
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("REVOKE UPDATE ON job FROM {role}", "lacks UPDATE"),
+        ("ALTER TABLE job ENABLE ROW LEVEL SECURITY", "row-level security"),
+        ("ALTER ROLE {role} SET default_transaction_read_only = on", "default_transaction_read_only"),
+        ("ALTER TABLE job DROP COLUMN result", "result is missing"),
+        ("ALTER TABLE job ADD tenant int NOT NULL", "no job can be enqueued"),
+        ("ALTER TABLE job ADD tenant int, SET (autovacuum_vacuum_scale_factor = 0.01)", None),
+    ],
+)
+def test_start_warns_if_jobs_cannot_run(
+    engine: Engine,
+    other_role: Engine,
+    make_queue: MakeQueue,
+    caplog: pytest.LogCaptureFixture,
+    change: str,
+    warning: str | None,
+) -> None:
+    role = other_role.url.username
+    run_sql(engine, f"GRANT ALL ON job TO {role}; {change.format(role=role)}")
+
+    with make_queue(other_role):
+        found = [message for message in caplog.messages if message.startswith("startup check")]
+
+    assert [str(warning) in message for message in found] == ([True] if warning else [])

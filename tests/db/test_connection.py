@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import psycopg
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event, func, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection, wait_for_database
-from sqlalchemy_brooq.db.engines import create_psycopg_engine
+from sqlalchemy_brooq.db.derived import create_psycopg_engine
+from tests.support.proxies import without_tls
 from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.sync_async import MakeHarness, write_effect
 from tests.support.waiting import eventually, job_row
 
 TIMEOUT = 10.0
@@ -102,7 +107,7 @@ def test_wait_retries_by_sqlstate_in_any_language(
         if len(calls) == 1:
             raise OperationalError("SELECT", None, error_class(text))
 
-    wait_for_database(engine, check)
+    wait_for_database(engine, check, threading.Event())
 
     assert len(calls) == 2
     engine.dispose()
@@ -115,7 +120,7 @@ def test_wait_raises_permanent_error(database_url: URL) -> None:
         raise OperationalError("SELECT", None, psycopg.errors.InvalidPassword("unrecognized message"))
 
     with pytest.raises(OperationalError):
-        wait_for_database(engine, check)
+        wait_for_database(engine, check, threading.Event())
     engine.dispose()
 
 
@@ -136,14 +141,85 @@ def test_slow_connect_does_not_lose_lease(engine: Engine, make_queue: MakeQueue)
     assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
 
 
-def test_psycopg_engine_drops_options_of_other_drivers() -> None:
-    options = {"ssl": "disable", "prepared_statement_cache_size": "0", "host": "db1:5433", "application_name": "shop"}
-    async_engine = create_async_engine(URL.create("postgresql+asyncpg", "ada", database="shop", query=options))
+def test_psycopg_engine_drops_options_of_other_drivers(database_url: URL) -> None:
+    options = {"ssl": "disable", "prepared_statement_cache_size": "0", "application_name": "shop"}
+    async_engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg").update_query_dict(options))
 
     derived = create_psycopg_engine(async_engine)
 
+    with derived.connect() as connection:
+        parameters = connection.connection.driver_connection.info.get_parameters()  # type: ignore[union-attr]
+    derived.dispose()
     assert derived.driver == "psycopg"
-    assert derived.url.query == {"sslmode": "disable", "host": "db1:5433", "application_name": "shop"}
+    assert parameters.items() >= {"sslmode": "disable", "application_name": "shop"}.items()
+
+
+@pytest.mark.parametrize(
+    "query", ["", "sslmode=require", "sslmode=typo", "service=missing", "channel_binding=require", "keepalives=x"]
+)
+def test_run_raises_client_side_error(make_queue: MakeQueue, query: str) -> None:
+    with without_tls() as port:
+        engine = create_engine(f"postgresql+psycopg://shop@127.0.0.1:{port}/shop?{query}")
+        tries = [None]
+        event.listen(engine, "do_connect", lambda *_: tries.pop())  # a retry raises IndexError
+
+        with pytest.raises(OperationalError):
+            make_queue(engine).run()
+
+
+def fill_with_dead_connections(pooled: Engine, other: Engine) -> None:
+    with ExitStack() as stack:
+        pids = [stack.enter_context(pooled.connect()).scalar(select(func.pg_backend_pid())) for _ in range(3)]
+    with other.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.execute(select(*map(func.pg_terminate_backend, pids)))
+        alive = text("SELECT count(*) FROM pg_stat_activity WHERE pid = ANY(:pids)")
+        eventually(lambda: not connection.scalar(alive, {"pids": pids}))
+
+
+@pytest.mark.parametrize("kind", ["chain", "on_success", "transactional"])
+def test_dead_pooled_connections_cost_no_attempt(make_harness: MakeHarness, kind: str) -> None:
+    harness = make_harness()
+    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("next")))
+    harness.ordinary("on_success", lambda claim: claim.on_success(harness.callback(lambda _: None)))
+    harness.transactional("transactional", lambda _, session: write_effect(session, 1))
+    harness.start()
+    if harness.kind == "async":
+        harness.run(greenlet_spawn(fill_with_dead_connections, harness.sync_engine, harness.engine))
+    else:
+        fill_with_dead_connections(harness.sync_engine, harness.engine)
+
+    (job_id,) = add_jobs(harness.engine, brooq.Job(kind))
+
+    assert harness.wait_for_state(job_id, "done")["attempts"] == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_queue_replaces_dead_pooled_connections(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    pooled = create_engine(engine.url.set(drivername=f"postgresql+{driver}"))
+    queue, job = make_queue(pooled), brooq.Job("t")
+
+    for call in (lambda: queue.enqueue(job), lambda: queue.cancel(job.id), queue.start):
+        fill_with_dead_connections(pooled, engine)
+        call()
+
+    assert job_row(engine, job.id)["state"] == "canceled"
+    pooled.dispose()
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_async_queue_replaces_dead_pooled_connections(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    pooled = create_async_engine(engine.url.set(drivername=f"postgresql+{driver}"), pool_use_lifo=True)
+    queue = make_queue(pooled)
+
+    async def main() -> None:
+        for _ in range(2):
+            await greenlet_spawn(fill_with_dead_connections, pooled.sync_engine, engine)
+            enqueued = await queue.aenqueue(brooq.Job("t"))
+        await greenlet_spawn(fill_with_dead_connections, pooled.sync_engine, engine)
+        assert await queue.acancel(enqueued.id)
+        await pooled.dispose()
+
+    asyncio.run(main())
 
 
 def test_close_leaves_busy_connection_to_its_thread(connection: PrivateConnection) -> None:

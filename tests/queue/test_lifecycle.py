@@ -164,7 +164,7 @@ def test_missing_table_raises_schema_mismatch(empty_database_url: URL) -> None:
 
     assert "\n" not in str(caught.value)
     assert brooq_threads() == set()
-    assert not list(engine.dialect.dispatch.do_connect)  # no listener remains on the application's engine
+    assert list(engine.dialect.dispatch.do_connect) == list(create_engine(engine.url).dialect.dispatch.do_connect)
     queue.close()
     engine.dispose()
 
@@ -184,7 +184,7 @@ def test_failed_thread_start_is_cleaned_up(
             queue.start()
 
     assert brooq_threads() == set()
-    assert not list(engine.dialect.dispatch.do_connect)
+    assert list(engine.dialect.dispatch.do_connect) == list(create_engine(engine.url).dialect.dispatch.do_connect)
     queue.start()
     assert queue.stop() == StopReport(0, 0)
     engine.dispose()

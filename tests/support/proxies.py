@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import socketserver
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -80,3 +81,26 @@ def _mute(silent: threading.Event, client: socket.socket, upstream: socket.socke
         while data := upstream.recv(1 << 16):
             if not silent.is_set():
                 client.sendall(data)
+
+
+@contextmanager
+def without_tls() -> Iterator[int]:
+    """Yield the port of a fake server that declines encryption, asks for a password and disconnects."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            while len(message := self.request.recv(1024)) == 8:  # a request for TLS or GSSAPI
+                self.request.sendall(b"N")
+            if message:
+                self.request.sendall(b"R\0\0\0\x08\0\0\0\x03")
+                self.request.recv(1024)
+
+    class Server(socketserver.ThreadingTCPServer):
+        daemon_threads = True
+
+    with Server(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()

@@ -107,6 +107,12 @@ def privileges(schema: str | None) -> AnySelect:
     return _select_table_info(schema, *(func.has_table_privilege(_PG_CLASS.c.oid, name).label(name) for name in names))
 
 
+def restrictions(schema: str | None) -> AnySelect:
+    """Select whether row-level security applies to the current role, and whether it may use the table's schema."""
+    schema_usage = func.has_schema_privilege(_PG_CLASS.c.relnamespace, "USAGE")
+    return _select_table_info(schema, func.row_security_active(_PG_CLASS.c.oid), schema_usage)
+
+
 def vacuum_status(schema: str | None) -> TextClause:
     """Select the live and dead row counts, the seconds since the last vacuum, and the autovacuum settings."""
     sql = """
