@@ -49,6 +49,7 @@ from sqlalchemy_brooq.producer.api import (
 )
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease
+from sqlalchemy_brooq.tables import set_schema
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.worker.health import service_app
 
@@ -98,5 +99,6 @@ __all__ = [
     "migrations",
     "replay",
     "service_app",
+    "set_schema",
     "tracing",
 ]

@@ -95,7 +95,7 @@ class SchemaMismatch(BrooqError, RuntimeError):
 
 
 class LifecycleError(BrooqError, RuntimeError):
-    """A method such as ``start``, ``stop`` or ``close`` was called at the wrong time or in the wrong place."""
+    """A call such as ``start`` or ``stop`` came at the wrong time or place, or the database is not PostgreSQL."""
 
 
 class TransactionMisused(BrooqError, RuntimeError):

@@ -22,6 +22,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 
 from sqlalchemy_brooq import payload as payloads
+from sqlalchemy_brooq import tables
 from sqlalchemy_brooq.errors import InvalidJob, ProtectedColumn
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
 from sqlalchemy_brooq.util import short_repr
@@ -77,7 +78,8 @@ def _compile_now_plus(element: NowPlus, compiler: SQLCompiler, **options: Any) -
 class Base(DeclarativeBase):
     """The declarative base of this library's own table."""
 
-    metadata = sa.MetaData()
+    __table_cls__ = tables.MovableTable
+    metadata = tables.metadata
     type_annotation_map: ClassVar[dict[Any, Any]] = {str: sa.Text, datetime: sa.DateTime(timezone=True)}
 
 
@@ -212,7 +214,7 @@ Index("job_terminal", Job.updated_at, postgresql_where=text(_state_in(TERMINAL))
 
 # SQLAlchemy 2.0 has no construct for storage parameters.
 _STORAGE: Final = ", ".join(f"{name} = {value}" for name, value in STORAGE_PARAMETERS.items())
-event.listen(JOB, "after_create", sa.DDL(f"ALTER TABLE %(fullname)s SET ({_STORAGE})"))  # type: ignore[no-untyped-call]
+event.listen(JOB, "after_create", tables.TableDDL(f"ALTER TABLE %(fullname)s SET ({_STORAGE})"))  # type: ignore[no-untyped-call]
 
 
 def validate_topic(topic: str) -> str:

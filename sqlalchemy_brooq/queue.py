@@ -29,6 +29,7 @@ from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalD
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
+from sqlalchemy_brooq.tables import use_tables
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
@@ -51,7 +52,7 @@ class Queue:
     """A job queue in the database of *engine*. Creating one opens no connection and starts no thread.
 
     Args:
-        engine: The application's PostgreSQL ``Engine`` or ``AsyncEngine``.
+        engine: The application's ``Engine`` or ``AsyncEngine``. Enqueuing and running jobs require PostgreSQL.
         config: The settings; ``Config()`` by default.
         session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
             ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``.
@@ -62,7 +63,7 @@ class Queue:
             if psycopg cannot use one of them.
 
     Raises:
-        TypeError: *engine* is not a PostgreSQL ``Engine`` or ``AsyncEngine``.
+        TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``.
     """
 
     def __init__(
@@ -251,7 +252,7 @@ class Queue:
         Raises:
             SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: The queue is running or closed, needs a ``worker_engine``, or gevent or eventlet has
-                patched threading.
+                patched threading; or the database is not PostgreSQL.
         """
         self._start(running_loop())
 
@@ -380,6 +381,7 @@ class Queue:
             if self._worker is not None:
                 raise LifecycleError("the queue is already running")
             require_native_threads()
+            use_tables(self.database.engine.dialect)
             self.database.check_pool()
             if not checked:
                 with self.database.explain_connect_errors(), short_transaction(self.worker_engine()) as connection:

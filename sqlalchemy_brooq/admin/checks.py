@@ -48,6 +48,7 @@ DEAD_ROW_RATIO: Final = 0.5
 """Dead rows are a problem once they reach both the threshold and this ratio. Autovacuum should start at 0.02."""
 MIN_LEASE_GRACE: Final = timedelta(minutes=1)
 """How long an expired lease may wait for a reaper, unless the reaper period calls for more."""
+_NOT_COMPARED: Final = "skipped (only the newer sqlalchemy-brooq knows the definitions of this revision)"
 MAX_LISTED_TOPICS: Final = 10
 TYPO_SIMILARITY: Final = 0.7
 
@@ -251,6 +252,9 @@ def _check_revision(connection: Connection) -> Iterator[Finding]:
 
 
 def _check_table(connection: Connection, *, columns_only: bool = False) -> Iterator[Finding]:
+    if schema_state(connection).compatible:
+        yield _note(_NOT_COMPARED)
+        return
     alter = f"ALTER TABLE {_qualify(connection)}"
     for difference in table_differences(connection):
         kind, name, expected, actual = difference
@@ -269,6 +273,9 @@ def _check_table(connection: Connection, *, columns_only: bool = False) -> Itera
 
 
 def _check_indexes(connection: Connection) -> Iterator[Finding]:
+    if schema_state(connection).compatible:
+        yield _note(_NOT_COMPARED)
+        return
     findings = [_index_finding(connection, diff) for diff in table_differences(connection) if diff.kind == "index"]
     yield from findings
     if not any(finding.level.needs_attention for finding in findings):

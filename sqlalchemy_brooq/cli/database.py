@@ -27,11 +27,10 @@ from sqlalchemy_brooq.cli.options import (
     load_dotenv,
     load_queue,
     read_overrides,
-    with_schema,
 )
 from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.queue import Queue
 

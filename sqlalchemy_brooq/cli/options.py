@@ -23,6 +23,7 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session
+from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
@@ -325,11 +326,6 @@ def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) 
         yield with_schema(engine, schema)
     finally:
         engine.dispose()
-
-
-def with_schema(engine: Engine, schema: str | None) -> Engine:
-    """Return *engine*, set up to find the job table in *schema* if one is given."""
-    return engine.execution_options(schema_translate_map={None: schema}) if schema else engine
 
 
 def resolve_url(option: str | None) -> URL:

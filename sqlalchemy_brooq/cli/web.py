@@ -28,6 +28,7 @@ from sqlalchemy_brooq.cli.options import (
 from sqlalchemy_brooq.config import SECRET, Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
+from sqlalchemy_brooq.tables import require_postgresql
 
 _THREADS: Final = 8
 _MIN_PUBLIC_TOKEN_LENGTH: Final = 16
@@ -112,6 +113,7 @@ def web_command(
     with ExitStack() as stack:
         if queue is not None and url is None:
             stack.callback(queue.close)
+            require_postgresql(queue.database.engine.dialect)
             app = create_app(queue, schema=schema, **app_options)
         else:
             engine = stack.enter_context(database_engine(url, schema, pool_size=_THREADS))

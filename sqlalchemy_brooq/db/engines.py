@@ -19,6 +19,7 @@ from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_eng
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
+from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util.compat import event_listeners
 
 
@@ -31,7 +32,7 @@ class Database:
         worker_engine: An engine for the worker's own connections.
 
     Raises:
-        TypeError: *engine* is not a PostgreSQL engine.
+        TypeError: *engine* is not an engine.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class Database:
 
     def worker_engine(self, *, pooler_mode: bool = False) -> Engine:
         """Return the psycopg engine for the worker's own connections, creating one if necessary."""
+        require_postgresql(self.engine.dialect)
         source = sync_engine(self._worker_engine or self.engine)
         if not needs_psycopg_engine(source):
             return source
@@ -147,14 +149,13 @@ class Database:
 
 def begin_read_committed(session: Session) -> None:
     """Begin a transaction with the isolation level READ COMMITTED, whatever the engine's default is."""
+    require_postgresql(session.get_bind(**BIND_ARGUMENTS).dialect)
     session.connection(bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED})
 
 
 def _check_engine(engine: object) -> None:
     if not isinstance(engine, Engine | AsyncEngine):
         raise TypeError(f"Queue takes an Engine or an AsyncEngine, not {type(engine).__name__}")
-    if engine.dialect.name != "postgresql":
-        raise TypeError(f"Queue needs PostgreSQL; this engine's dialect is {engine.dialect.name}")
 
 
 def _ensure_transaction(session: Session) -> None:

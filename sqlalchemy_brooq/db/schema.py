@@ -6,13 +6,14 @@ import the ``migrations`` package.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Column, Connection, DefaultClause, func, select
+from sqlalchemy import Column, Connection, DefaultClause, Engine, func, select
 from sqlalchemy.dialects import postgresql
 
 from sqlalchemy_brooq.db.sql.catalog import definitions, table_comment
@@ -23,9 +24,16 @@ REVISIONS: Final = ("brooq0001",)
 """All known revisions, oldest first."""
 VERSIONS: Final = "sqlalchemy_brooq:migrations/versions"
 """The alembic version location of the first revision."""
+FOREIGN_TABLE_ADVICE: Final = (
+    "use another schema or rename that table and its constraint job_pkey. For another schema, run `CREATE SCHEMA "
+    'queue`, call brooq.set_schema("queue") in your application, then set brooq_schema = queue and run '
+    "`alembic upgrade head`, or run `brooq-worker migrate` with `--schema queue`"
+)
 
 Part = tuple[str, str]
 """The kind and the name of a part of the table, for example ``('index', 'job_ready')``."""
+
+_COMPATIBILITY_MARK: Final = re.compile(r"(brooq\d{4}) \(compatible with (brooq\d{4})\)")
 
 # As printed by PostgreSQL 14 to 18. A test compares these with a migrated table.
 _READY: Final = "(state = ANY (ARRAY['pending'::text, 'failed'::text]))"
@@ -74,6 +82,8 @@ class SchemaState:
     """The revision in the version mark, or ``None`` if there is no mark."""
     schema: str | None = None
     """The schema that was searched, or ``None`` for the ``search_path``."""
+    compatible: bool = False
+    """Whether the revision is newer, but its mark says that this version can use the table."""
 
     @property
     def found(self) -> str:
@@ -82,11 +92,17 @@ class SchemaState:
             return f"there is no {self._table}"
         if self.status is SchemaStatus.FOREIGN:
             return f"the {self._table} does not belong to sqlalchemy-brooq"
-        return f"the {self._table} is at revision {self.revision}"
+        suffix = f", which is compatible with {REVISION}" if self.compatible else ""
+        return f"the {self._table} is at revision {self.revision}{suffix}"
 
     @property
     def problem(self) -> str | None:
-        """One line of the form "problem: fix", or ``None`` if the table is current."""
+        """One line of the form "problem: fix", or ``None`` if this version can use the table."""
+        return None if self.compatible else self.mismatch
+
+    @property
+    def mismatch(self) -> str | None:
+        """Like `problem`, but for migrations, which cannot change a newer table even if it is compatible."""
         migrate = "brooq-worker migrate" + ("" if self.schema is None else f" --schema {shlex.quote(self.schema)}")
         upgrade = f"run `alembic upgrade head`, or `{migrate}`"
         match self.status:
@@ -97,7 +113,7 @@ class SchemaState:
                 return (
                     f"{self.found} (its comment has no version mark); this version needs revision {REVISION}: if a "
                     f"restore dropped the comment, run `COMMENT ON TABLE {name} IS '{VERSION_MARK}{REVISION}'`; "
-                    f"otherwise, use another schema or rename that table and its constraint job_pkey, then {upgrade}"
+                    f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:
                 newer = " and ".join(map(version_location, REVISIONS[REVISIONS.index(str(self.revision)) + 1 :]))
@@ -136,13 +152,13 @@ class Difference(NamedTuple):
 
 
 def check_schema(connection: Connection, schema: str | None = None) -> None:
-    """Raise `SchemaMismatch`, with the commands that fix it, unless the table is at this version's revision."""
+    """Raise `SchemaMismatch`, with the commands that fix it, unless this version can use the table."""
     if problem := schema_state(connection, schema).problem:
         raise SchemaMismatch(problem)
 
 
 def schema_state(connection: Connection, schema: str | None = None) -> SchemaState:
-    """Read the version mark. Without a *schema*, the ``schema_translate_map`` or ``search_path`` finds the table."""
+    """Read the version mark. Without a *schema*, `translated_schema` or the ``search_path`` finds the table."""
     schema = schema or translated_schema(connection)
     comments = connection.scalars(table_comment(schema)).all()
     return state_from_comment(comments[0], schema) if comments else SchemaState(SchemaStatus.MISSING, schema=schema)
@@ -153,6 +169,10 @@ def state_from_comment(comment: str | None, schema: str | None = None) -> Schema
     if comment is None or not comment.startswith(VERSION_MARK):
         return SchemaState(SchemaStatus.FOREIGN, schema=schema)
     revision = comment.removeprefix(VERSION_MARK).strip()
+    if mark := _COMPATIBILITY_MARK.fullmatch(revision):
+        revision, oldest = mark.groups()
+        if oldest <= REVISION < revision:
+            return SchemaState(SchemaStatus.NEWER, revision, schema, compatible=True)
     if revision == REVISION:
         return SchemaState(SchemaStatus.CURRENT, revision, schema)
     return SchemaState(SchemaStatus.OLDER if revision in REVISIONS else SchemaStatus.NEWER, revision, schema)
@@ -189,10 +209,16 @@ def version_location(revision: str) -> str:
 
 
 def translated_schema(connection: Connection) -> str | None:
-    """Return the schema to which the connection's ``schema_translate_map`` maps the default one, or ``None``."""
+    """Return the schema that ``set_schema`` and the ``schema_translate_map`` select; ``None`` if they select none."""
     translation = connection.get_execution_options().get("schema_translate_map") or {}
-    schema: str | None = translation.get(None)
+    schema: str | None = translation.get(JOB.schema, JOB.schema)
     return schema
+
+
+def with_schema(engine: Engine, schema: str | None) -> Engine:
+    """Return *engine*, set up to find the job table in *schema* if one is given."""
+    translation = engine.get_execution_options().get("schema_translate_map") or {}
+    return engine.execution_options(schema_translate_map={**translation, JOB.schema: schema}) if schema else engine
 
 
 def creation_schema(connection: Connection) -> str:

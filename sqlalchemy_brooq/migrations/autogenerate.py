@@ -21,9 +21,9 @@ from sqlalchemy_brooq.db.schema import (
     translated_schema,
     version_location,
 )
-from sqlalchemy_brooq.migrations.helpers import command_error, schema_option
-from sqlalchemy_brooq.migrations.runner import VERSION_TABLE
+from sqlalchemy_brooq.migrations.helpers import command_error, is_skipped, schema_option
 from sqlalchemy_brooq.models import JOB, REVISION
+from sqlalchemy_brooq.tables import TABLE_PREFIX
 from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
 
 if TYPE_CHECKING:
@@ -68,8 +68,8 @@ def install_filter(context: AutogenContext) -> None:
     for job_table in filter(_is_job_table, tables):
         if any(other.key == job_table.key and other is not job_table for other in tables):
             raise command_error(
-                f"target_metadata has two tables named {job_table.key}: remove brooq.metadata from it, "
-                "and set brooq_schema to a schema other than that of your table"
+                f"target_metadata has two tables named {job_table.key}: call brooq.set_schema() with a schema other "
+                "than that of your table, and use the same one if you set brooq_schema"
             )
     # The list is private to alembic. If a future version lacks it, `remove_drops` still protects the table.
     if isinstance(filters := getattr(context, OBJECT_FILTERS, None), list):
@@ -94,8 +94,13 @@ def _include(
     if reflected:
         return not _is_library_table(table)
     if _is_job_table(table):
+        if migration and is_skipped(migration):
+            return False
         _check_up_to_date(table, compare_to, migration)
-        return compare_to is not None
+        # A newer, compatible table differs from the model.
+        return compare_to is not None and compare_to.comment == table.comment
+    if table.metadata is JOB.metadata and _is_library_table(table):
+        return False  # the revision of the job table covers the other tables too
     if compare_to is not None and _is_job_table(compare_to):
         raise command_error(f"table {name} belongs to sqlalchemy-brooq; give your model another table name or schema")
     return True
@@ -106,17 +111,15 @@ def _is_job_table(table: Table) -> bool:
 
 
 def _is_library_table(table: Table) -> bool:
-    return table.name == VERSION_TABLE or _is_job_table(table)
+    return table.name.startswith(TABLE_PREFIX) or _is_job_table(table)
 
 
 def _check_up_to_date(table: Table, reflected: Table | None, migration: MigrationContext | None) -> None:
-    """Raise ``CommandError`` unless the database has the current revision of the job table."""
-    if migration and (dialect := migration.dialect.name) != "postgresql":
-        raise command_error(f"brooq.metadata requires postgresql, not {dialect}; remove it from target_metadata")
+    """Raise ``CommandError`` unless the database has a job table that this version can use."""
     state = SchemaState(SchemaStatus.MISSING, schema=table.schema)
     if reflected is not None:
         state = state_from_comment(reflected.comment, table.schema)
-    elif migration and migration.connection and table.schema is None:
+    elif migration and migration.connection and table.schema == JOB.schema:
         # The table may be in a schema that alembic did not search.
         schema = schema_option(migration) or translated_schema(migration.connection)
         state = schema_state(migration.connection, schema) if schema else state

@@ -14,7 +14,11 @@ attributes = context.config.attributes
 
 if context.is_offline_mode():
     context.configure(
-        dialect_name="postgresql", literal_binds=True, dialect_opts={"paramstyle": "named"}, version_table=VERSION_TABLE
+        dialect_name="postgresql",
+        literal_binds=True,
+        dialect_opts={"paramstyle": "named"},
+        version_table=VERSION_TABLE,
+        version_table_schema=attributes.get("schema"),
     )
 elif "connection" in attributes:
     context.configure(attributes["connection"], version_table=VERSION_TABLE, version_table_schema=attributes["schema"])

@@ -1,16 +1,19 @@
 """Helpers for revisions: find the target schema, and check the state of the table before changing it.
 
-Released revisions import this module and never change, so `begin` must stay backward compatible.
+Released revisions import this module and never change, so `is_skipped` and `begin` must stay backward compatible.
 """
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Final, Protocol
 
 from sqlalchemy import Connection, inspect
 
-from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, creation_schema, schema_state
+from sqlalchemy_brooq.db.schema import FOREIGN_TABLE_ADVICE, SchemaState, SchemaStatus, creation_schema, schema_state
 from sqlalchemy_brooq.errors import SchemaMismatch
+from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.tables import is_postgresql, require_postgresql
 
 if TYPE_CHECKING:
     from alembic.migration import MigrationContext
@@ -29,6 +32,16 @@ class Op(Protocol):
         """Return the migration's connection."""
 
 
+def is_skipped(context: MigrationContext) -> bool:
+    """Return True, with a warning, if the database is not PostgreSQL. The caller must then do nothing."""
+    if is_postgresql(context.dialect):
+        return False
+    # Created late, because the fileConfig() call in a typical env.py disables the loggers that exist by then.
+    log = logging.getLogger("sqlalchemy_brooq.migrations")
+    log.warning("sqlalchemy-brooq requires PostgreSQL; skipping its tables on %s", context.dialect.name)
+    return True
+
+
 def begin(op: Op, since: str | None) -> str | None:
     """Check that the table has the revision *since*, and return the schema to pass to each operation.
 
@@ -39,16 +52,15 @@ def begin(op: Op, since: str | None) -> str | None:
         since: The revision that the table must have; ``None`` if it must not exist yet.
 
     Returns:
-        The value of the option ``brooq_schema``; ``None`` if it isn't set, which means the default schema.
+        The option ``brooq_schema``, or else the name given to ``set_schema``; ``None`` for the default schema.
 
     Raises:
         alembic.util.CommandError: The table is missing, isn't this library's, or has another revision. Nothing was
             changed.
     """
     context = op.get_context()
-    if context.dialect.name != "postgresql":
-        raise command_error(f"sqlalchemy-brooq requires postgresql, but this database is {context.dialect.name}")
-    schema = schema_option(context)
+    require_postgresql(context.dialect)
+    schema = schema_option(context) or JOB.schema
     if not context.as_sql:
         _check_revision(read_state(op), since)
     return schema
@@ -82,9 +94,7 @@ def command_error(message: str) -> Exception:
 
 def _check_revision(state: SchemaState, expected: str | None) -> None:
     if state.status is SchemaStatus.FOREIGN:
-        raise command_error(
-            f"{state.found}; set {SCHEMA_OPTION} to another schema, or rename that table and its constraint job_pkey"
-        )
+        raise command_error(f"{state.found}; {FOREIGN_TABLE_ADVICE}")
     if expected is None and state.revision is not None:
         raise command_error(
             f"{state.found}, but this revision would create it. If `brooq-worker migrate` created it, run `alembic "

@@ -6,7 +6,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus
-from sqlalchemy_brooq.migrations.helpers import Op, command_error, read_state
+from sqlalchemy_brooq.migrations.helpers import Op, command_error, is_skipped, read_state
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -20,6 +20,7 @@ def upgrade(op: Op, to: str = "brooq0001", since: str | None = None) -> None:
     """Upgrade the ``job`` table to the revision *to*, as part of your own alembic revision.
 
     With alembic's ``--sql``, the database can't be read, so *since* is required, unless *to* is the first revision.
+    On a database other than PostgreSQL, this and `downgrade` only log a warning.
 
     Args:
         op: Alembic's ``op``.
@@ -31,6 +32,8 @@ def upgrade(op: Op, to: str = "brooq0001", since: str | None = None) -> None:
         alembic.util.CommandError: There is no such revision, or the table isn't this library's or has another revision.
     """
     _validate_revision("to", to)
+    if is_skipped(op.get_context()):
+        return
     if op.get_context().as_sql and since is None and to != REVISIONS[0]:
         raise command_error(
             f"--sql cannot read the current revision: call upgrade(op, to={to!r}, since='{BASE}') to create the table, "
@@ -59,6 +62,8 @@ def downgrade(op: Op, to: str | None = None, since: str = "brooq0001") -> None:
     _validate_revision("to", to, None, BASE)
     if revision_index(to) >= revision_index(since):
         raise command_error(f"to={to!r} must be older than since={since!r}")
+    if is_skipped(op.get_context()):
+        return
     for module in reversed(_load_revisions(op, to, _current_revision(op, since))):
         module.downgrade()
 
@@ -91,7 +96,7 @@ def _current_revision(op: Op, since: str | None) -> str | None:
         return expected
     state = read_state(op)
     if state.status in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
-        raise command_error(str(state.problem))
+        raise command_error(str(state.mismatch))
     if since is not None and state.revision != expected:
         raise command_error(f"{state.found}, which does not match since={since!r}")
     return state.revision

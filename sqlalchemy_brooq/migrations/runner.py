@@ -17,7 +17,9 @@ from typing import Final
 
 import sqlalchemy as sa
 from sqlalchemy import URL, Connection, Engine
+from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import ArgumentError, DBAPIError
+from sqlalchemy.schema import DropTable
 
 from sqlalchemy_brooq.db.connection import configure_session
 from sqlalchemy_brooq.db.errors import LOCK_NOT_AVAILABLE, sqlstate
@@ -32,6 +34,7 @@ from sqlalchemy_brooq.db.schema import (
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, revision_index
+from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.util.durations import format_duration
 
 VERSION_TABLE: Final = "brooq_alembic_version"
@@ -78,9 +81,10 @@ def migrate(
     """Upgrade or downgrade the ``job`` table, and record its revision in ``brooq_alembic_version``.
 
     Concurrent calls wait for each other. A table that the application's own alembic migrations created is left
-    unchanged, and the result says so. The table is created in the schema that the engine's ``schema_translate_map`` or
-    ``search_path`` selects, which must exist. The lock is held at session level: if you use a connection pooler in
-    transaction mode, pass the URL of the server itself.
+    unchanged, and the result says so. The same goes for a newer table that is compatible with this version. The table
+    is created in the schema that ``set_schema``, the engine's ``schema_translate_map`` or its ``search_path`` selects,
+    which must exist. The lock is held at session level: if you use a connection pooler in transaction mode, pass the
+    URL of the server itself.
 
     Args:
         database: An ``Engine`` or a URL.
@@ -98,8 +102,10 @@ def migrate(
     deadline = time.monotonic() + lock_timeout.total_seconds()
     with _connect_and_lock(database, lock_timeout) as connection:
         state, recorded = _read_state(connection)
-        _check_state(state, recorded)
         before = state.revision
+        if state.compatible and to == HEAD:
+            return MigrationResult(before, before, f"nothing to do: {state.found}", managed_elsewhere=recorded is None)
+        _check_state(state, recorded)
         if before is not None and recorded is None:
             message = f"nothing was changed: {state.found} and is managed by other migrations"
             return MigrationResult(before, before, f"{message}; run `alembic upgrade head`", managed_elsewhere=True)
@@ -161,13 +167,15 @@ def migration_sql(to: str = HEAD) -> str:
     """
     from alembic import command
 
-    config = alembic_config()
+    config = alembic_config(schema=JOB.schema)
     config.output_buffer = buffer = StringIO()
     with _alembic_lock:
         if to == BASE:
             command.downgrade(config, f"{REVISIONS[-1]}:{BASE}", sql=True)
             # Some versions of alembic drop it themselves; others leave it empty.
-            buffer.write(f"DROP TABLE IF EXISTS {VERSION_TABLE};\n")
+            drop = DropTable(sa.Table(VERSION_TABLE, sa.MetaData(), schema=JOB.schema), if_exists=True)
+            dialect = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call]
+            buffer.write(f"{drop.compile(dialect=dialect)};\n".lstrip())
         else:
             command.upgrade(config, _resolve_revision(to), sql=True)
     return buffer.getvalue()
@@ -265,7 +273,7 @@ def _check_state(state: SchemaState, recorded: str | None) -> None:
             f"restore the recorded revision, or drop {VERSION_TABLE} and migrate again"
         )
     if state.status in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
-        raise SchemaMismatch(str(state.problem))
+        raise SchemaMismatch(str(state.mismatch))
 
 
 def _check_no_table_is_hidden(connection: Connection, state: SchemaState) -> None:

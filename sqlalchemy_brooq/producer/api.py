@@ -26,6 +26,7 @@ from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util import short_repr
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
@@ -215,6 +216,7 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     """
     _require_job("enqueue", job)
     dialect, changes = connection.dialect, PendingChanges()
+    require_postgresql(dialect)
     topic = job.__dict__.get("topic", "")  # the attribute of a persistent job may be expired
     autocommit = _defaults_to_read_committed.get(dialect) and notify.is_throttled(connection, topic)
     autocommit = autocommit and not connection.engine.dispatch.begin  # a begin listener may use SET LOCAL

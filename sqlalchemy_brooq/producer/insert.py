@@ -19,12 +19,14 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
 
 from sqlalchemy_brooq import tracing
+from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import JOB, MAPPER, Job, NowPlus, validate_topic
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued
+from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 MAX_TRIES: Final = 50
@@ -155,6 +157,7 @@ def insert_transient(connection: Connection, rows: Sequence[InsertParams], chang
 
 def insert_replay(connection: Connection, job_id: UUID) -> tuple[str, Enqueued]:
     """Insert the replay of a job, or find the existing one. Return its topic and the result."""
+    require_postgresql(connection.dialect)
     meta: dict[str, Any] = {"replays": str(job_id)}
     if (tracer := tracing.active) is not None:
         meta = tracer.inject(meta)
@@ -272,7 +275,7 @@ def _try_copy(connection: Connection, unkeyed: Sequence[InsertParams]) -> dict[U
 
 
 def _copy(connection: Connection, rows: Sequence[InsertParams]) -> None:
-    statement = sql.copy_jobs(connection.get_execution_options().get("schema_translate_map"))
+    statement = sql.copy_jobs(translated_schema(connection))
     arguments = connection.connection.driver_connection, statement, _format_chunks(rows)
     try:
         count = await_only(_copy_async(*arguments)) if connection.dialect.is_async else _copy_sync(*arguments)

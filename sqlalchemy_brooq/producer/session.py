@@ -27,6 +27,7 @@ from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import insert, instances, notify
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import Enqueued
+from sqlalchemy_brooq.tables import use_tables
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
 
 _IndexedRows: TypeAlias = dict[int, insert.InsertParams]
@@ -221,6 +222,7 @@ def get_preparer(target: Session | Connection) -> Callable[[Job], insert.InsertP
 def get_serializer(target: Session | Connection) -> Serializer | None:
     """Return the ``json_serializer`` of the engine that is used for jobs, without connecting."""
     bind = target.get_bind(**BIND_ARGUMENTS) if isinstance(target, Session) else target
+    use_tables(bind.dialect)  # every way of enqueuing gets here before it sends SQL
     return json_serializer(bind.dialect)
 
 

@@ -25,6 +25,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
 from sqlalchemy_brooq.util.platforms import new_event_loop
 
@@ -89,6 +90,7 @@ def get_engine(queue: Queue) -> Engine | AsyncEngine:
     """Return the application's engine, or raise `TypeError` if *queue* is not a `Queue`."""
     if not isinstance(queue, Queue):
         raise TypeError(f"queue must be a Queue, got {type(queue).__name__}")
+    require_postgresql(queue.database.engine.dialect)
     return queue.database.engine
 
 

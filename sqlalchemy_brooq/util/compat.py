@@ -11,7 +11,7 @@ from _queue import SimpleQueue
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from sqlalchemy import Connection, Dialect, Engine, Pool
+from sqlalchemy import Connection, Dialect, Engine, MetaData, Pool, Table
 from sqlalchemy.orm import Session
 
 INSTANCE_STATE: Final = "_sa_instance_state"
@@ -35,6 +35,11 @@ def is_flushing(session: Session) -> bool:
 def add_quietly(session: Session, instance: object) -> None:
     """Add *instance* to *session*, without SQLAlchemy's warning about objects that are added while a flush executes."""
     session.add(instance, _warn=False)
+
+
+def add_table(metadata: MetaData, table: Table) -> None:
+    """Register *table* under its current schema and name, after ``metadata.remove(table)``."""
+    metadata._add_table(table.name, table.schema, table)  # noqa: SLF001
 
 
 def json_serializer(dialect: Dialect) -> Callable[[Any], str] | None:

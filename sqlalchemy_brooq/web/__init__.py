@@ -14,15 +14,17 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 try:
-    from flask import Flask
+    from flask import Flask, abort
 except ImportError as error:
     raise ImportError(
         f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
 from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine
+from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.tables import is_postgresql
 from sqlalchemy_brooq.web import api, views
 from sqlalchemy_brooq.web.auth import Auth, Authorize, Grant, Role
 from sqlalchemy_brooq.web.backend import Backend
@@ -60,28 +62,33 @@ def create_app(
         read_only: Disable canceling and replaying for all users.
         masks: Names or dotted paths of payload and result fields to hide.
         title: The site name in the page header.
-        schema: The schema of the job table. Defaults to the connection's ``search_path``.
+        schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         budget: The timeout of each SQL statement. Values whose query times out are shown as unknown.
     """
     ttls = None
     if isinstance(source, Queue):
-        engine = source.worker_engine()
         token = token or source.config.api_token
         ttls = {state: getattr(source.config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
-    elif isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
-        engine = create_psycopg_engine(source)
-    else:
-        engine = source
-    if schema:
-        engine = engine.execution_options(schema_translate_map={None: schema})
 
     app = Flask("sqlalchemy_brooq.web")
     app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
-    app.extensions["brooq.backend"] = Backend(engine, budget, masks, ttls)
     app.jinja_env.globals["title"] = title
     auth = Auth(token=token, read_token=read_token, authorize=authorize, anonymous=anonymous, read_only=read_only)
     auth.init_app(app)
+    dialect = (source.database.engine if isinstance(source, Queue) else source).dialect
+    if is_postgresql(dialect):
+        app.extensions["brooq.backend"] = Backend(with_schema(_get_engine(source), schema), budget, masks, ttls)
+    else:  # the application that mounts the dashboard must still start
+        app.before_request(lambda: abort(503, f"The dashboard requires PostgreSQL, not {dialect.name}."))
     app.register_blueprint(api.api)
     app.register_blueprint(views.views)
     app.register_error_handler(Exception, handle_error)
     return app
+
+
+def _get_engine(source: Engine | AsyncEngine | Queue) -> Engine:
+    if isinstance(source, Queue):
+        return source.worker_engine()
+    if isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
+        return create_psycopg_engine(source)
+    return source

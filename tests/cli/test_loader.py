@@ -70,7 +70,6 @@ def test_file_name_as_module(tmp_path: Path) -> None:
         ),
         ("def queue(:", "SyntaxError: invalid syntax (shop.py, line 1); use --log-level debug to see the traceback"),
         ("raise ValueError", "ValueError (shop.py, line 1); "),
-        (SHOP.replace('os.environ["SHOP_URL"]', "'sqlite://'"), "TypeError: Queue needs PostgreSQL; this engine's"),
         (SHOP.replace("nap", "Nap"), "InvalidJob: "),
     ],
 )

@@ -355,13 +355,4 @@ def test_two_job_tables_in_targets_is_error(tmp_path: Path, empty_engine: Engine
 
     chain = merged_chain(tmp_path / "chain", empty_engine, [brooq.metadata, app_metadata], {})
 
-    assert_check_fails(chain, "target_metadata has two tables named job", "remove brooq.metadata", "brooq_schema")
-
-
-def test_job_metadata_on_other_dialect_is_error(tmp_path: Path, protection: dict[str, Any]) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
-    options = {"target_metadata": [brooq.metadata, customer_metadata()], **protection}
-    chain = Chain(tmp_path / "chain", engine, CUSTOMER, locations=(), options=options)
-    chain.upgrade()
-
-    assert_check_fails(chain, "requires postgresql, not sqlite", "remove it")
+    assert_check_fails(chain, "target_metadata has two tables named job", "set_schema", "brooq_schema")

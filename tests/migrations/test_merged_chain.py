@@ -138,13 +138,6 @@ def test_downgrade_rejects_missing_table(tmp_path: Path, empty_engine: Engine) -
         chain.downgrade()
 
 
-def test_other_dialect_is_rejected(tmp_path: Path) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
-
-    with pytest.raises(CommandError, match="requires postgresql, but this database is sqlite"):
-        Chain(tmp_path / "chain", engine, *REVISIONS).upgrade()
-
-
 # Non-default schemas
 
 

@@ -214,9 +214,7 @@ def test_start_during_close_raises(engine: Engine, make_queue: MakeQueue) -> Non
     assert brooq_threads() == set()
 
 
-def test_requires_postgresql_engine() -> None:
-    with pytest.raises(TypeError, match="sqlite"):
-        brooq.Queue(create_engine("sqlite://"))
+def test_requires_engine() -> None:
     with pytest.raises(TypeError, match="not str"):
         brooq.Queue("postgresql://")  # type: ignore[arg-type]
 

@@ -78,11 +78,10 @@ def insert_jobs(*, timestamps: bool) -> Executable:
     return _insert(values, rows).returning(*(_ID_AND_TIMESTAMPS if timestamps else _ID_AND_TIMESTAMPS[:1]))
 
 
-def copy_jobs(schema_translate_map: Any) -> str:
+def copy_jobs(schema: str | None) -> str:
     """Return the COPY statement for new jobs, as a string for the driver: SQLAlchemy does not support COPY."""
     # With the "named" style, percent signs in the schema name are not doubled.
     preparer = postgresql.dialect(paramstyle="named").identifier_preparer  # type: ignore[no-untyped-call]
-    schema = (schema_translate_map or {}).get(None)
     table = f"{preparer.quote_schema(schema)}.{JOB.name}" if schema else JOB.name
     return f"COPY {table} (id, topic, priority, payload, meta) FROM STDIN"
 

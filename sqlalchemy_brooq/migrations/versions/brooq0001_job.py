@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from alembic import op
 from sqlalchemy.dialects.postgresql import JSONB
 
-from sqlalchemy_brooq.migrations.helpers import begin
+from sqlalchemy_brooq.migrations.helpers import begin, is_skipped
+from sqlalchemy_brooq.tables import TableDDL
 
 revision = "brooq0001"
 down_revision = None
@@ -26,6 +27,8 @@ ID_DEFAULT = (
 
 def upgrade() -> None:
     """Create the table, its indexes and its storage parameters."""
+    if is_skipped(op.get_context()):
+        return
     schema = begin(op, since=down_revision)
     # op.f() exempts a name from the application's naming convention.
     job = op.create_table(
@@ -46,7 +49,7 @@ def upgrade() -> None:
     _create_indexes(schema)
     # Bound to the table so that, unlike raw SQL, it uses the table's schema.
     op.execute(
-        sa.DDL(  # type: ignore[no-untyped-call] # not annotated in SQLAlchemy
+        TableDDL(  # type: ignore[no-untyped-call] # not annotated in SQLAlchemy
             "ALTER TABLE %(fullname)s SET"
             " (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 100, fillfactor = 70)"
         ).against(job)
@@ -55,6 +58,8 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Drop the table and all jobs."""
+    if is_skipped(op.get_context()):
+        return
     op.drop_table("job", schema=begin(op, since=revision))
 
 

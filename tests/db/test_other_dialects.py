@@ -1,0 +1,116 @@
+"""An application that uses SQLite in development can migrate and start, but cannot enqueue or run jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from io import StringIO
+from pathlib import Path
+from typing import Any, Final
+from uuid import uuid4
+
+import pytest
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy import Column, Engine, ForeignKey, StaticPool, Table, create_engine, inspect
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
+from sqlalchemy_brooq.web import create_app
+from tests.support.alembic_chains import customer_metadata, merged_chain
+from tests.support.alembic_projects import NEWEST
+from tests.support.commands import SECRET, invoke
+
+ENTRY_POINTS: Final[dict[str, Callable[[brooq.Queue, Any], object]]] = {
+    "add": lambda _, session: (session.add(brooq.Job("mail")), session.commit()),
+    "merge": lambda _, session: (session.merge(brooq.Job("mail")), session.commit()),
+    "query": lambda _, session: session.get(brooq.Job, uuid4()),
+    "enqueue": lambda _, session: brooq.enqueue(session, brooq.Job("mail")),
+    "connection": lambda _, session: brooq.enqueue(session.connection(), brooq.Job("mail")),
+    "enqueue_many": lambda _, session: brooq.enqueue_many(session, [brooq.Job("mail")]),
+    "cancel": lambda _, session: brooq.cancel(session, uuid4()),
+    "replay": lambda _, session: brooq.replay(session, uuid4()),
+    "create_all": lambda _, session: brooq.metadata.create_all(session.connection()),
+    "queue.enqueue": lambda queue, _: queue.enqueue(brooq.Job("mail")),
+    "queue.cancel": lambda queue, _: queue.cancel(uuid4()),
+    "start": lambda queue, _: queue.start(),
+    "astart": lambda queue, _: asyncio.run(queue.astart()),
+    "run": lambda queue, _: queue.run(),
+    "drain": lambda queue, session: testing.drain(session, queue),
+}
+
+
+@pytest.fixture
+def sqlite() -> Iterator[Engine]:
+    engine = create_engine("sqlite://", poolclass=StaticPool)
+    yield engine
+    engine.dispose()
+
+
+@pytest.mark.parametrize("name", ENTRY_POINTS)
+def test_error_names_postgresql(sqlite: Engine, name: str) -> None:
+    queue = brooq.Queue(sqlite)
+    queue.register("mail", lambda claim: None)
+
+    with Session(sqlite) as session, pytest.raises(brooq.BrooqError, match=r"PostgreSQL.*sqlite.*brooq-worker dev"):
+        ENTRY_POINTS[name](queue, session)
+    queue.close()
+
+
+@pytest.mark.parametrize("command", ["run", "check", "web"])
+def test_command_names_postgresql(tmp_path: Path, command: str) -> None:
+    source = (
+        "import sqlalchemy, sqlalchemy_brooq\nqueue = sqlalchemy_brooq.Queue(sqlalchemy.create_engine('sqlite://'))"
+    )
+    (tmp_path / "shop.py").write_text(f"{source}\nqueue.register('mail', lambda claim: None)")
+
+    result = invoke(command, "shop:queue", cwd=tmp_path, QUEUE_API_TOKEN=SECRET * 3)
+
+    assert result.code != 0
+    assert "brooq-worker dev" in result.err
+
+
+def test_dashboard_can_be_mounted(sqlite: Engine) -> None:
+    client = create_app(brooq.Queue(sqlite), token="t" * 32).test_client()
+
+    response = client.get("/api/jobs", headers={"Authorization": f"Bearer {'t' * 32}"})
+
+    assert response.status_code == 503
+    assert "requires PostgreSQL" in response.text
+    assert client.get("/api/jobs").status_code == 401
+
+
+def test_application_chain_runs(
+    tmp_path: Path, sqlite: Engine, protection: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    chain = merged_chain(tmp_path / "chain", sqlite, [brooq.metadata, customer_metadata()], protection)
+    assert inspect(sqlite).get_table_names() == ["alembic_version", "customer"]
+    assert "requires PostgreSQL" in caplog.text
+
+    for step in (chain.check, chain.downgrade):
+        caplog.clear()
+        step()
+        assert "requires PostgreSQL" in caplog.text
+    assert inspect(sqlite).get_table_names() == ["alembic_version"]
+
+
+def test_foreign_key_to_job_is_compared(tmp_path: Path, sqlite: Engine, alembic_plugin: None) -> None:
+    metadata = customer_metadata()
+    chain = merged_chain(tmp_path / "chain", sqlite, [brooq.metadata, metadata], {})
+    Table("receipt", metadata, Column("job_id", ForeignKey(brooq.Job.id))).create(sqlite)
+
+    chain.check()
+
+
+@pytest.mark.parametrize("offline", [False, True])
+def test_called_revisions_do_nothing(sqlite: Engine, offline: bool, caplog: pytest.LogCaptureFixture) -> None:
+    output = StringIO()
+    with sqlite.begin() as connection:
+        op = Operations(MigrationContext.configure(connection, opts={"as_sql": offline, "output_buffer": output}))
+        brooq.migrations.upgrade(op, to=NEWEST)
+        assert inspect(connection).get_table_names() == []
+        brooq.migrations.downgrade(op, since=NEWEST)
+
+    assert not output.getvalue()
+    assert caplog.text.count("requires PostgreSQL") == 2

@@ -1,0 +1,51 @@
+"""`set_schema` lasts for the whole process, so most of these tests start one."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, select
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from tests.support.commands import brooq_worker, render_url
+
+
+@pytest.mark.parametrize("name", ['My "Queue" 5%', pytest.param("queue", marks=pytest.mark.slow)])
+def test_application_with_own_job_table(tmp_path: Path, empty_database_url: URL, name: str) -> None:
+    command = (sys.executable, "-m", "tests.support.job_board")
+
+    result = brooq_worker(render_url(empty_database_url), name, command=command, cwd=tmp_path)
+
+    assert result.code == 0, result.err
+
+
+@pytest.mark.parametrize("name", ["", None, 5, "a\0b", "ä" * 32])
+def test_invalid_name_is_rejected(name: Any) -> None:
+    with pytest.raises(brooq.ConfigError, match="schema name must"):
+        brooq.set_schema(name)
+
+
+def test_late_call_changes_nothing(session: Session) -> None:
+    job_id = brooq.enqueue(session, brooq.Job("mail")).id
+
+    with pytest.raises(brooq.LifecycleError, match="already used"):
+        brooq.set_schema("queue")
+
+    assert session.scalars(select(brooq.Job.id)).all() == [job_id]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("use", ["queue.enqueue(brooq.Job('a'))", "engine.connect().execute(sa.select(brooq.Job))"])
+def test_first_use_is_detected(tmp_path: Path, database_url: URL, use: str) -> None:
+    code = (
+        "import sys, sqlalchemy as sa, sqlalchemy_brooq as brooq\n"
+        f"engine = sa.create_engine(sys.argv[1]); queue = brooq.Queue(engine); {use}; brooq.set_schema('queue')"
+    )
+
+    result = brooq_worker(render_url(database_url), command=(sys.executable, "-c", code), cwd=tmp_path, traceback=True)
+
+    assert "already used" in result.err
