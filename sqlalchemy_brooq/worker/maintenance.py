@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
@@ -32,6 +32,8 @@ MAINTENANCE_TIMEOUT: Final = 60.0
 
 MAX_BATCHES: Final = 100
 """The maximum number of batches that retention deletes per TTL and iteration."""
+CATCH_UP_DELAY: Final = 1.0
+"""Seconds between iterations while expired jobs remain."""
 PROGRESS_LOG_INTERVAL: Final = 30.0
 LOCK_TIMEOUT: Final = "100ms"
 """How long a deletion waits for a lock, for example on a row that references the job."""
@@ -72,7 +74,10 @@ class Retention(Service):
         self._on_deleted = on_deleted
         self._batch_size = config.retention_batch
         self._interval = config.retention_period.total_seconds()
+        self._catch_up_delay = min(CATCH_UP_DELAY, self._interval)
         self._states_by_ttl = states_by_ttl(config)
+        self._cursors: dict[timedelta, Mapping[str, Any]] = {}  # of the unfinished scans, by TTL
+        self._scan_at = 0.0
         self._logged_causes: set[str] = set()
         self.period = self._interval + MAINTENANCE_TIMEOUT
         self.enabled = bool(self._states_by_ttl)
@@ -81,8 +86,12 @@ class Retention(Service):
         """Delete expired jobs and log how many."""
         totals: Counter[str] = Counter()
         logged_at = time.monotonic()
-        for ttl, states in self._states_by_ttl.items():
-            for rows in self._delete_batches(states, ttl):
+        if not self._cursors or logged_at >= self._scan_at:  # the backlog of one TTL must not hold up the others
+            self._cursors = dict.fromkeys(self._states_by_ttl, retention_sql.START_CURSOR) | self._cursors
+            self._scan_at = logged_at + self._interval
+        for ttl in list(self._cursors):
+            for rows in self._delete_batches(ttl):
+                self._on_success()  # a long iteration is healthy as long as it makes progress
                 for topic, count in Counter(row.topic for row in rows).items():
                     totals[topic] += count
                     self._on_deleted(topic, count)
@@ -91,26 +100,39 @@ class Retention(Service):
                     self._log_deleted(totals.total(), "in progress")
         if totals:
             self._log_deleted(totals.total(), ", ".join(f"{topic}: {count}" for topic, count in sorted(totals.items())))
-        return self._interval
+        return self._catch_up_delay if self._cursors else self._interval
 
-    def _delete_batches(self, states: Collection[JobState], ttl: timedelta) -> Iterator[Rows]:
-        """Yield the deleted rows of each batch."""
-        parameters = {"ttl": ttl, "batch": self._batch_size, **retention_sql.START_CURSOR}
+    def _delete_batches(self, ttl: timedelta) -> Iterator[Rows]:
+        """Yield the deleted rows of each batch, advancing the cursor of *ttl*."""
+        states = self._states_by_ttl[ttl]
         for _ in range(MAX_BATCHES):
+            if self._stopping.is_set():
+                return
+            parameters = {"ttl": ttl, "batch": self._batch_size, **self._cursors[ttl]}
             try:
-                with self._transactions() as connection:
-                    connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-                    deleted = visited = connection.execute(retention_sql.purge(states), parameters).all()
+                deleted, visited = self._delete_batch(states, parameters)
+                is_last = len(visited) < self._batch_size
             except DBAPIError as error:
                 if not _is_protected(error):
                     raise
                 deleted, visited = self._delete_individually(states, parameters)
-            if not visited:
-                return
+                is_last = not visited
             yield deleted
-            parameters["after_at"], parameters["after_id"] = max((row.updated_at, row.id) for row in visited)
+            if is_last:
+                del self._cursors[ttl]
+                return
+            self._cursors[ttl] = {"after_at": visited[-1].updated_at, "after_id": visited[-1].id}
         message = "retention: paused after %d batches, resuming in %g s. Raise QUEUE_RETENTION_BATCH to delete faster."
-        log.warning(message, MAX_BATCHES, self._interval)
+        log.warning(message, MAX_BATCHES, self._catch_up_delay)
+
+    def _delete_batch(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
+        """Delete a batch with one statement. Return the deleted rows and, in order, the rows that were tried."""
+        with self._transactions() as connection:
+            connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+            deleted = visited = connection.execute(retention_sql.purge(states), parameters).all()
+            if len(deleted) < self._batch_size:  # a trigger can keep rows without an error, by returning NULL
+                visited = [*deleted, *connection.execute(retention_sql.candidates(states), parameters)]
+        return deleted, sorted(visited, key=lambda row: (row.updated_at, row.id))[: self._batch_size]
 
     def _delete_individually(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
         """Delete the unprotected jobs of a batch. Return the deleted rows and all rows that were tried."""
@@ -126,6 +148,7 @@ class Retention(Service):
 
         with self._transactions() as connection:
             connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+            connection.execute(retention_sql.check_constraints_immediately())
             singles = [[row] for row in connection.execute(retention_sql.candidates(states), parameters)]
             for row, error in errors.isolate_rejected_rows(singles, delete, _is_protected):
                 self._log_skipped(row, error)

@@ -324,7 +324,7 @@ def test_long_iteration_logs_progress_and_pauses(
     assert caplog.messages[0] == "retention: deleted 6 (in progress)"
     assert 10 <= len(caplog.messages) <= 20
     assert caplog.messages[-2:] == [
-        "retention: paused after 100 batches, resuming in 60 s. Raise QUEUE_RETENTION_BATCH to delete faster.",
+        "retention: paused after 100 batches, resuming in 1 s. Raise QUEUE_RETENTION_BATCH to delete faster.",
         "retention: deleted 100 (t: 100)",
     ]
 
@@ -376,3 +376,57 @@ def test_zero_ttl_disables_service(engine: Engine, make_queue: MakeQueue) -> Non
     health = queue.health()
     assert health is not None
     assert "retention" not in {loop.name for loop in health.loops}
+
+
+@pytest.mark.parametrize(
+    "protection",
+    [
+        "ALTER TABLE ref ADD FOREIGN KEY (id) REFERENCES job DEFERRABLE INITIALLY DEFERRED",
+        "CREATE CONSTRAINT TRIGGER keep AFTER DELETE ON job INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION keep()",
+        "CREATE TRIGGER keep BEFORE DELETE ON job FOR EACH ROW EXECUTE FUNCTION keep()",
+    ],
+    ids=["deferred foreign key", "deferred trigger", "trigger returning NULL"],
+)
+def test_worker_gets_past_protected_jobs(
+    engine: Engine, make_queue: MakeQueue, protection: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    ids = insert_old_jobs(engine, "done", 50)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE ref (id uuid)"))
+        connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:15]})
+        connection.execute(
+            text(
+                "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+                " IF old.id NOT IN (TABLE ref) THEN RETURN old; ELSIF tg_when = 'BEFORE' THEN RETURN NULL; END IF;"
+                f" RAISE 'kept'; END $$; {protection}"
+            )
+        )
+
+    make_queue(engine, retention_batch=10).start()
+
+    eventually(lambda: count_by_state(engine) == {"done": 15})
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+def test_worker_catches_up_from_cursor_of_each_ttl(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(maintenance, "MAX_BATCHES", 3)
+    ids = insert_old_jobs(engine, "done", 5)
+    insert_old_jobs(engine, "dead", 5, days=90)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
+        connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:4]})
+
+    make_queue(engine, retention_batch=1, retention_ttl_dead="40d").start()
+
+    eventually(lambda: count_by_state(engine) == {"done": 4})
+
+
+def test_stop_takes_effect_after_current_batch(engine: Engine) -> None:
+    insert_old_jobs(engine, "done", 5)
+    service: Retention = Retention(transactions_on(engine), fast_config(retention_batch=1), lambda *_: service.stop())
+
+    service.run_once()
+
+    assert count_by_state(engine) == {"done": 4}

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, case, delete, func, select, tuple_
+from sqlalchemy import and_, bindparam, case, delete, func, select, text, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Integer, Interval, Uuid
 
@@ -44,6 +44,11 @@ def purge_one(states: Iterable[JobState]) -> Executable:
     """Delete the row ``id`` if it is older than ``ttl``; returns the same as `purge`."""
     selected = select(JOB.c.id).where(JOB.c.id == bindparam("id", type_=Uuid), _due(states))
     return _delete(selected.with_for_update(skip_locked=True))
+
+
+def check_constraints_immediately() -> Executable:
+    """Make deferred constraints and triggers fail the statement that violates them, instead of the commit."""
+    return text("SET CONSTRAINTS ALL IMMEDIATE")
 
 
 def _due(states: Iterable[JobState]) -> ColumnElement[bool]:
