@@ -88,6 +88,7 @@ class Queue:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
         self._closed = False
+        self._last_report = StopReport(0, 0)
         register_after_fork(self._reset_after_fork)
 
     def __repr__(self) -> str:
@@ -409,7 +410,8 @@ class Queue:
             return None
         self._unsubscribe()
         try:
-            return worker.stop()
+            self._last_report = worker.stop()
+            return self._last_report
         finally:
             # Only now, because health() must keep working while the handlers drain.
             self._worker = self._loop = None
@@ -452,7 +454,7 @@ class Queue:
             if signals.count > handled and (worker := self._worker):
                 worker.force_stop()
             thread.join(SIGNAL_POLL_INTERVAL)
-        return report.result() or StopReport(0, 0)
+        return report.result() or self._last_report  # the application has already called stop()
 
     def _on_commit(self, changes: notify.CommittedChanges) -> None:
         """Wake the worker when a transaction in this process has enqueued or canceled jobs."""

@@ -129,7 +129,7 @@ def _run_standalone(queue: Queue) -> StopReport:
 
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:
-    consequence = "affected jobs will run again, at the latest when their leases expire"
+    consequence = "unfinished jobs will run again, at the latest when their leases expire"
     if report.hung:
         yield f"all slots ({report.hung}) were occupied by hung handlers: restart the worker"
     if report.abandoned:

@@ -23,7 +23,9 @@ LOCKED_RENEWALS_PER_LEASE: Final = 12
 REAP_BATCH_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
 WATCHDOG_BUSY_INTERVAL: Final = 0.05
-"""Seconds between checks while handlers are running. A timeout may fire this much late."""
+"""The longest time between two checks while handlers are running, in seconds."""
+WATCHDOG_MIN_INTERVAL: Final = 0.005
+"""The shortest time between two checks, in seconds. A timeout may fire this much late."""
 
 
 class Heartbeat(Service):
@@ -111,6 +113,7 @@ class Watchdog(Service):
         running: Returns the attempts whose handlers are running, including abandoned ones.
         connections: The worker's private connections.
         config: The queue's settings.
+        handlers: The handlers by topic.
     """
 
     name = "watchdog"
@@ -122,6 +125,7 @@ class Watchdog(Service):
         running: Callable[[], Sequence[Attempt]],
         connections: WorkerConnections,
         config: Config,
+        handlers: Mapping[str, Handler],
     ) -> None:
         super().__init__()
         self._tracker = tracker
@@ -129,9 +133,12 @@ class Watchdog(Service):
         self._connections = connections
         self._grace = config.watchdog_grace.total_seconds()
         self._lease = config.lease.total_seconds()
+        # Starting a job does not wake the watchdog, so it must never sleep through a whole timeout.
+        timeouts = [handler.options.attempt_timeout.total_seconds() for handler in handlers.values()]
+        self._max_delay = min(self.period, self._lease, *timeouts)
 
     def run_once(self) -> float:
-        """Check all deadlines."""
+        """Check all deadlines, and sleep no longer than until the next timeout."""
         now = time.monotonic()
         for connection in self._connections:
             connection.expire(now)
@@ -139,26 +146,32 @@ class Watchdog(Service):
             if now >= attempt.lease_end and attempt.stage is not Stage.SETTLING:
                 self._tracker.on_lease_lost(attempt)
         running = self._running()
+        delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
         for attempt in running:
             if attempt.abort is not None:  # it is settling in its own transaction
                 attempt.abort_if_stalled(self._lease)
             else:
-                self._check_timeouts(attempt, now - attempt.started_at)
+                delay = min(delay, self._check_timeouts(attempt, now - attempt.started_at))
                 self._check_hung(attempt, now)
         require_native_threads()  # a handler may import a module that applies the patch
-        return WATCHDOG_BUSY_INTERVAL if running or len(self._tracker) else self.period
+        return max(delay, WATCHDOG_MIN_INTERVAL)
 
-    def _check_timeouts(self, attempt: Attempt, elapsed: float) -> None:
+    def _check_timeouts(self, attempt: Attempt, elapsed: float) -> float:
+        """Enforce the timeouts of *attempt*, and return the seconds until the next one."""
         options = attempt.handler.options
-        if attempt.interrupted_at is None and elapsed >= options.attempt_timeout.total_seconds():
+        if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
+            return remaining
+        if attempt.interrupted_at is None:
             timeout = timeout_error(options)
             if attempt.interrupt(timeout):
                 self._tracker.reporter.timed_out(attempt.claim, timeout)
-        if elapsed >= options.max_execution_timeout.total_seconds():
-            limit = format_duration(options.max_execution_timeout)
-            cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-            if attempt.give_up(cause):
-                self._tracker.fail(attempt, cause)
+        if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
+            return remaining
+        limit = format_duration(options.max_execution_timeout)
+        cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
+        if attempt.give_up(cause):
+            self._tracker.fail(attempt, cause)
+        return self.period
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
         if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:

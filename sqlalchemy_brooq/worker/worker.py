@@ -102,7 +102,7 @@ class Worker:
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
         return [
-            Watchdog(tracker, self._executor.running, connections, config),
+            Watchdog(tracker, self._executor.running, connections, config, self._handlers),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store("reaper"), tracker.reporter, self._handlers, config.reaper_period.total_seconds()),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
@@ -142,7 +142,10 @@ class Worker:
             self._requeue_waiting()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
-            abandoned = self._fail_hung(hung) + self._abandon()
+            running = self._executor.running()
+            self._fail_hung(hung)
+            self._abandon()
+            abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
             unwritten = self._flush()
             self._close(ABANDONED_JOIN_TIMEOUT if abandoned else INTERRUPT_TIMEOUT)
         report = StopReport(abandoned, unwritten)
@@ -180,25 +183,23 @@ class Worker:
         for attempt in self._executor.drop_waiting():
             self._tracker.release(attempt)
 
-    def _fail_hung(self, hung: Iterable[Attempt]) -> int:
-        """Fail the hung attempts that are still running, and return their number.
+    def _fail_hung(self, hung: Iterable[Attempt]) -> None:
+        """Fail the hung attempts that are still running.
 
         If its lease expired instead, such a job would never use up its attempts and would hang worker after worker.
         """
         cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
-        failed = [attempt for attempt in hung if attempt.give_up(cause)]
-        for attempt in failed:
-            self._tracker.fail(attempt, cause)
-        return len(failed)
+        for attempt in hung:
+            if attempt.give_up(cause):
+                self._tracker.fail(attempt, cause)
 
-    def _abandon(self) -> int:
-        """Stop renewing the leases of handlers that ignore the shutdown, and return their number."""
+    def _abandon(self) -> None:
+        """Stop renewing the leases of handlers that ignore the shutdown."""
         cause = Shutdown("the worker stopped without waiting for this handler")
         abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
         self._dispatchers.abandon(abandoned)
         for attempt in abandoned:
             self._tracker.reporter.abandoned(attempt.claim)
-        return len(abandoned)
 
     def _flush(self) -> int:
         """Wait for the dispatchers to finish, and return the number of outcomes that were not written in time."""
@@ -237,9 +238,9 @@ class StopReport:
     """The work that was unfinished when a worker stopped."""
 
     abandoned: int
-    """The number of handlers that ignored the shutdown.
+    """The number of handlers that were still running, including those that had timed out or lost their lease.
 
-    Their jobs run again once their leases expire. If a handler was already hung, its attempt counts as failed.
+    Jobs that they still held run again once their leases expire. The attempt of a hung handler counts as failed.
     """
     unwritten: int
     """The number of outcomes that could not be written in time. These jobs run again."""

@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker import worker
 from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.programs import await_line, program
 from tests.support.proxies import muted
@@ -226,6 +227,33 @@ def test_handler_that_cancels_itself_fails(engine: Engine, make_queue: MakeQueue
     asyncio.run(main())
 
     assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["last_error"]) == ("dead", "CancelledError")
+
+
+@pytest.mark.parametrize("cause", [brooq.MaxExecutionExceeded, brooq.LeaseLost])
+def test_handler_that_outlives_its_attempt_is_reported(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, cause: type[BaseException]
+) -> None:
+    monkeypatch.setattr(worker, "INTERRUPT_TIMEOUT", 0.05)
+    handler = BlockingHandler(interruptible=False)
+    timeout = "5m" if cause is brooq.LeaseLost else "50ms"
+    queue = make_queue(engine, shutdown_grace=0, max_attempts=1, attempt_timeout=timeout, max_execution_timeout=timeout)
+    queue.register("t", handler.run_sync)
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    reports = []
+
+    def stop() -> None:
+        eventually(lambda: handler.started)
+        if cause is brooq.LeaseLost:
+            with engine.begin() as connection:
+                brooq.cancel(connection, job_id)
+        eventually(lambda: (health := queue.health()) and not health.leases)
+        reports.append(queue.stop())
+
+    report = queue.run(ready=stop)
+
+    handler.release.set()
+    assert (report.abandoned, report.clean) == (1, False)
+    assert reports == [report]
 
 
 UNSTOPPABLE_WORKER = """

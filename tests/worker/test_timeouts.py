@@ -267,3 +267,21 @@ def test_interruption_is_not_caught_by_except_exception(engine: Engine, make_que
 
     eventually(all_settled(engine))
     assert job_row(engine, job_id)["last_error"].startswith("AttemptTimeout")
+
+
+@sync_and_async
+def test_short_timeout_is_prompt_on_idle_worker(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+    handler = BlockingHandler()
+    queue = make_queue(engine, max_attempts=1)
+    queue.register("t", handler.for_kind(kind), brooq.HandlerOptions(attempt_timeout="20ms"))
+
+    def times_out_promptly() -> bool:
+        queue.start()  # the watchdog finds no job and begins its longest sleep
+        started_at = time.monotonic()
+        add_jobs(engine, brooq.Job("t"))
+        assert handler.ended.acquire(timeout=WAIT_TIMEOUT)
+        elapsed = time.monotonic() - started_at
+        queue.stop()
+        return elapsed < 0.3
+
+    eventually(times_out_promptly)  # a busy machine can delay any single try
