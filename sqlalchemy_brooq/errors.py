@@ -99,7 +99,7 @@ class LifecycleError(BrooqError, RuntimeError):
 
 
 class TransactionMisused(BrooqError, RuntimeError):
-    """A handler or callback has ended the transaction that it was given, or has changed its job's own row in it."""
+    """A handler or callback ended the worker's transaction, changed its own job in it, or wrote to a second bind."""
 
 
 class Signal(Exception):

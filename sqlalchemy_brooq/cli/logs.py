@@ -69,7 +69,7 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format *record*, ignoring a traceback cached by another formatter, which may contain SQL parameters."""
-        cached, record.exc_text = record.exc_text, None
+        cached, record.exc_text = record.exc_text, _preset_traceback(record)
         try:
             return super().format(record)
         finally:
@@ -105,11 +105,16 @@ class JsonFormatter(TextFormatter):
             if name not in _STANDARD_ATTRIBUTES:
                 fields.setdefault(name, value)
         if record.exc_info and record.exc_info[1] is not None:
-            fields["traceback"] = self.formatException(record.exc_info)
+            fields["traceback"] = _preset_traceback(record) or self.formatException(record.exc_info)
         try:
             return json.dumps(fields, default=_safe_str, allow_nan=False)
         except (TypeError, ValueError):
             return json.dumps({name: _to_json_value(value) for name, value in fields.items()})
+
+
+def _preset_traceback(record: logging.LogRecord) -> str | None:
+    """Return the traceback of one of the library's own records, which is already redacted."""
+    return record.exc_text if str(record.name).startswith("sqlalchemy_brooq.") else None
 
 
 def _to_json_value(value: object) -> object:

@@ -5,6 +5,7 @@ Errors are classified by SQLSTATE, because messages vary with the server's langu
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
@@ -13,6 +14,7 @@ from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
 _T = TypeVar("_T")
 
 DATA_EXCEPTION: Final = "22"
+IN_FAILED_TRANSACTION: Final = "25P02"
 DEADLOCK_DETECTED: Final = "40P01"
 LOCK_NOT_AVAILABLE: Final = "55P03"
 """Also raised by ``lock_timeout``."""
@@ -30,6 +32,8 @@ _TRANSIENT_CLASSES: Final = (*OUTAGE_CLASSES, "25", "40")
 
 LOCK_ERRORS: Final = frozenset({LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED})
 """Conflicts with another transaction, after which a retry may succeed."""
+
+_QUOTED_VALUES: Final = re.compile(r"\n(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: ).*", re.DOTALL)
 
 
 def sqlstate(error: BaseException) -> str | None:
@@ -105,6 +109,12 @@ def sanitize_text(text: str) -> str:
     return clean.encode("utf-8", "replace").decode()
 
 
+def redact(text: str) -> str:
+    """Cut *text* off where a database error inside it, as in ``f"failed: {error}"``, begins to quote values."""
+    # SQLAlchemy's PendingRollbackError repeats the whole text of the database error before it.
+    return _QUOTED_VALUES.sub("", text.partition(" Original exception was: ")[0])
+
+
 def _message(error: BaseException) -> str:
     """Return the message of *error*, without the values that a database error quotes."""
     if primary := server_message(error):
@@ -114,5 +124,4 @@ def _message(error: BaseException) -> str:
         kind = type(original).__name__  # usually the same as that of SQLAlchemy's wrapper
         text = str(original) if kind == type(error).__name__ else f"{kind}: {original}"
         return next(iter(text.splitlines()), "")
-    # SQLAlchemy's PendingRollbackError repeats the whole text of the database error before it.
-    return str(error).partition(" Original exception was: ")[0]
+    return redact(str(error))

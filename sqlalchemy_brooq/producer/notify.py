@@ -23,8 +23,9 @@ from sqlalchemy import Connection, Dialect, ExceptionContext, TwoPhaseTransactio
 from sqlalchemy_brooq.db.errors import sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX
+from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 
-log = logging.getLogger(__name__)
+log = redact_tracebacks(logging.getLogger(__name__))
 
 THROTTLE_INTERVAL: Final = 0.020
 """Minimum seconds between two notifications for a topic. A notified worker keeps checking for longer than this."""

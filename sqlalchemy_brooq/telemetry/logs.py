@@ -12,7 +12,8 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.errors import format_error, redact, sanitize_text
+from sqlalchemy_brooq.util.log import log
 
 _MAX_EXCEPTIONS: Final = 50
 """Maximum number of chained or grouped exceptions in one traceback."""
@@ -45,8 +46,23 @@ def job_fields(job_id: UUID, topic: str, attempt: int) -> dict[str, object]:
     return {"job_id": str(job_id), "topic": topic, "attempt": attempt}
 
 
+def redact_tracebacks(logger: logging.Logger) -> logging.Logger:
+    """Make *logger* preset the ``exc_text`` of its records, which formatters prefer to ``exc_info``, and return it.
+
+    The text comes from `format_traceback`, unless the caller passes it as ``extra={"traceback": ...}``.
+    """
+    logger.addFilter(_set_exc_text)
+    return logger
+
+
+def _set_exc_text(record: logging.LogRecord) -> bool:
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = vars(record).pop("traceback", None) or format_traceback(record.exc_info[1])
+    return True
+
+
 def format_traceback(error: BaseException, handler: Callable[..., Any] | None = None) -> str:
-    """Format *error* and its causes, without the values that a database error quotes.
+    """Format *error* with its causes and notes, without the values that a database error quotes.
 
     Args:
         error: The exception.
@@ -66,6 +82,8 @@ def _format_chain(error: BaseException, handler_code: object, seen: set[int]) ->
         yield from _format_chain(cause, handler_code, seen)
         yield "... which led to:"
     yield _format_exception(error, handler_code)
+    for note in getattr(error, "__notes__", ()):
+        yield sanitize_text(redact(str(note)))
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
             if id(member) not in seen and len(seen) < _MAX_EXCEPTIONS:
@@ -89,3 +107,6 @@ def _skip_worker_frames(trace: TracebackType | None, handler_code: object) -> Tr
             return first or entry
         entry = entry.tb_next
     return trace
+
+
+redact_tracebacks(log.logger)

@@ -61,7 +61,6 @@ class HealthApp:
     """If set, other paths return 401 instead of 404 to requests without this bearer token."""
     requests: Counter
     """Counts requests by path and status code."""
-    format_traceback: Callable[[BaseException], str]
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Handle one request."""
@@ -70,8 +69,8 @@ class HealthApp:
             path = "other"  # keeps the number of label values bounded
         try:
             status, headers, body = self._dispatch(path, environ)
-        except Exception as error:  # noqa: BLE001 - the client must not see the details
-            log.error("request for %s failed\n%s", path, self.format_traceback(error))  # noqa: TRY400
+        except Exception:  # the client must not see the details
+            log.exception("request for %s failed", path)
             status, headers, body = _error_response(HTTPStatus.INTERNAL_SERVER_ERROR)
         self.requests.labels(path, status.value).inc()
         start_response(f"{status.value} {status.phrase}", [*headers, ("Content-Length", str(len(body)))])

@@ -19,8 +19,9 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.states import Event, Outcome, OutcomeLabel
+from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 
-log = logging.getLogger("sqlalchemy_brooq.tracing")
+log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.tracing"))
 
 PROPAGATOR: Final = TraceContextTextMapPropagator()
 """Always W3C trace context, regardless of the global propagator: only this library reads what it writes."""

@@ -371,6 +371,10 @@ class _VirtualConnection:
             self._savepoint = self.shared.savepoint()
             self._has_written, self._untracked_cursors = False, 0
 
+    def is_in_transaction(self) -> bool:
+        """Return whether a transaction is open, like asyncpg's method. The worker uses it to detect misuse."""
+        return self._savepoint is not None
+
     def track(self, statement: str) -> None:
         """Note that *statement* is about to be executed on one of this connection's cursors."""
         self._untracked_cursors -= 1

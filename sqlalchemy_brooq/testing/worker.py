@@ -246,9 +246,9 @@ class _RecordingReporter(EventReporter):
             super().lost(claim)
             self.results.append((claim, None))
 
-    def raised(self, claim: Claim, trace: str) -> None:
+    def raised(self, claim: Claim, error: BaseException, trace: str) -> None:
         if not self._shared.crashed:
-            super().raised(claim, trace)
+            super().raised(claim, error, trace)
             self.traces[claim.id] = trace
 
 

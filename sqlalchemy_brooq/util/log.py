@@ -18,6 +18,9 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
         """Log a message. All other methods, such as `info`, call this one."""
         if not self.logger.isEnabledFor(level):
             return
+        if isinstance(error := kwargs.get("exc_info"), BaseException):
+            # logging would ignore an exception that is falsy, and fail if its attribute access raises.
+            kwargs["exc_info"] = (type(error), error, object.__getattribute__(error, "__traceback__"))
         try:
             self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
         except Exception:  # noqa: BLE001 - application code

@@ -12,11 +12,11 @@ from werkzeug.exceptions import HTTPException
 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.errors import JobNotFound
-from sqlalchemy_brooq.telemetry.logs import format_traceback
+from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.backend import DatabaseUnavailableError, TooManyJobsError
 from sqlalchemy_brooq.web.schemas import Problem
 
-log = logging.getLogger("sqlalchemy_brooq.web")
+log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web"))
 
 PROBLEM_JSON: Final = "application/problem+json"
 # Exceptions whose messages are safe to show to the client.
@@ -37,7 +37,7 @@ def handle_error(error: Exception) -> Response:
         return response
     status = _STATUS_CODES.get(type(error))
     if status is None:
-        log.error("%s %r failed\n%s", request.method, request.path, format_traceback(error))
+        log.error("%s %r failed", request.method, request.path, exc_info=error)
         return error_response(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the server log for details.")
     if status is HTTPStatus.SERVICE_UNAVAILABLE:
         details = error.details if isinstance(error, DatabaseUnavailableError) else str(error)

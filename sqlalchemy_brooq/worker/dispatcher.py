@@ -166,7 +166,8 @@ class Dispatcher(Service):
             action = "retrying with a simpler outcome"
         claim = attempt.claim
         extra = {"event": LogEvent.OUTCOME_REJECTED.value, **claim_fields(claim)}
-        log.error("the outcome of %s %s was rejected (%s); %s", claim.topic, claim.id, error, action, extra=extra)
+        message = "the outcome of %s %s was rejected (%s); %s"
+        log.error(message, claim.topic, claim.id, error, action, exc_info=error, extra=extra)
 
     def _release_orphans(self, now: float) -> None:
         # The jobs of a claim in progress are not tracked yet, and would look like orphans.

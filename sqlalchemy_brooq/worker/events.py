@@ -15,7 +15,7 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
 from sqlalchemy_brooq.states import Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
-from sqlalchemy_brooq.telemetry.logs import format_traceback, job_fields
+from sqlalchemy_brooq.telemetry.logs import job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log
@@ -100,14 +100,14 @@ class EventReporter:
         message = "lease lost: %s: the job was canceled, its lease expired, or its row was modified"
         log_attempt(logging.WARNING, LogEvent.LEASE_LOST, claim, message)
 
-    def raised(self, claim: Claim, trace: str) -> None:
+    def raised(self, claim: Claim, error: BaseException, trace: str) -> None:
         """Report an unexpected exception. *trace* comes from `format_traceback`."""
-        log_attempt(logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s raised\n%s", trace)
+        log_attempt(logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s raised", error=error, traceback=trace)
 
     def result_dropped(self, claim: Claim, error: BaseException) -> None:
         """Report a return value that cannot be stored."""
         message = "%s succeeded, but its result could not be stored: %s"
-        log_attempt(logging.ERROR, LogEvent.RESULT_DROPPED, claim, message, format_error(error))
+        log_attempt(logging.ERROR, LogEvent.RESULT_DROPPED, claim, message, format_error(error), error=error)
 
     def delay_capped(self, claim: Claim, delay: timedelta, cap: timedelta) -> None:
         """Report a `RetryLater` delay above ``backoff_max``, once per topic."""
@@ -246,9 +246,9 @@ class Hooks:
             callback(event)
         except BaseException as error:  # noqa: BLE001 - keep delivering events
             extra = {"event": LogEvent.CALLBACK_RAISED.value, **job_fields(event.job_id, event.topic, event.attempt)}
-            trace = format_traceback(error)  # log.exception() would include the parameters of a database error
-            message = "%s callback for %s %s attempt %d failed\n%s"
-            log.error(message, event.event, event.topic, event.job_id, event.attempt, trace, extra=extra)
+            subject = f"{event.topic} {event.job_id} attempt {event.attempt}"
+            summary = format_error(error).partition("\n")[0]
+            log.error("%s callback for %s failed: %s", event.event, subject, summary, exc_info=error, extra=extra)
 
     def _drop(self, event: JobEvent) -> None:
         self._dropped += 1
@@ -268,10 +268,20 @@ def claim_fields(claim: Claim) -> dict[str, object]:
     return job_fields(claim.id, claim.topic, claim.attempt)
 
 
-def log_attempt(level: int, event: LogEvent, claim: Claim, message: str, *args: object) -> None:
+def log_attempt(
+    level: int,
+    event: LogEvent,
+    claim: Claim,
+    message: str,
+    *args: object,
+    error: BaseException | None = None,
+    **extra: str,
+) -> None:
     """Log an event of an attempt. The first placeholder of *message* receives the topic, job ID and attempt number."""
     subject = f"{claim.topic} {claim.id} attempt {claim.attempt}"
-    log.log(level, message, subject, *args, extra={"event": event.value, **claim_fields(claim)})
+    log.log(
+        level, message, subject, *args, exc_info=error, extra={"event": event.value, **claim_fields(claim), **extra}
+    )
 
 
 def _drain(items: deque[T]) -> Iterator[T]:

@@ -156,7 +156,7 @@ class Executor:
                 self._loop.call(partial(self._start_tasks, async_attempts))
             except RuntimeError as error:
                 if not self._loop_failed:
-                    log.error("the handlers' event loop is unavailable (%s); no more jobs will be claimed", error)
+                    log.exception("the handlers' event loop is unavailable (%s); no more jobs will be claimed", error)
                 self._loop_failed = True
                 self._requeue(async_attempts)
         for index, attempt in enumerate(sync_attempts):
@@ -278,7 +278,7 @@ class DaemonThreadPool:
                 raise
             if not self._limit_logged:
                 self._limit_logged = True
-                log.error("handler threads are limited to %d (%s); jobs will wait", len(self._threads), error)
+                log.exception("handler threads are limited to %d (%s); jobs will wait", len(self._threads), error)
         else:
             self._threads.append(thread)
 

@@ -8,10 +8,12 @@ from wsgiref.types import WSGIApplication
 from prometheus_client import make_wsgi_app
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.telemetry.logs import format_traceback
+from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.telemetry.server import HealthApp
+from sqlalchemy_brooq.telemetry.server import HealthApp, log
 from sqlalchemy_brooq.worker.worker import Health
+
+redact_tracebacks(log)  # the server cannot do this itself, because the supervisor must not import SQLAlchemy
 
 
 class MonitoredQueue(Protocol):
@@ -37,7 +39,6 @@ def service_app(queue: MonitoredQueue) -> WSGIApplication:
         make_wsgi_app(queue.metrics.exposed()),
         queue.config.api_token,
         queue.metrics.requests,
-        format_traceback,
     )
 
 

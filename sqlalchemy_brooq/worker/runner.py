@@ -193,7 +193,7 @@ class Runner:
         # An error that "around" raises after the attempt's transaction has committed is logged too.
         if concluded or not (attempt.given_up or interrupted):
             if trace is not None:
-                self._tracker.reporter.raised(claim, trace)
+                self._tracker.reporter.raised(claim, error, trace)
             if delay is not None and delay > options.backoff_max:
                 self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
         if attempt.span is not None:

@@ -15,7 +15,6 @@ from sqlalchemy import Engine
 from sqlalchemy_brooq.db.connection import PrivateConnection, Transactions, reconnect_delays
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.states import LogEvent
-from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.log import log
 
 FAILURE_THRESHOLD: Final = 3
@@ -109,14 +108,14 @@ class Service(ABC):
         self._failures += 1
         delay = next(self._retry_delays)
         message = format_error(error).partition("\n")[0]
-        if not (hasattr(error, "orig") or hasattr(error, "diag")):  # a database error needs no traceback
-            message += f"\n{format_traceback(error)}"
         extra = {"event": LogEvent.SERVICE_FAILED.value, "loop": self.name}
-        log.error("%s failed, retrying in %.1f s: %s", self.name, delay, message, extra=extra)
+        # Omit the frames of a database error, which would flood the log during an outage.
+        brief = {"traceback": format_error(error)} if hasattr(error, "orig") or hasattr(error, "diag") else {}
+        log.error("%s failed, retrying in %.1f s: %s", self.name, delay, message, exc_info=error, extra=extra | brief)
         try:
             self.recover()
         except Exception as cleanup_error:  # noqa: BLE001 - a service must survive any error
-            log.error("%s failed to clean up\n%s", self.name, format_traceback(cleanup_error), extra=extra)
+            log.error("%s failed to clean up", self.name, exc_info=cleanup_error, extra=extra)
         # wake() must not shorten this delay, or the service would spin during an outage.
         self._stopping.wait(delay)
 

@@ -158,7 +158,9 @@ class JobStore:
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise
-            log.error("could not release orphaned jobs; their leases will expire: %s", format_error(error))
+            log.error(
+                "could not release orphaned jobs; their leases will expire: %s", format_error(error), exc_info=error
+            )
             return []
         return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in rows]
 
@@ -251,7 +253,9 @@ class JobStore:
         for job_id, error in isolate_rejected_rows(singles, lambda single: rows.extend(update(single[0]))):
             self._quarantine[job_id] = now + QUARANTINE_TIME
             extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
-            log.error("could not %s job %s, skipping it: %s", action, job_id, format_error(error), extra=extra)
+            log.error(
+                "could not %s job %s, skipping it: %s", action, job_id, format_error(error), exc_info=error, extra=extra
+            )
         return rows
 
 

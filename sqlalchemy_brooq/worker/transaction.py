@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection, Engine, Transaction, TwoPhaseTransaction, event
+from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -21,8 +21,8 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
-from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, LOCK_ERRORS, format_error, sqlstate
-from sqlalchemy_brooq.db.sql.common import is_blocking_lock_holder, set_lock_timeout
+from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
+from sqlalchemy_brooq.db.sql.common import has_written, is_blocking_lock_holder, set_lock_timeout, transaction_start
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api
@@ -40,13 +40,30 @@ T = TypeVar("T")
 
 _CHAIN_LOCK_TIMEOUT: Final = "500ms"
 """How long an insert of chained jobs waits for a lock before retrying. Must be less than ``deadlock_timeout``."""
+_COMMENT: Final = r"--[^\n]*+|/\*(?:[^*]|\*(?!/))*+\*/"
+_QUOTED: Final = re.compile(
+    rf"""{_COMMENT}
+    | \bE'(?:[^'\\]|\\.|'')*+' | '[^']*+' | "[^"]*+"
+    | (?<!\w)(\$(?!\d)\w*\$).*?\1
+    | \bbegin\s+atomic\b.*?;(?:\s|{_COMMENT})*+end\b""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+"""Matches the SQL in which a semicolon does not end a statement: comments, strings, names and function bodies."""
+_WRITES: Final = re.compile(
+    rf"(?:\s|{_COMMENT})*+(?:insert|update|delete|merge|replace|truncate|create|alter|drop)\b", re.IGNORECASE
+)
 _ENDS_TRANSACTION: Final = re.compile(
-    r"(?:\s|--[^\n]*+|/\*(?:[^*]|\*(?!/))*+\*/)*+"
+    rf"(?:\s|{_COMMENT})*+"
     r"(?:commit|end|abort|prepare\s+transaction|rollback(?!\s+(?:(?:work|transaction)\s+)?to\b))\b",
     re.IGNORECASE,
 )
 """Matches SQL that ends a transaction, but not ``ROLLBACK TO SAVEPOINT``."""
 _MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
+_ENDED_MESSAGE: Final = f"the transaction was ended through the driver, and its writes may remain; {_MISUSE_MESSAGE}"
+_OTHER_BIND_MESSAGE: Final = (
+    "a write to a second bind (database {!r}) cannot commit atomically with the job;"
+    " use a session_factory with twophase=True, or commit it in a separate session"
+)
 
 
 class LockConflict(BrooqError, RuntimeError):  # noqa: N818
@@ -89,6 +106,9 @@ class AttemptTransaction:
                 if self._conclude(outcome):
                     while not self._try_commit(outcome):
                         time.sleep(store.LOCKED_RETRY_DELAY)
+            except Exception:
+                self._check_after_error()
+                raise
             finally:
                 self._close()
 
@@ -109,6 +129,9 @@ class AttemptTransaction:
                 if self._conclude(outcome):
                     while not await _run_shielded(session, self._try_commit, outcome):  # noqa: ASYNC110
                         await asyncio.sleep(store.LOCKED_RETRY_DELAY)
+            except Exception:
+                await _run_shielded(session, self._check_after_error)
+                raise
             finally:
                 await _run_shielded(session, self._close)
 
@@ -143,7 +166,7 @@ class AttemptTransaction:
         trace = format_traceback(error)
         if self._attempt.span is not None:
             self._attempt.span.traceback = trace
-        self._tracker.reporter.raised(self._claim, trace)
+        self._tracker.reporter.raised(self._claim, error, trace)
         self._tracker.fail(self._attempt, error)
 
     def _begin(self) -> None:
@@ -159,8 +182,15 @@ class AttemptTransaction:
         finally:
             self._attempt.abort = None
 
+    def _check_after_error(self) -> None:
+        """Report an ended transaction instead of the handler's error, which would suggest that it was rolled back."""
+        self._attempt.watch_connection(self._guarded.abort)
+        with contextlib.suppress(DBAPIError):
+            self._guarded.check_not_ended()
+
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
+        self._guarded.check_not_ended()
         session = self._guarded.session
         jobs = [job for job in claim_state(self._claim).chained if instance_state(job).key is None]
         for job in jobs:
@@ -172,6 +202,7 @@ class AttemptTransaction:
         while (savepoint := session.get_nested_transaction()) is not None:
             savepoint.commit()  # left open by the handler
         session.flush()
+        self._guarded.check_other_binds()
         start_notifying(session)
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
@@ -242,10 +273,11 @@ class AttemptTransaction:
 
 
 class GuardedSession:
-    """A session whose transaction application code may use, but not end.
+    """A session whose transaction application code may use, but not end. Its other binds are read-only.
 
-    Whether a transaction is ended through the session, the connection or a transaction object, a connection event
-    fires. The listeners for these events raise `TransactionMisused`.
+    Whether a transaction is ended through the session, the connection, a transaction object or SQL, a connection event
+    fires first. The listeners for these events raise `TransactionMisused`. The driver's connection fires no events, so
+    its misuse can only be detected afterwards.
     """
 
     connection: Connection
@@ -258,6 +290,11 @@ class GuardedSession:
         self._listening = False
         self._guarding = False
         self._state_unknown = False
+        self._misuse: str | None = None
+        self._has_begun = False  # drivers send BEGIN with the first statement
+        self._started_at: object = None
+        self._other_binds: dict[Connection, bool] = {}  # and whether the server can report their writes
+        self._cleanup = contextlib.ExitStack()
 
     def begin(self, watch_ping: Guard) -> None:
         """Begin a transaction on the bind of the ``job`` table.
@@ -299,6 +336,23 @@ class GuardedSession:
             self._guarding = False
         self._check_intact()
 
+    def check_not_ended(self) -> None:
+        """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
+        if not self._has_begun or self._state_unknown or self.connection.invalidated:
+            return
+        if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
+            return
+        if _is_idle(self._driver_connection):
+            self._reject(_ENDED_MESSAGE)
+        if self._started_at and _query(self.connection, transaction_start()) not in (None, self._started_at):
+            self._reject(_ENDED_MESSAGE)
+
+    def check_other_binds(self) -> None:
+        """Raise `TransactionMisused` if another bind has writes that looked like reads, such as a function call."""
+        for connection, reports_writes in self._other_binds.items():
+            if reports_writes and _query(connection, has_written()):
+                self._reject(_OTHER_BIND_MESSAGE.format(connection.engine.url.database))
+
     def commit(self) -> None:
         """Commit the transaction."""
         try:
@@ -309,6 +363,7 @@ class GuardedSession:
 
     def close(self) -> None:
         """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
+        self._cleanup.close()
         try:
             if self._state_unknown:
                 self.session.invalidate()
@@ -342,11 +397,34 @@ class GuardedSession:
         self._listening = True
         twophase = isinstance(self._transaction, TwoPhaseTransaction)
         for name in ("prepare_twophase", "commit_twophase") if twophase else ("commit",):
-            event.listen(self.connection, name, self._reject)
+            event.listen(self.connection, name, self._on_end)
         event.listen(self.connection, "rollback_twophase" if twophase else "rollback", self._on_rollback)
         event.listen(self.connection, "before_cursor_execute", self._on_statement)
+        event.listen(self.connection, "after_cursor_execute", self._after_statement)
+        if not twophase:
+            self._listen_until_closed(self.session, "after_begin", self._on_begin)
+        # No event fires when the application asks for the connection.
+        vars(self.session)["connection"] = self._get_connection
+        self._cleanup.callback(vars(self.session).pop, "connection")
+
+    def _listen_until_closed(self, target: Session | Connection, name: str, listener: Callable[..., None]) -> None:
+        event.listen(target, name, listener)
+        self._cleanup.callback(event.remove, target, name, listener)
+
+    def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
+        """Wrap ``Session.connection``, which leads to the driver, to identify the transaction for `check_not_ended`.
+
+        The driver's status alone cannot distinguish one transaction from the next. Calls with ``bind_arguments`` are
+        exempt from the extra queries, because enqueuing makes them.
+        """
+        connection = type(self.session).connection(self.session, *args, **kwargs)
+        if connection is self.connection and not (self._started_at or kwargs.get("bind_arguments")):
+            self._started_at = _query(connection, transaction_start())
+        return connection
 
     def _check_intact(self) -> None:
+        if self._misuse is not None:  # the application suppressed the error
+            raise TransactionMisused(self._misuse)
         unchanged = self.session.get_transaction() is self._session_transaction
         if unchanged and not self.session.is_active:
             raise TransactionMisused("a flush failed and rolled back the transaction; use begin_nested() to recover")
@@ -359,16 +437,59 @@ class GuardedSession:
 
     def _on_rollback(self, *_: Any) -> None:
         if not is_flushing(self.session):  # a failed flush rolls back and raises its own error
-            self._reject()
+            self._on_end()
 
-    def _on_statement(self, _connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        if self._guarding and _ENDS_TRANSACTION.match(statement):
-            raise TransactionMisused(_MISUSE_MESSAGE)
-
-    def _reject(self, *_: Any) -> None:
+    def _on_end(self, *_: Any) -> None:
         if self._guarding:
-            self._state_unknown = True
-            raise TransactionMisused(_MISUSE_MESSAGE)
+            self._reject(_MISUSE_MESSAGE)
+
+    def _on_statement(self, _connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
+        if self._guarding and self._has_begun and _is_idle(self._driver_connection):
+            self._reject(_ENDED_MESSAGE)
+        if self._guarding and _has_statement(sql, _ENDS_TRANSACTION):
+            self._reject(_MISUSE_MESSAGE)
+
+    def _after_statement(self, *_: Any) -> None:
+        self._has_begun = self._has_begun or not _is_idle(self._driver_connection)
+
+    def _on_begin(self, _session: Any, _transaction: Any, connection: Connection) -> None:
+        if connection is not self.connection and connection not in self._other_binds:
+            is_postgresql = connection.dialect.name == "postgresql"
+            # With the test helpers, it shares a transaction that already has writes.
+            self._other_binds[connection] = is_postgresql and not _query(connection, has_written())
+            self._listen_until_closed(connection, "before_cursor_execute", self._on_other_statement)
+
+    def _on_other_statement(self, connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+        if _has_statement(sql, _WRITES):
+            self._reject(_OTHER_BIND_MESSAGE.format(connection.engine.url.database))
+
+    def _reject(self, message: str) -> None:
+        self._state_unknown = True
+        self._misuse = self._misuse or message
+        raise TransactionMisused(self._misuse)
+
+
+def _has_statement(sql: str, pattern: re.Pattern[str]) -> bool:
+    """Return whether any of the statements in *sql* begins with *pattern*."""
+    statements = _QUOTED.sub(" ", sql).split(";") if ";" in sql else [sql]
+    return any(map(pattern.match, statements))
+
+
+def _is_idle(driver_connection: Any) -> bool:
+    """Return whether the driver reports that no transaction is open."""
+    if hasattr(driver_connection, "is_in_transaction"):  # asyncpg
+        return not driver_connection.is_in_transaction()
+    return getattr(getattr(driver_connection, "info", None), "transaction_status", None) == 0  # PQTRANS_IDLE
+
+
+def _query(connection: Connection, statement: Executable) -> Any:
+    """Return the scalar result of *statement*, or ``None`` if an earlier error has aborted the transaction."""
+    try:
+        return connection.scalar(statement)
+    except DBAPIError as error:
+        if sqlstate(error) != IN_FAILED_TRANSACTION:
+            raise
+        return None
 
 
 def _invoke_callback(callback: Callable[[Any], Any], session: Session | AsyncSession, *, is_async: bool = False) -> Any:

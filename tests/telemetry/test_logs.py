@@ -11,14 +11,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, NullPool, text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.logs import JsonFormatter, TextFormatter, log_to_stderr
 from sqlalchemy_brooq.states import Event, LogEvent
 from sqlalchemy_brooq.worker.events import LOG_LEVELS
+from sqlalchemy_brooq.worker.leases import Reaper
 from tests.support.commands import RunningWorker, has_crashed, render_url
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
@@ -276,6 +278,48 @@ def test_database_error_traceback_omits_parameters(engine: Engine, formatter: lo
 
     assert "CheckViolation" in line
     assert CARD not in line
+
+
+@pytest.mark.parametrize("source", ["handler", "on_success", "hook", "service"])
+def test_record_has_exception_and_redacted_traceback(
+    engine: Engine,
+    make_queue: MakeQueue,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    source: str,
+) -> None:
+    async def violate_constraint(driver: str) -> Exception:
+        url = engine.url.set(drivername=f"postgresql+{driver}")
+        async with create_async_engine(url, poolclass=NullPool).connect() as connection:
+            with pytest.raises(IntegrityError) as raised:
+                await connection.execute(text("INSERT INTO job (topic, priority) VALUES (:card, 9)"), {"card": CARD})
+        return raised.value
+
+    member, cause = (asyncio.run(violate_constraint(driver)) for driver in ("psycopg", "asyncpg"))
+    error = ExceptionGroup("several", [member, RuntimeError(f"wrapped: {member}")])
+    error.add_note(f"while billing: {cause}")
+
+    def fail(_: object) -> None:
+        raise error from cause
+
+    queue = make_queue(engine, max_attempts=1)
+    queue.register("handler", fail)
+    queue.register("on_success", lambda claim: claim.on_success(fail))
+    queue.register("hook", lambda claim: None)
+    queue.on("JobDone", fail)
+    if source == "service":
+        monkeypatch.setattr(Reaper, "run_once", fail)
+    enqueue(engine, source)
+    with queue:
+        record, *_ = eventually(lambda: [record for record in caplog.records if record.exc_info])
+
+    assert record.exc_info
+    assert record.exc_info[1] is error
+    for formatter in (logging.Formatter(), TextFormatter(), JsonFormatter()):
+        output = formatter.format(record)
+        assert output.count("while billing") == 1
+        assert "violates check constraint" in output
+        assert CARD not in output
 
 
 def test_application_file_handler_keeps_its_formatter(root_logger: logging.Logger, tmp_path: Path) -> None:

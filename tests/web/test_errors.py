@@ -43,6 +43,7 @@ def test_internal_error_is_logged_but_not_returned(
 
     assert ApiClient(engine).get_error("holders", 500) == "Internal error. See the server log for details."
     assert "RuntimeError: secret detail" in caplog.text
+    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [RuntimeError]
 
 
 def test_missing_table_returns_503(empty_database_url: Any) -> None:

@@ -240,7 +240,8 @@ def test_traceback_is_logged_from_handler_frame(
 ) -> None:
     run_one(engine, make_queue, kind, raising(ValueError("no such order")), max_attempts=1)
 
-    (trace,) = [record.getMessage() for record in caplog.records if "attempt 1 raised" in record.getMessage()]
+    (record,) = [record for record in caplog.records if "attempt 1 raised" in record.getMessage()]
+    trace = logging.Formatter().format(record)
     heading, _, frames = trace.partition("\nTraceback (most recent call last):\n")
     assert heading.endswith("attempt 1 raised")
     assert frames.startswith(f'  File "{Path(__file__).parents[1]}')  # the worker's frames are omitted

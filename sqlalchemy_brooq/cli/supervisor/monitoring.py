@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -32,11 +31,7 @@ def create_health_app(replicas: Sequence[Replica], aggregator: MetricsAggregator
     metrics = Metrics(CollectorRegistry())
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_WorkerCollector(replicas, aggregator, metrics))
-    return HealthApp(lambda: _check_health(replicas), make_wsgi_app(registry), token, metrics.requests, _format_error)
-
-
-def _format_error(error: BaseException) -> str:
-    return "".join(traceback.format_exception(error)).rstrip()
+    return HealthApp(lambda: _check_health(replicas), make_wsgi_app(registry), token, metrics.requests)
 
 
 def _check_health(replicas: Sequence[Replica]) -> dict[str, Any]:

@@ -162,3 +162,18 @@ def is_blocking_lock_holder() -> Executable:
     holds = and_(holder.c.transactionid == literal_column("xmax"), holder.c.granted)
     waits = func.pg_backend_pid() == any_(func.pg_blocking_pids(holder.c.pid))
     return select(exists().select_from(JOB.join(holder, holds)).where(JOB.c.id == JOB_ID, waits))
+
+
+@cache
+def transaction_start() -> Executable:
+    """Select when the transaction began, in seconds. This identifies it without assigning a transaction ID."""
+    return select(func.extract("epoch", func.transaction_timestamp()))
+
+
+@cache
+def has_written() -> Executable:
+    """Select whether the transaction has written to a table. ``SELECT ... FOR UPDATE`` does not count."""
+    locks = table("pg_locks", *map(column, ("locktype", "pid", "mode")), schema="pg_catalog")
+    is_write = and_(locks.c.locktype == "relation", locks.c.mode.in_(["RowExclusiveLock", "AccessExclusiveLock"]))
+    holds_write_lock = exists().where(locks.c.pid == func.pg_backend_pid(), is_write)
+    return select(and_(func.txid_current_if_assigned().is_not(None), holds_write_lock))

@@ -1,0 +1,192 @@
+"""Application code cannot end the worker's transaction, or write outside it through the worker's session."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Engine, NullPool, create_engine, insert, select, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import migrations, testing
+from tests.support.local_postgres import LocalPostgres
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
+from tests.support.transaction_cases import Action, Note, divide_by_zero, in_savepoint, raising, swallowing
+from tests.support.waiting import eventually, job_row
+
+INSERT = "INSERT INTO probe (n) VALUES (1)"
+MISUSED = "TransactionMisused"
+all_drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+
+
+def sql(statement: str, mapper: type | None = None) -> Action:
+    return lambda session: session.execute(text(statement), bind_arguments={"mapper": mapper})
+
+
+def raw_sql(statement: str) -> Action:
+    return lambda session: session.connection().connection.cursor().execute(statement)
+
+
+def raw_commit(session: Session) -> None:
+    session.connection().connection.commit()
+
+
+def steps(*actions: Action) -> Action:
+    return lambda session: [action(session) for action in actions]
+
+
+def connect(url: URL, driver: str) -> Any:
+    create: Any = create_async_engine if "async" in driver else create_engine
+    return create(url.set(drivername=f"postgresql+{driver}"))
+
+
+def run(
+    engine: Engine,
+    make_queue: MakeQueue,
+    driver: str,
+    actions: Mapping[str, Action],
+    *,
+    in_callback: bool = False,
+    **session_options: Any,
+) -> dict[str, str]:
+    """Run each action in a job. Return the type of each job's error, or else its state."""
+    is_async, bind = "async" in driver, connect(engine.url, driver)
+    factory: Any = async_sessionmaker if is_async else sessionmaker
+    queue = make_queue(bind, workers=1, max_attempts=1, options={"session_factory": factory(bind, **session_options)})
+
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        actions[claim.payload](session)
+
+    async def ahandle(claim: brooq.Claim, session: AsyncSession) -> None:
+        await session.run_sync(actions[claim.payload])
+
+    async def main() -> None:
+        async with queue:
+            await asyncio.to_thread(eventually, all_settled(engine))
+        for each in (bind, *session_options.get("binds", {}).values()):
+            await (each.dispose() if is_async else asyncio.to_thread(each.dispose))
+
+    if in_callback:
+        queue.register("t", lambda claim: claim.on_success(actions[claim.payload]))
+    else:
+        queue.register("t", ahandle if is_async else handle, brooq.HandlerOptions(transactional=True))
+    ids = add_jobs(engine, *(brooq.Job("t", name) for name in actions))
+    asyncio.run(main())
+    rows = [job_row(engine, job_id) for job_id in ids]
+    return {row["payload"]: (row["last_error"] or row["state"]).partition(":")[0] for row in rows}
+
+
+def test_multiple_statements_cannot_end_transaction(engine: Engine, make_queue: MakeQueue) -> None:
+    create_probe_table(engine)
+    endings = ("COMMIT", "rollback", "COMMIT; BEGIN", "-- it's over\nEND", r"SELECT '\'; COMMIT AND CHAIN; SELECT ''")
+    rejected = {ending: sql(f"{INSERT}; {ending}") for ending in endings}
+    rejected["swallowed"] = swallowing(rejected["COMMIT"])
+    allowed = [
+        "SELECT 'it''s; commit', 1 AS \"; end\" /* ; abort */ -- ; rollback",
+        r"SELECT E'\'; commit'",
+        "DO $$ BEGIN PERFORM 1; END $$; DO $body$ BEGIN PERFORM $$a$$; END $body$",
+        "SAVEPOINT a; ROLLBACK TO a",
+        "CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT 1; END",
+    ]
+
+    results = run(engine, make_queue, "psycopg", rejected | {each: sql(each) for each in allowed})
+
+    assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
+    assert count_rows(engine) == 0
+
+
+@all_drivers
+def test_transaction_ended_through_driver_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    create_probe_table(engine)
+    rejected = {
+        "commit": steps(sql(INSERT), raw_commit),
+        "rollback": steps(sql(INSERT), lambda session: session.connection().connection.rollback()),
+        "commit, write": steps(sql(INSERT), raw_commit, sql(INSERT)),
+        "commit, raise": steps(sql(INSERT), raw_commit, raising(brooq.RetryLater("1s"))),
+        "driver only": steps(raw_sql(INSERT), raw_commit),
+        "new transaction": steps(sql(INSERT), raw_sql("ROLLBACK AND CHAIN")),
+    }
+    others = {
+        "write": steps(raw_sql(INSERT), sql("SET LOCAL timezone = 'Asia/Tokyo'"), in_savepoint(divide_by_zero)),
+        "raise": steps(raw_sql(INSERT), swallowing(divide_by_zero), raising(KeyError())),
+    }
+
+    results = run(engine, make_queue, driver, rejected | others)
+
+    assert results == dict.fromkeys(rejected, MISUSED) | {"write": "done", "raise": "KeyError"}
+
+
+WRITES: dict[str, Action] = {
+    "ORM": lambda session: session.add(Note(n=1)),
+    "Core": lambda session: session.execute(insert(Note).values(n=2)),
+    "text": sql("/* comment */ INSERT INTO note VALUES (3)", Note),
+    "savepoint": swallowing(in_savepoint(lambda session: session.add(Note(n=4)))),
+}
+
+
+@all_drivers
+def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    Note.metadata.create_all(empty_engine)
+    with empty_engine.begin() as connection:
+        connection.execute(insert(Note).values(n=0))
+        connection.execute(text("CREATE FUNCTION write() RETURNS void LANGUAGE sql AS 'INSERT INTO note VALUES (5)'"))
+    writes = WRITES | {"function": sql("SELECT write()", Note)}
+    reads: dict[str, Action] = {
+        "read": lambda session: session.get(Note, 0),
+        "lock": lambda session: session.execute(select(Note).with_for_update()),
+        "failed read": swallowing(sql("SELECT 1/0", Note)),
+    }
+
+    results = run(engine, make_queue, driver, writes | reads, binds={Note: connect(empty_engine.url, driver)})
+
+    assert results == dict.fromkeys(writes, MISUSED) | dict.fromkeys(reads, "done")
+    assert count_rows(empty_engine, "note") == 1
+
+
+def test_callback_cannot_write_to_sqlite(engine: Engine, make_queue: MakeQueue, tmp_path: Path) -> None:
+    other = create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool)
+    Note.metadata.create_all(other)
+    actions = WRITES | {"read": sql("SELECT * FROM note", Note)}
+
+    results = run(engine, make_queue, "psycopg", actions, in_callback=True, binds={Note: other})
+
+    assert results == dict.fromkeys(WRITES, MISUSED) | {"read": "done"}
+    assert count_rows(other, "note") == 0
+
+
+@pytest.mark.slow
+@all_drivers
+def test_two_phase_session_can_write_to_second_bind(make_queue: MakeQueue, driver: str) -> None:
+    with LocalPostgres(durable=False, settings={"max_prepared_transactions": "4"}) as server:
+        engine = create_engine(server.url(), poolclass=NullPool)
+        migrations.migrate(engine)
+        Note.metadata.create_all(engine)
+
+        results = run(engine, make_queue, driver, WRITES, binds={Note: connect(engine.url, driver)}, twophase=True)
+
+        assert results == dict.fromkeys(WRITES, "done")
+        assert count_rows(engine, "note") == len(WRITES)
+
+
+def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue) -> None:
+    create_probe_table(engine)
+    Note.metadata.create_all(engine)
+    other = create_engine(engine.url, poolclass=NullPool)
+    actions = [sql(f"{INSERT}; COMMIT"), steps(sql(INSERT), raw_commit), WRITES["ORM"], sql("TABLE note", Note)]
+    queue = make_queue(engine, max_attempts=1, options={"session_factory": sessionmaker(engine, binds={Note: other})})
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        actions[claim.payload](session)
+
+    with testing.rolled_back(queue, other) as session:
+        session.add_all(brooq.Job("t", n) for n in range(len(actions)))
+        records = testing.drain(session, queue)
+
+    assert [(record.error or "").partition(":")[0] for record in records] == [MISUSED, MISUSED, MISUSED, ""]
+    assert count_rows(engine) == 0
