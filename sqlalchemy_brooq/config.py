@@ -34,6 +34,7 @@ _ADDRESS_PATTERN: Final = re.compile(r"(?:\[(?P<ipv6>.+)\]|(?P<host>[A-Za-z0-9._
 _UPPER_BOUNDS: Final = {"attempt_timeout": "max_execution_timeout", "backoff_base": "backoff_max"}
 """Settings that must not exceed another setting."""
 
+_T = TypeVar("_T")
 _Stored = TypeVar("_Stored")
 _Given = TypeVar("_Given")
 
@@ -207,11 +208,13 @@ _OptionalDuration = Setting[timedelta | None, DurationLike | None]
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(field,))
-class _Settings:
-    """Makes its subclasses frozen dataclasses whose constructor reports all invalid arguments at once."""
+def _settings_class(cls: type[_T]) -> type[_T]:
+    """Make *cls* a frozen dataclass that keeps the constructor of `_Settings`."""
+    return dataclass(cls, frozen=True, kw_only=True, init=False, repr=False)
 
-    def __init_subclass__(cls) -> None:
-        dataclass(cls, frozen=True, kw_only=True, init=False, repr=False)
+
+class _Settings:
+    """A base class whose constructor reports all invalid arguments at once."""
 
     def __init__(self, **settings: object) -> None:
         vars(self).update(self._load(settings))
@@ -228,6 +231,7 @@ def _declared(owner: Any) -> Mapping[str, Setting[Any, Any]]:
     return {each.name: each.default for each in fields(owner) if isinstance(each.default, Setting)}
 
 
+@_settings_class
 class Config(_Settings):
     """The settings of a queue, given as keyword arguments. Instances are immutable.
 
@@ -364,6 +368,7 @@ class Config(_Settings):
 SETTINGS: Final = _declared(Config)
 
 
+@_settings_class
 class _HandlerOnlyOptions(_Settings):
     """The handler options that have no queue-wide setting."""
 
@@ -380,6 +385,7 @@ class _HandlerOnlyOptions(_Settings):
     )
 
 
+@_settings_class
 class HandlerOptions(_HandlerOnlyOptions):
     """The options of a handler, given as keyword arguments. ``None`` selects the queue's setting.
 
@@ -414,6 +420,9 @@ OPTIONS: Final = _declared(HandlerOptions)
 
 class ResolvedOptions(_HandlerOnlyOptions, Config):
     """The queue's settings, overridden and extended by the options of one handler."""
+
+
+_settings_class(ResolvedOptions)  # as a decorator, it would make mypy read inherited durations as strings
 
 
 class CallKeywords(TypedDict, total=False):

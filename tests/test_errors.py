@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.telemetry.server import ServiceError
+from sqlalchemy_brooq.telemetry.server import BindError
 from sqlalchemy_brooq.testing import NotIdempotent
 
 Copier = Callable[[Any], Any]
@@ -24,7 +24,7 @@ ARGUMENTS: dict[type, tuple[Any, ...]] = {
     brooq.InvalidPayload: ("first", "second"),
     brooq.JobNotFound: (ID,),
     brooq.RetryLater: ("5s",),
-    ServiceError: ("localhost", 80, "in use"),
+    BindError: ("localhost", 80, "in use"),
 }
 EXPORTS = [getattr(brooq, name) for name in brooq.__all__]
 EXCEPTIONS = [cls for cls in EXPORTS if isinstance(cls, type) and issubclass(cls, BaseException)]
@@ -34,7 +34,7 @@ def unpickled(value: Any) -> Any:
     return pickle.loads(pickle.dumps(value))  # noqa: S301 - pickled here
 
 
-@pytest.mark.parametrize("cls", [*EXCEPTIONS, ServiceError, NotIdempotent])
+@pytest.mark.parametrize("cls", [*EXCEPTIONS, BindError, NotIdempotent])
 def test_exception_can_be_copied(cls: type[BaseException]) -> None:
     error = cls(*ARGUMENTS.get(cls, ("message",)))
     error.add_note("note")

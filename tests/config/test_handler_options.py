@@ -22,7 +22,7 @@ def options(**settings: object) -> HandlerOptions:
 def test_options_default_to_queue_settings() -> None:
     queue = Config(max_attempts=9, attempt_timeout="3s", max_requeues=4)
 
-    assert HandlerOptions().resolve(queue) == ResolvedOptions(
+    assert HandlerOptions().resolve(queue) == cast(Any, ResolvedOptions)(
         max_attempts=9,
         attempt_timeout=3 * SECOND,
         max_execution_timeout=300 * SECOND,
