@@ -36,7 +36,7 @@ from sqlalchemy_brooq.errors import (
     delay_of,
 )
 from sqlalchemy_brooq.migrations.autogenerate import include_object
-from sqlalchemy_brooq.models import Job, metadata
+from sqlalchemy_brooq.models import Job, metadata, set_schema
 from sqlalchemy_brooq.producer.api import (
     acancel,
     aenqueue,
@@ -49,7 +49,6 @@ from sqlalchemy_brooq.producer.api import (
 )
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease
-from sqlalchemy_brooq.tables import set_schema
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.worker.health import service_app
 

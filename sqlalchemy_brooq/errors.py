@@ -133,6 +133,14 @@ class RetryLater(Signal):
         self.delay = parse_duration(delay)
         super().__init__(message or f"retry in {self.delay}")
 
+    def __eq__(self, other: object) -> bool:
+        if type(other) is not type(self):
+            return NotImplemented
+        return (self.args, vars(self)) == (other.args, vars(other))
+
+    def __hash__(self) -> int:
+        return hash(self.args)
+
 
 class PreserveAttempt(Signal):
     """Fail the attempt and retry later, without counting it towards ``max_attempts``."""

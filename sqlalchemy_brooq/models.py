@@ -1,4 +1,4 @@
-"""The `Job` model: columns, constraints, indexes and validation.
+"""The `Job` model: columns, constraints, indexes, validation, and the schema of its table.
 
 The migrations create the same table; a test compares the two.
 """
@@ -12,20 +12,21 @@ from typing import Any, ClassVar, Final, cast
 from uuid import UUID
 
 import sqlalchemy as sa
-from sqlalchemy import CheckConstraint, Index, event, func, text
+from sqlalchemy import DDL, CheckConstraint, Connection, Dialect, Index, MetaData, Table, event, func, text
 from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.ext.compiler import compiles
-from sqlalchemy.orm import DeclarativeBase, Mapped, Mapper, mapped_column
-from sqlalchemy.orm.attributes import flag_modified, instance_state
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedSQLExpression, Mapper, Session, mapped_column
+from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.base import NO_VALUE
-from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.compiler import DDLCompiler, SQLCompiler, StrSQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 
 from sqlalchemy_brooq import payload as payloads
-from sqlalchemy_brooq import tables
-from sqlalchemy_brooq.errors import InvalidJob, ProtectedColumn
+from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, ProtectedColumn
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
 from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.compat import add_table
 from sqlalchemy_brooq.util.durations import parse_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
 
@@ -33,6 +34,8 @@ REVISION: Final = "brooq0001"
 """The migration that creates the table as this model describes it."""
 VERSION_MARK: Final = "sqlalchemy-brooq: "
 """The prefix of the table comment; the revision follows."""
+TABLE_PREFIX: Final = "brooq_"
+"""The prefix of all tables except ``job``."""
 
 #: Generates a UUIDv7 for rows inserted with plain SQL. Written as PostgreSQL prints it, so that `alembic check`
 #: finds no difference.
@@ -54,6 +57,9 @@ PROTECTED_COLUMNS: Final = frozenset(
 """The columns that ORM code cannot change once a job has a row."""
 _TOPIC_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]*")
 _UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
+_MAX_SCHEMA_BYTES: Final = 63
+
+_tables_used = False
 
 
 class NowPlus(FunctionElement[datetime]):
@@ -75,11 +81,66 @@ def _compile_now_plus(element: NowPlus, compiler: SQLCompiler, **options: Any) -
     return f"now() + {compiler.process(element.clauses, **options)}"
 
 
+class _MovableTable(Table):
+    """A table whose schema can change until it is first used.
+
+    The ORM makes shallow copies of a table, for example for ``select(Job)``. The schema is kept in a dict that these
+    copies share, so that statements and relationships that were built earlier follow `set_schema`.
+    """
+
+    inherit_cache = True
+
+    @property
+    def schema(self) -> str | None:
+        """The name of the schema, or ``None`` for the default one."""
+        return self._shared.get("schema")
+
+    @schema.setter
+    def schema(self, name: str | None) -> None:
+        self._shared["schema"] = name
+
+    @property
+    def _shared(self) -> dict[str, str | None]:
+        shared: dict[str, str | None] = vars(self).setdefault("shared", {})
+        return shared
+
+
+@compiles(_MovableTable)
+def _compile_table(table: Table, compiler: SQLCompiler, **options: Any) -> str:
+    # SQLAlchemy calls this for everything but the target of an INSERT, so the producer calls `use_tables` itself.
+    if not isinstance(compiler, StrSQLCompiler):
+        use_tables(compiler.dialect)
+    return str(compiler.visit_table(table, **options))  # type: ignore[no-untyped-call]
+
+
+class TableDDL(DDL):
+    """A ``DDL`` statement about the table ``%(fullname)s``. Plain ``DDL`` escapes a ``%`` in the schema name twice."""
+
+
+@compiles(TableDDL)
+def _compile_table_ddl(ddl: Any, compiler: DDLCompiler, **_: Any) -> str:
+    return str(ddl.statement % {"fullname": compiler.preparer.format_table(ddl.target)})
+
+
+class _MergedIfChanged(MappedSQLExpression[datetime]):
+    """A timestamp that both workers and the application write. ``session.merge()`` copies it only if it was assigned.
+
+    A stale ``available_at`` would skip the backoff, and a stale ``updated_at`` would shorten the retention.
+    """
+
+    inherit_cache = True
+
+    def merge(
+        self, session: Session, source: Any, source_dict: Any, dest: Any, dest_dict: Any, load: bool, *args: Any
+    ) -> None:
+        if not (load and source.key and dest.key) or source.attrs[self.key].history.added:
+            super().merge(session, source, source_dict, dest, dest_dict, load, *args)
+
+
 class Base(DeclarativeBase):
     """The declarative base of this library's own table."""
 
-    __table_cls__ = tables.MovableTable
-    metadata = tables.metadata
+    __table_cls__ = _MovableTable
     type_annotation_map: ClassVar[dict[Any, Any]] = {str: sa.Text, datetime: sa.DateTime(timezone=True)}
 
 
@@ -132,7 +193,9 @@ class Job(Base):
     state: Mapped[str] = mapped_column(server_default=text("'pending'::text"))
     attempts: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
     requeues: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
-    available_at: Mapped[datetime] = mapped_column(server_default=func.now())
+    available_at: Mapped[datetime] = _MergedIfChanged(
+        sa.Column(sa.DateTime(timezone=True), nullable=False, server_default=func.now())
+    )
     claimed_at: Mapped[datetime | None]
     locked_by: Mapped[str | None]
     locked_until: Mapped[datetime | None]
@@ -141,7 +204,9 @@ class Job(Base):
     idempotency_key: Mapped[str | None]
     meta: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
     created_at: Mapped[datetime] = mapped_column(server_default=func.now())
-    updated_at: Mapped[datetime] = mapped_column(server_default=func.now(), onupdate=func.now())
+    updated_at: Mapped[datetime] = _MergedIfChanged(
+        sa.Column(sa.DateTime(timezone=True), nullable=False, server_default=func.now(), onupdate=func.now())
+    )
 
     created: bool | None = None
     """False if a job with this topic and key already existed, True if not; ``None`` before the job is written."""
@@ -182,11 +247,7 @@ class Job(Base):
     def __setattr__(self, name: str, value: Any) -> None:
         if name in PROTECTED_COLUMNS:
             _reject_if_stored(self, name)
-        if name == "updated_at":  # can be assigned, so bypass `_keep_stored_value`
-            self.__dict__[name] = value
-            flag_modified(self, name)
-        else:
-            super().__setattr__(name, value)
+        super().__setattr__(name, value)
 
     def __delattr__(self, name: str) -> None:
         if name in PROTECTED_COLUMNS:
@@ -195,7 +256,7 @@ class Job(Base):
 
 
 metadata = Base.metadata
-JOB: Final = cast(sa.Table, Job.__table__)
+JOB: Final = cast(Table, Job.__table__)
 MAPPER: Final[Mapper[Job]] = sa.inspect(Job)
 BIND_ARGUMENTS: Final[dict[str, Any]] = {"mapper": MAPPER, "clause": sa.update(JOB)}
 """The arguments for ``Session.get_bind()``. The UPDATE makes a session with read replicas choose the primary."""
@@ -214,7 +275,69 @@ Index("job_terminal", Job.updated_at, postgresql_where=text(_state_in(TERMINAL))
 
 # SQLAlchemy 2.0 has no construct for storage parameters.
 _STORAGE: Final = ", ".join(f"{name} = {value}" for name, value in STORAGE_PARAMETERS.items())
-event.listen(JOB, "after_create", tables.TableDDL(f"ALTER TABLE %(fullname)s SET ({_STORAGE})"))  # type: ignore[no-untyped-call]
+event.listen(JOB, "after_create", TableDDL(f"ALTER TABLE %(fullname)s SET ({_STORAGE})"))  # type: ignore[no-untyped-call]
+
+
+@event.listens_for(metadata, "before_create")
+def _before_create(_metadata: MetaData, connection: Connection, **_: Any) -> None:
+    require_postgresql(connection.dialect)
+
+
+def set_schema(name: str) -> None:
+    """Use the schema *name* for this library's tables in this process. The application's tables are not affected.
+
+    Call it before the first job is enqueued or queried, in a module that the application, its workers and alembic's
+    ``env.py`` all import. Repeating the call with the same name does nothing. It does not create the schema.
+
+    Args:
+        name: The exact name, without quotes. A ``schema_translate_map`` can map it to another one.
+
+    Raises:
+        ConfigError: *name* is not a valid schema name.
+        LifecycleError: The tables were already used, or another schema was set.
+    """
+    if not isinstance(name, str) or not 0 < len(name.encode()) <= _MAX_SCHEMA_BYTES or "\0" in name:
+        raise ConfigError([f"schema name must be a string of 1 to {_MAX_SCHEMA_BYTES} bytes, got {short_repr(name)}"])
+    # A subclass of Job may have added one of the application's tables.
+    tables = [table for table in metadata.tables.values() if table.name == "job" or table.name.startswith(TABLE_PREFIX)]
+    current = tables[0].schema
+    if current == name:
+        return
+    if current is not None:
+        raise LifecycleError(
+            f"cannot set the schema {name!r}: it is already set to {current!r}; call set_schema() once"
+        )
+    if _tables_used:
+        raise LifecycleError(
+            f"cannot set the schema {name!r}: the job table was already used; call set_schema() before you enqueue or"
+            " query jobs or start a worker"
+        )
+    for table in tables:
+        metadata.remove(table)
+        table.schema = str.__str__(name)  # drivers treat a StrEnum differently
+        table.fullname = table.key
+        add_table(metadata, table)
+
+
+def is_postgresql(dialect: Dialect) -> bool:
+    """Return whether *dialect* is PostgreSQL's or derived from it."""
+    return isinstance(dialect, PGDialect)
+
+
+def require_postgresql(dialect: Dialect) -> None:
+    """Raise `LifecycleError` for another database."""
+    if not is_postgresql(dialect):
+        raise LifecycleError(
+            f"sqlalchemy-brooq requires PostgreSQL, but this database is {dialect.name}: use a PostgreSQL URL, or run"
+            " `brooq-worker dev` to get a local server"
+        )
+
+
+def use_tables(dialect: Dialect) -> None:
+    """Check *dialect*, and make the schema final: from now on, SQLAlchemy's caches may hold SQL that names it."""
+    global _tables_used  # noqa: PLW0603
+    require_postgresql(dialect)
+    _tables_used = True
 
 
 def validate_topic(topic: str) -> str:
@@ -296,5 +419,5 @@ _validate_on_assignment("priority", _validate_priority)
 _validate_on_assignment("payload", payloads.copy_payload)
 _validate_on_assignment("idempotency_key", _validate_key)
 _validate_on_assignment("available_at", _validate_timestamp)
-for _column in (*PROTECTED_COLUMNS, "updated_at"):  # retention would delete a job with a stale updated_at too early
+for _column in PROTECTED_COLUMNS:
     event.listen(getattr(Job, _column), "set", _keep_stored_value, retval=True, active_history=True, propagate=True)

@@ -26,10 +26,9 @@ from sqlalchemy_brooq.db.connection import check_out, short_transaction, wait_fo
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalDecorator
-from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
-from sqlalchemy_brooq.tables import use_tables
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log

@@ -43,6 +43,11 @@ def test_exception_can_be_copied(cls: type[BaseException]) -> None:
         assert (type(clone), str(clone), clone.args, vars(clone)) == (cls, str(error), error.args, vars(error))
 
 
+def test_retry_later_compares_by_value() -> None:
+    assert {unpickled(brooq.RetryLater("5s"))} == {brooq.RetryLater("5s")}
+    assert brooq.RetryLater("5s", "busy") != brooq.RetryLater("6s", "busy")
+
+
 @pytest.mark.parametrize("copier", [copy.copy, copy.deepcopy, unpickled])
 def test_value_objects_can_be_copied(copier: Copier) -> None:
     config, options = brooq.Config(workers=3, lease="45s"), brooq.HandlerOptions(max_attempts=2)

@@ -28,7 +28,7 @@ from sqlalchemy_brooq.cli.options import (
 from sqlalchemy_brooq.config import SECRET, Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
-from sqlalchemy_brooq.tables import require_postgresql
+from sqlalchemy_brooq.models import require_postgresql
 
 _THREADS: Final = 8
 _MIN_PUBLIC_TOKEN_LENGTH: Final = 16

@@ -18,8 +18,7 @@ from sqlalchemy_brooq.db.connection import READ_COMMITTED
 from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine, sync_engine
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError
-from sqlalchemy_brooq.models import BIND_ARGUMENTS
-from sqlalchemy_brooq.tables import require_postgresql
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
 from sqlalchemy_brooq.util.compat import event_listeners
 
 

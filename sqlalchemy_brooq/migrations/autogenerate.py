@@ -22,8 +22,7 @@ from sqlalchemy_brooq.db.schema import (
     version_location,
 )
 from sqlalchemy_brooq.migrations.helpers import command_error, is_skipped, schema_option
-from sqlalchemy_brooq.models import JOB, REVISION
-from sqlalchemy_brooq.tables import TABLE_PREFIX
+from sqlalchemy_brooq.models import JOB, REVISION, TABLE_PREFIX
 from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
 
 if TYPE_CHECKING:

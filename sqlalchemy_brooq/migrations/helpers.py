@@ -12,8 +12,7 @@ from sqlalchemy import Connection, inspect
 
 from sqlalchemy_brooq.db.schema import FOREIGN_TABLE_ADVICE, SchemaState, SchemaStatus, creation_schema, schema_state
 from sqlalchemy_brooq.errors import SchemaMismatch
-from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.tables import is_postgresql, require_postgresql
+from sqlalchemy_brooq.models import JOB, is_postgresql, require_postgresql
 
 if TYPE_CHECKING:
     from alembic.migration import MigrationContext

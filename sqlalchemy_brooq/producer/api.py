@@ -21,12 +21,11 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.models import Job, require_postgresql
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util import short_repr
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection

@@ -22,11 +22,10 @@ from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import JOB, MAPPER, Job, NowPlus, validate_topic
+from sqlalchemy_brooq.models import JOB, MAPPER, Job, NowPlus, require_postgresql, validate_topic
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued
-from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 MAX_TRIES: Final = 50

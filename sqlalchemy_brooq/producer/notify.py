@@ -19,8 +19,9 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, ExceptionContext, TwoPhaseTransaction, event
+from sqlalchemy.dialects.postgresql.base import PGDialect
 
-from sqlalchemy_brooq.db.errors import sqlstate
+from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
@@ -29,7 +30,6 @@ log = redact_tracebacks(logging.getLogger(__name__))
 
 THROTTLE_INTERVAL: Final = 0.020
 """Minimum seconds between two notifications for a topic. A notified worker keeps checking for longer than this."""
-_IN_FAILED_TRANSACTION: Final = "25P02"
 _MAX_PAYLOAD_BYTES: Final = 7_999
 _PRUNE_THRESHOLD: Final = 1_000
 """The number of throttled topics above which expired entries are removed."""
@@ -219,8 +219,6 @@ class _ConnectionState:
         """
         if not self._events:
             self._listen(connection, commit=self._commit, rollback=self._reset)
-            if not event.contains(connection.dialect, "handle_error", _throttle.on_error):
-                event.listen(connection.dialect, "handle_error", _throttle.on_error)
         if "savepoint" not in self._events and connection.in_nested_transaction():
             self._untracked_start = len(self._changes)
             self._listen(connection, savepoint=self._push, release_savepoint=self._pop, rollback_savepoint=self._undo)
@@ -252,7 +250,7 @@ class _ConnectionState:
         try:
             send(connection, changes, changes.skipped)
         except BaseException as error:
-            if sqlstate(error) == _IN_FAILED_TRANSACTION:
+            if sqlstate(error) == IN_FAILED_TRANSACTION:
                 return  # the COMMIT will roll back
             connection.invalidate()  # SQLAlchemy assumes that a failed commit has ended the transaction
             raise
@@ -263,3 +261,6 @@ class _ConnectionState:
 _throttle: Final = _Throttle()
 _subscribers: Final[dict[object, Callable[[CommittedChanges], object]]] = {}
 _connection_states: Final[WeakKeyDictionary[Connection, _ConnectionState]] = WeakKeyDictionary()
+
+# On the class, because changing the listeners of an engine would break the threads that are calling them.
+event.listen(PGDialect, "handle_error", _throttle.on_error)

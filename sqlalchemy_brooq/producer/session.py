@@ -22,12 +22,11 @@ from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_value
 
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, NowPlus
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, NowPlus, use_tables
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import insert, instances, notify
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import Enqueued
-from sqlalchemy_brooq.tables import use_tables
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
 
 _IndexedRows: TypeAlias = dict[int, insert.InsertParams]

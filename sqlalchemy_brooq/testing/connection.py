@@ -24,8 +24,8 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.tables import require_postgresql
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
 from sqlalchemy_brooq.util.platforms import new_event_loop
 

@@ -22,9 +22,9 @@ except ImportError as error:
 
 from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.db.schema import with_schema
+from sqlalchemy_brooq.models import is_postgresql
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import TERMINAL, JobState
-from sqlalchemy_brooq.tables import is_postgresql
 from sqlalchemy_brooq.web import api, views
 from sqlalchemy_brooq.web.auth import Auth, Authorize, Grant, Role
 from sqlalchemy_brooq.web.backend import Backend

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
+from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -162,3 +163,16 @@ def test_start_and_close_do_not_disturb_running_listener(database_url: URL, make
             create_app(queue)
         proceed.set()
         connecting.result().close()
+
+
+def test_enqueue_does_not_disturb_running_listener(engine: Engine) -> None:
+    application = create_engine(engine.url)
+
+    @event.listens_for(application, "handle_error")
+    def report(_context: object) -> None:
+        with application.begin() as connection:
+            brooq.enqueue(connection, brooq.Job("t"))
+
+    with application.connect() as connection, pytest.raises(DataError):
+        connection.exec_driver_sql("SELECT 1 / 0")
+    application.dispose()

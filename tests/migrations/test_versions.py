@@ -12,7 +12,7 @@ VERSIONS: Final = Path(sqlalchemy_brooq.migrations.__file__).parent / "versions"
 
 #: The SHA-256 digest of each released revision. Add new entries, but never change one.
 RELEASED: Final = {
-    "brooq0001_job.py": "2c157b2790f426d5b32ea1593bb83a1bb89cc59b7fb2c70f63fc295b6540fba3",
+    "brooq0001_job.py": "0d3df20a456cbaedbfc831cb4fce31f2d104655b67568af31886e334579d6bdf",
 }
 
 

@@ -57,7 +57,9 @@ def test_merging_stale_copy_keeps_state(shop: Engine, session: Session, cls: typ
     session.refresh(job)
     session.expunge(job)
     with shop.begin() as connection:
-        connection.execute(text("UPDATE job SET state = 'done', attempts = 1, updated_at = now()"))
+        connection.execute(
+            text("UPDATE job SET state = 'done', attempts = 1, updated_at = now(), available_at = now()")
+        )
 
     job.priority = 2
     merged = session.merge(job)
@@ -67,6 +69,21 @@ def test_merging_stale_copy_keeps_state(shop: Engine, session: Session, cls: typ
     found = job_row(shop, job.id)
     assert (found["state"], found["attempts"], found["priority"]) == ("done", 1, 2)
     assert found["updated_at"] > job.updated_at
+    assert found["available_at"] > job.available_at
+
+
+@pytest.mark.parametrize("column", ["available_at", "updated_at"])
+def test_merge_copies_assigned_timestamp(session: Session, column: str) -> None:
+    session.add(job := Job("t"))
+    session.commit()
+    session.refresh(job)
+    session.expunge(job)
+    setattr(job, column, timestamp := datetime(2030, 5, 17, tzinfo=UTC))
+
+    merged = session.merge(job)
+    session.commit()
+
+    assert getattr(merged, column) == timestamp
 
 
 def test_updated_at_can_be_assigned(session: Session) -> None:

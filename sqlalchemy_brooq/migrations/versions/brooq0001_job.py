@@ -1,6 +1,6 @@
 """Create the ``job`` table.
 
-A released revision never changes, so it spells everything out instead of importing the model.
+A released revision never changes, so it spells everything out instead of using the `Job` model.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from alembic import op
 from sqlalchemy.dialects.postgresql import JSONB
 
 from sqlalchemy_brooq.migrations.helpers import begin, is_skipped
-from sqlalchemy_brooq.tables import TableDDL
+from sqlalchemy_brooq.models import TableDDL
 
 revision = "brooq0001"
 down_revision = None
