@@ -34,6 +34,8 @@ REVISION: Final = "brooq0001"
 """The migration that creates the table as this model describes it."""
 VERSION_MARK: Final = "sqlalchemy-brooq: "
 """The prefix of the table comment; the revision follows."""
+LAST_TOPIC: Final = "_last_topic"
+"""The attribute that keeps the topic of an enqueued job for its ``repr``, since a commit expires the columns."""
 TABLE_PREFIX: Final = "brooq_"
 """The prefix of all tables except ``job``."""
 
@@ -242,7 +244,8 @@ class Job(Base):
         values, identity = self.__dict__, instance_state(self).identity
         job_id = identity[0] if identity else values.get("id")
         state = values.get("state", "?" if identity else JobState.PENDING)
-        return f"<{type(self).__name__} {values.get('topic', '?')} {job_id} {state}>"
+        topic = values.get("topic") or values.get(LAST_TOPIC, "?")
+        return f"<{type(self).__name__} {topic} {job_id} {state}>"
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name in PROTECTED_COLUMNS:

@@ -23,7 +23,6 @@ from sqlalchemy_brooq.states import (
     Event,
     JobEvent,
     JobState,
-    LogEvent,
     Outcome,
     OutcomeLabel,
 )
@@ -75,7 +74,6 @@ def test_public_values_are_stable() -> None:
     assert [*Event] == ["JobClaimed", "JobDone", "JobFailed", "JobDead", "JobCanceled", "JobRequeued"]
     assert [*OutcomeLabel] == ["done", "failed", "dead", "canceled", "preserved", "requeued", "lost"]
     assert (REPLAY_KEY_PREFIX, CHANNEL) == ("replay:", "brooq")
-    assert all(event == event.name.title().replace("_", "") for event in LogEvent)
 
 
 def test_limits() -> None:

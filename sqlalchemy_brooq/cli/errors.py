@@ -19,7 +19,7 @@ from sqlalchemy_brooq.errors import BrooqError, ConfigError
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
 
-_URL_PASSWORD: Final = re.compile(r":(//[^\s:@]*:)?\S*@")
+_URL_PASSWORD: Final = re.compile(r":(?!//[^\s:@]*@)(//[^\s:@]*:)?\S*@")
 """Also matches in a malformed URL that lacks "//" or has "@" in the password."""
 _PASSWORD_PARAMETER: Final = re.compile(r"\b((?:ssl)?password|passwd)=('[^']*'|[^\s&]+)", re.IGNORECASE)
 _MIN_SECRET_LENGTH: Final = 6

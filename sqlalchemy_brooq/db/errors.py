@@ -36,6 +36,10 @@ LOCK_ERRORS: Final = frozenset({LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED})
 _QUOTED_VALUES: Final = re.compile(r"\n(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: ).*", re.DOTALL)
 
 
+ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).*", re.DOTALL)
+"""Matches asyncpg's error for a value that it cannot encode. Both the message and its cause quote the value."""
+
+
 def sqlstate(error: BaseException) -> str | None:
     """Return the SQLSTATE of a SQLAlchemy exception, or ``None`` if it did not come from the server."""
     original = getattr(error, "orig", None)
@@ -97,7 +101,7 @@ def format_error(error: BaseException) -> str:
     """
     name = type(error).__name__
     try:
-        message = _message(error)
+        message = ASYNCPG_ARGUMENT.sub(r"\1", _message(error))
     except BaseException as str_error:  # noqa: BLE001 - __str__ is the handler's code, and may do anything
         message = f"(its __str__ raised {type(str_error).__name__})"
     return sanitize_text(f"{name}: {message}" if message else name)

@@ -111,7 +111,8 @@ class SchemaState:
             case SchemaStatus.FOREIGN:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
-                    f"{self.found} (its comment has no version mark); this version needs revision {REVISION}: if a "
+                    f"{self.found} (its comment has no version mark); this version needs revision {REVISION}: if the "
+                    "queue is in another schema, pass --schema or call brooq.set_schema(); if a "
                     f"restore dropped the comment, run `COMMENT ON TABLE {name} IS '{VERSION_MARK}{REVISION}'`; "
                     f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )

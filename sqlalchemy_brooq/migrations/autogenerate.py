@@ -22,7 +22,7 @@ from sqlalchemy_brooq.db.schema import (
     version_location,
 )
 from sqlalchemy_brooq.migrations.helpers import command_error, is_skipped, schema_option
-from sqlalchemy_brooq.models import JOB, REVISION, TABLE_PREFIX
+from sqlalchemy_brooq.models import JOB, REVISION, TABLE_PREFIX, is_postgresql
 from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def include_object(object_: Any, name: str | None, type_: str, reflected: bool, 
     Args:
         object_: The object in question. Alembic passes this and the other arguments.
         name: The object's name.
-        type_: The object's type. Only ``"table"`` is examined; for others, the result is ``True``.
+        type_: The object's type, such as ``"table"``.
         reflected: Whether the object was found in the database and not in the metadata.
         compare_to: The object of the same name on the other side, or ``None``.
 
@@ -86,10 +86,16 @@ def remove_drops(operations: UpgradeOps) -> None:
 
 
 def _include(
-    migration: MigrationContext | None, table: Any, name: str | None, type_: str, reflected: bool, compare_to: Any
+    migration: MigrationContext | None, object_: Any, name: str | None, type_: str, reflected: bool, compare_to: Any
 ) -> bool:
-    if type_ != "table":
-        return True
+    if type_ == "foreign_key_constraint" and migration and not reflected and not is_postgresql(migration.dialect):
+        return not _is_library_table(object_.referred_table)  # SQLite omits foreign keys to another schema
+    return type_ != "table" or _include_table(migration, object_, name, reflected, compare_to)
+
+
+def _include_table(
+    migration: MigrationContext | None, table: Table, name: str | None, reflected: bool, compare_to: Table | None
+) -> bool:
     if reflected:
         return not _is_library_table(table)
     if _is_job_table(table):

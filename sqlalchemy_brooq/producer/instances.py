@@ -11,7 +11,7 @@ from sqlalchemy.orm.attributes import flag_dirty, flag_modified, instance_state,
 from sqlalchemy.orm.collections import collection_adapter
 
 from sqlalchemy_brooq.db.sql.enqueue import LOOKUP_COLUMNS
-from sqlalchemy_brooq.models import JOB, MAPPER, Job, NowPlus
+from sqlalchemy_brooq.models import JOB, LAST_TOPIC, MAPPER, Job, NowPlus
 from sqlalchemy_brooq.producer.insert import InsertResult
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly
@@ -116,6 +116,7 @@ def _make_persistent(session: Session, job: Job) -> None:
     if job in session:
         session.expunge(job)
     relationship_changes = {name: old for name, old in state.committed_state.items() if name not in _COLUMNS}
+    job.__dict__[LAST_TOPIC] = job.__dict__.get("topic", "?")
     make_transient_to_detached(job)
     add_quietly(session, job)
     if relationship_changes:  # the flush still has to write these

@@ -12,7 +12,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.errors import format_error, redact, sanitize_text
+from sqlalchemy_brooq.db.errors import ASYNCPG_ARGUMENT, format_error, redact, sanitize_text
 from sqlalchemy_brooq.util.log import log
 
 _MAX_EXCEPTIONS: Final = 50
@@ -78,6 +78,8 @@ def format_traceback(error: BaseException, handler: Callable[..., Any] | None = 
 def _format_chain(error: BaseException, handler_code: object, seen: set[int]) -> Iterator[str]:
     seen.add(id(error))
     cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+    if ASYNCPG_ARGUMENT.search(format_error(error)) and type(error).__module__.startswith("asyncpg"):
+        cause = None
     if cause is not None and id(cause) not in seen and len(seen) < _MAX_EXCEPTIONS:
         yield from _format_chain(cause, handler_code, seen)
         yield "... which led to:"

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.db.sql.common import has_written, set_lock_timeout, transaction_start
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import JOB, Job
@@ -34,7 +34,7 @@ from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.store import SETTLE
 
 # A crash before one of these statements would be no different from a crash before the next one.
-_SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout())
+_SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout(), transaction_start(), has_written())
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 
 _ATTEMPT_COLUMNS: Final = frozenset(

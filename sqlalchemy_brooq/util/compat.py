@@ -63,8 +63,14 @@ def connect_arguments(pool: Pool) -> tuple[Sequence[Any], Mapping[str, Any]] | N
 
 def event_listeners(engine: Engine) -> list[tuple[str, Callable[..., Any]]]:
     """Return the event name and function of each listener of *engine* and its pool."""
-    dispatchers: list[Any] = [engine.dispatch, engine.pool.dispatch]
-    return [(name, fn) for each in dispatchers for name in each._event_names for fn in getattr(each, name)]  # noqa: SLF001
+    # The dispatcher of an engine made by execution_options() cannot list its events, so ask the class.
+    targets: list[tuple[Any, Any]] = [(engine, Engine), (engine.pool, Pool)]
+    return [
+        (name, listener)
+        for target, cls in targets
+        for name in cls.dispatch._event_names  # noqa: SLF001
+        for listener in getattr(target.dispatch, name)
+    ]
 
 
 def invalidate_pool(connection: Connection) -> None:

@@ -15,8 +15,6 @@ from collections.abc import Callable
 from typing import Any, Final, NoReturn
 from weakref import WeakMethod
 
-from sqlalchemy_brooq.util.platforms import IS_POSIX
-
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 _inherited: Final[list[object]] = []
@@ -65,7 +63,7 @@ def fork_safe_lock() -> threading.Lock:
     only at module level.
     """
     lock = threading.Lock()
-    if IS_POSIX:
+    if hasattr(os, "register_at_fork"):
         os.register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
     return lock
 
@@ -105,5 +103,5 @@ def _after_fork_in_child() -> None:
     _restore_signals()
 
 
-if IS_POSIX:
+if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_block_signals, after_in_parent=_restore_signals, after_in_child=_after_fork_in_child)

@@ -23,13 +23,13 @@ def require_native_threads(error_class: type[Exception] = LifecycleError) -> Non
 
     A busy handler would then block the heartbeat and lose its lease, and locks created before the patch would deadlock.
     """
-    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
+    if (gevent := sys.modules.get("gevent.monkey")) and any(map(gevent.is_module_patched, ("threading", "selectors"))):
         library = "gevent"
     elif (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
         library = "eventlet"
     else:
         return
     raise error_class(
-        f"{library} has monkey-patched threading, but a worker needs native threads:"
+        f"{library} has monkey-patched this process, but a worker needs native threads and selectors:"
         " run the worker in a process that does not apply the patch"
     )

@@ -44,3 +44,7 @@ def test_invalid_host_name(command: tuple[str, ...]) -> None:
     result = invoke(*command, DATABASE_URL="postgresql://shop@db..example.com/shop")
 
     assert (result.code, result.error.partition(":")[0]) == (1, "invalid host name in the database URL")
+
+
+def test_url_without_password_is_not_masked() -> None:
+    assert mask_secrets("postgresql://shop@db:5432/shop") == "postgresql://shop@db:5432/shop"

@@ -176,3 +176,11 @@ def test_enqueue_does_not_disturb_running_listener(engine: Engine) -> None:
     with application.connect() as connection, pytest.raises(DataError):
         connection.exec_driver_sql("SELECT 1 / 0")
     application.dispose()
+
+
+@pytest.mark.parametrize("driver", ["psycopg2", "asyncpg"])
+def test_engine_with_execution_options_keeps_listeners(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    source = make_engine(engine.url, driver)
+    listen(source, "begin", LISTENERS["begin"])
+
+    assert_serves_staging(make_queue(source.execution_options(schema_translate_map={None: "staging"})), engine)

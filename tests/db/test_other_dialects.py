@@ -14,6 +14,7 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy import Column, Engine, ForeignKey, StaticPool, Table, create_engine, inspect
 from sqlalchemy.orm import Session
+from sqlalchemy.schema import CreateTable
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
@@ -99,6 +100,16 @@ def test_foreign_key_to_job_is_compared(tmp_path: Path, sqlite: Engine, alembic_
     metadata = customer_metadata()
     chain = merged_chain(tmp_path / "chain", sqlite, [brooq.metadata, metadata], {})
     Table("receipt", metadata, Column("job_id", ForeignKey(brooq.Job.id))).create(sqlite)
+
+    chain.check()
+
+
+def test_autogenerate_does_not_add_foreign_key_to_job(sqlite: Engine, tmp_path: Path) -> None:
+    metadata = customer_metadata()
+    chain = merged_chain(tmp_path / "chain", sqlite, [metadata], {"include_object": brooq.include_object})
+    receipt = Table("receipt", metadata, Column("job_id", ForeignKey(brooq.Job.id)))
+    with sqlite.begin() as connection:  # as with set_schema(): SQLite omits a foreign key to another schema
+        connection.execute(CreateTable(receipt, include_foreign_key_constraints=[]))
 
     chain.check()
 

@@ -231,7 +231,7 @@ def test_repr_sends_no_sql_and_hides_payload(shop: Engine, session: Session) -> 
     session.commit()
 
     with capture_statements(shop) as statements:
-        assert repr(job) == f"<LoggedJob ? {job_id} ?>"
+        assert repr(job) == f"<LoggedJob email.send {job_id} ?>"
     assert statements == []
     session.execute(text("UPDATE job SET state = 'done'"))
     session.refresh(job)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, NullPool, text
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -24,7 +24,7 @@ from sqlalchemy_brooq.worker.leases import Reaper
 from tests.support.commands import RunningWorker, has_crashed, render_url
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
-from tests.support.queues import MakeQueue, all_settled
+from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually
 
 CARD = "4111111111111111"
@@ -357,3 +357,22 @@ def test_has_crashed_ignores_logged_tracebacks() -> None:
     assert not has_crashed(f"{logged}\n{chained}\n{logged}\n{trace}\n... which led to:\n{trace}\n")
     assert has_crashed(f"{trace}\n")
     assert has_crashed(f"{logged}\n{trace}\n{trace}\n")
+
+
+@pytest.mark.parametrize("column_type", ["integer", "uuid"])
+def test_argument_rejected_by_asyncpg_is_redacted(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, column_type: str
+) -> None:
+    url = engine.url.set(drivername="postgresql+asyncpg")
+    queue = make_queue(create_async_engine(url, poolclass=NullPool), max_attempts=1)
+
+    @queue.handler("t", transactional=True)
+    async def handler(claim: brooq.Claim, session: AsyncSession) -> None:
+        await session.execute(text(f"SELECT CAST(:card AS {column_type})"), claim.payload)
+
+    add_jobs(engine, brooq.Job("t", {"card": CARD}))
+    with queue:
+        eventually(all_settled(engine))
+
+    assert "invalid input for query argument $1" in caplog.text
+    assert CARD not in caplog.text

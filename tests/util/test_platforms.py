@@ -115,6 +115,15 @@ def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path, processes
 
 
 @pytest.mark.slow
+def test_run_command_rejects_patched_selectors(database_url: URL, tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(GEVENT.replace("()", "(thread=False)") + APPLICATION)
+
+    result = brooq_worker("run", "app:queue", cwd=tmp_path, DATABASE_URL=render_url(database_url))
+
+    assert (result.code, "Error: gevent" in result.err) == (2, True)
+
+
+@pytest.mark.slow
 def test_worker_runs_if_gevent_leaves_threads_alone(database_url: URL, tmp_path: Path) -> None:
     patch = GEVENT.replace("()", "(thread=False, select=False)")  # as `import grequests` does
 
