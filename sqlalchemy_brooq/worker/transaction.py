@@ -190,7 +190,10 @@ class AttemptTransaction:
 
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
+        # Our own query must be answered within a lease. The handler's writes below are subject to its timeouts.
+        self._attempt.watch_connection(self._guarded.abort)
         self._guarded.check_not_ended()
+        self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
         jobs = [job for job in claim_state(self._claim).chained if instance_state(job).key is None]
         for job in jobs:
