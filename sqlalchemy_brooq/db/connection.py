@@ -38,7 +38,7 @@ _TRANSIENT_REJECTION: Final = re.compile(
 _PERMANENT_FAILURE: Final = re.compile(
     "FATAL|fe_sendauth|authentication method|channel binding|(SSL was|encryption) required|sslmode|certificate"
     "|private key|unknown ca|invalid (?!socket|response)|bad value|definition of service|service file|could not match"
-    "|requirepeer|require_auth|is too long"
+    "|requirepeer|require_auth|is too long|must be an integer"
 )
 """Matches other rejections, and the client's complaints about its credentials, TLS and options."""
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)

@@ -88,7 +88,7 @@ def restore(job: Job, saved: dict[str, Any]) -> bool:
     """
     identity = instance_state(job).identity
     make_transient(job)
-    for name in (*_COLUMNS, "created"):
+    for name in (*_COLUMNS, "created", LAST_TOPIC):
         job.__dict__.pop(name, None)
     job.__dict__.update(saved)
     for relationship in instance_state(job).mapper.relationships:

@@ -201,6 +201,8 @@ def test_unresponsive_server_does_not_mask_handler_exception(
 
 @drivers
 def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    if driver == "psycopg_async" and not psycopg.capabilities.has_cancel_safe():
+        pytest.skip("before libpq 17, a cancel request holds the GIL, which the test's proxy needs")
     finished = threading.Event()
 
     def body(session: Session) -> None:
