@@ -40,6 +40,8 @@ T = TypeVar("T")
 
 _CHAIN_LOCK_TIMEOUT: Final = "500ms"
 """How long an insert of chained jobs waits for a lock before retrying. Must be less than ``deadlock_timeout``."""
+_ON_BEGIN: Final = "_brooq_on_begin"
+"""The attribute of a guarded session that holds its ``after_begin`` callback."""
 _COMMENT: Final = r"--[^\n]*+|/\*(?:[^*]|\*(?!/))*+\*/"
 _QUOTED: Final = re.compile(
     rf"""{_COMMENT}
@@ -405,14 +407,11 @@ class GuardedSession:
         event.listen(self.connection, "before_cursor_execute", self._on_statement)
         event.listen(self.connection, "after_cursor_execute", self._after_statement)
         if not twophase:
-            self._listen_until_closed(self.session, "after_begin", self._on_begin)
+            vars(self.session)[_ON_BEGIN] = self._on_begin
+            self._cleanup.callback(vars(self.session).pop, _ON_BEGIN)
         # No event fires when the application asks for the connection.
         vars(self.session)["connection"] = self._get_connection
         self._cleanup.callback(vars(self.session).pop, "connection")
-
-    def _listen_until_closed(self, target: Session | Connection, name: str, listener: Callable[..., None]) -> None:
-        event.listen(target, name, listener)
-        self._cleanup.callback(event.remove, target, name, listener)
 
     def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
         """Wrap ``Session.connection``, which leads to the driver, to identify the transaction for `check_not_ended`.
@@ -455,12 +454,13 @@ class GuardedSession:
     def _after_statement(self, *_: Any) -> None:
         self._has_begun = self._has_begun or not _is_idle(self._driver_connection)
 
-    def _on_begin(self, _session: Any, _transaction: Any, connection: Connection) -> None:
+    def _on_begin(self, connection: Connection) -> None:
         if connection is not self.connection and connection not in self._other_binds:
             is_postgresql = connection.dialect.name == "postgresql"
             # With the test helpers, it shares a transaction that already has writes.
             self._other_binds[connection] = is_postgresql and not _query(connection, has_written())
-            self._listen_until_closed(connection, "before_cursor_execute", self._on_other_statement)
+            event.listen(connection, "before_cursor_execute", self._on_other_statement)
+            self._cleanup.callback(event.remove, connection, "before_cursor_execute", self._on_other_statement)
 
     def _on_other_statement(self, connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
         if _has_statement(sql, _WRITES):
@@ -470,6 +470,13 @@ class GuardedSession:
         self._state_unknown = True
         self._misuse = self._misuse or message
         raise TransactionMisused(self._misuse)
+
+
+# On the class, because adding and removing a listener for each job is slow.
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, _transaction: Any, connection: Connection) -> None:
+    if on_begin := vars(session).get(_ON_BEGIN):
+        on_begin(connection)
 
 
 def _has_statement(sql: str, pattern: re.Pattern[str]) -> bool:
