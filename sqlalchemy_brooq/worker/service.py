@@ -48,6 +48,13 @@ class Service(ABC):
     def run_once(self) -> float:
         """Run one iteration and return the delay before the next, in seconds."""
 
+    def has_work(self) -> bool:
+        """Return whether ``run --burst`` must wait for this service, which has yet to make some jobs ready.
+
+        Called from another thread, before the worker looks for ready and running jobs.
+        """
+        return False
+
     def recover(self) -> None:  # noqa: B027 - optional hook
         """Clean up after a failed iteration."""
 

@@ -48,6 +48,16 @@ ABANDONED_JOIN_TIMEOUT: Final = 0.1
 """Seconds to wait for the threads of handlers that ignored the shutdown."""
 
 
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """The options of ``brooq-worker run`` that are not settings of the queue."""
+
+    excluded_topics: frozenset[str] = frozenset()
+    """Topics that have a handler, but whose jobs this worker leaves to others."""
+    burst: bool = False
+    """Fire due schedules only once, and stop when no work is left. See `Service.has_work`."""
+
+
 class Worker:
     """Claims jobs, runs their handlers and settles them. No thread or connection exists before `start`.
 
@@ -59,6 +69,7 @@ class Worker:
         loop: The application's event loop for async handlers. By default, the worker creates its own.
         around: Returns a context manager to enter around each handler.
         callbacks: The callbacks registered with `Queue.on`.
+        options: What to serve, and for how long.
     """
 
     def __init__(
@@ -71,9 +82,13 @@ class Worker:
         loop: asyncio.AbstractEventLoop | None = None,
         around: Around | None = None,
         callbacks: Callbacks | None = None,
+        options: RunOptions | None = None,
     ) -> None:
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._config = config
+        self._options = options = options or RunOptions()
+        self._all_handlers = handlers
+        handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
         self._handlers = handlers
         self._metrics = metrics
 
@@ -104,7 +119,7 @@ class Worker:
         return [
             Watchdog(tracker, self._executor.running, connections, config, self._handlers),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
-            Reaper(self._store("reaper"), tracker.reporter, self._handlers, config.reaper_period.total_seconds()),
+            Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             Listener(connections, config, self._dispatchers, self.check_leases),
