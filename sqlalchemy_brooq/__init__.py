@@ -10,7 +10,7 @@ imported before our pytest plugin is loaded.
 from __future__ import annotations
 
 from sqlalchemy_brooq import migrations, tracing
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import Claim, current_claim
 from sqlalchemy_brooq.config import Config, HandlerOptions
 from sqlalchemy_brooq.errors import (
     AttemptTimeout,
@@ -36,7 +36,7 @@ from sqlalchemy_brooq.errors import (
     delay_of,
 )
 from sqlalchemy_brooq.migrations.autogenerate import include_object
-from sqlalchemy_brooq.models import Job, metadata, set_schema
+from sqlalchemy_brooq.models import Job, metadata, on_enqueue, set_schema
 from sqlalchemy_brooq.producer.api import (
     acancel,
     aenqueue,
@@ -90,12 +90,14 @@ __all__ = [
     "aenqueue_many",
     "areplay",
     "cancel",
+    "current_claim",
     "delay_of",
     "enqueue",
     "enqueue_many",
     "include_object",
     "metadata",
     "migrations",
+    "on_enqueue",
     "replay",
     "service_app",
     "set_schema",

@@ -5,8 +5,10 @@ Jobs are claimed by `worker.dispatcher`, with the statements in `db.sql.claim`.
 
 from __future__ import annotations
 
+import json
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from datetime import datetime
 from functools import partial
@@ -14,12 +16,15 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import Interruption, LifecycleError
-from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.models import Job, read_headers
 from sqlalchemy_brooq.states import Lease
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all claims, which is cheaper than creating a lock per job."""
+
+running_claim: Final[ContextVar[Claim | None]] = ContextVar("brooq_claim", default=None)
+"""The claim whose handler is running. Each attempt has its own context, so this is never reset."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,6 +61,19 @@ class Claim:
 
     def __repr__(self) -> str:
         return f"<Claim {self.topic} {self.id} attempt {self.attempt}>"
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The job's headers, from ``Job(headers=...)`` and the `on_enqueue` hooks."""
+        return read_headers(self._state.read_meta())
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time of the schedule's tick that created this job, or ``None`` for other jobs."""
+        try:
+            return datetime.fromisoformat(self._state.read_meta()["scheduled_at"])
+        except (KeyError, TypeError, ValueError):
+            return None
 
     @property
     def lease(self) -> Lease:
@@ -151,7 +169,15 @@ class ClaimState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
-        return partial(ClaimState, cause=self.cause, closed=True), (self.worker, self.locked_until)
+        return partial(ClaimState, cause=self.cause, closed=True), (self.worker, self.locked_until, self.meta)
+
+    def read_meta(self) -> dict[str, Any]:
+        """Decode `meta`, ignoring anything but an object: plain SQL can write any JSON."""
+        try:
+            meta = json.loads(self.meta or "{}")
+        except (ValueError, RecursionError):
+            return {}
+        return meta if isinstance(meta, dict) else {}
 
     def interrupt(self, cause: Interruption) -> None:
         """Set the cause, replacing an earlier one, and wake the handler if it is waiting."""
@@ -173,6 +199,20 @@ class ClaimState:
                 pending, self.callbacks = self.callbacks, ()
                 self.closed = not pending
             yield from pending
+
+
+def current_claim() -> Claim:
+    """Return the `Claim` of the running attempt, in a task, handler or middleware and in all that they call.
+
+    It is a context variable: asyncio tasks inherit it, and a new thread needs ``contextvars.copy_context()``.
+
+    Raises:
+        LookupError: No attempt is running in this context, for example because a task was called directly.
+    """
+    claim = running_claim.get()
+    if claim is None:
+        raise LookupError("current_claim() was called outside a job; it only works in code that a worker is running")
+    return claim
 
 
 def claim_state(claim: Claim) -> ClaimState:

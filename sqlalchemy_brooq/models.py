@@ -6,9 +6,12 @@ The migrations create the same table; a test compares the two.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
-from typing import Any, ClassVar, Final, cast
+from inspect import iscoroutinefunction
+from typing import Any, ClassVar, Final, TypeVar, cast
 from uuid import UUID
 
 import sqlalchemy as sa
@@ -23,7 +26,7 @@ from sqlalchemy.sql.compiler import DDLCompiler, SQLCompiler, StrSQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 
 from sqlalchemy_brooq import payload as payloads
-from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, ProtectedColumn
+from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.compat import add_table
@@ -60,6 +63,11 @@ PROTECTED_COLUMNS: Final = frozenset(
 _TOPIC_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]*")
 _UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 _MAX_SCHEMA_BYTES: Final = 63
+_MAX_HEADER_CHARS: Final = 8192
+
+_Hook = TypeVar("_Hook", bound=Callable[["Job"], object])
+_enqueue_hooks: Final[list[Callable[[Job], object]]] = []
+_hooks_enabled: Final = ContextVar("brooq_enqueue_hooks", default=True)
 
 _tables_used = False
 
@@ -167,6 +175,8 @@ class Job(Base):
         delay: The job does not run before this time has passed since the transaction began, by the database's clock: a
             ``timedelta``, or a string with a unit such as ``"30s"``.
         priority: From -2 to 2; jobs with a higher priority run first.
+        headers: Context for middleware, such as a tenant or a request id: strings by name, at most 8,192 characters in
+            total. The worker reads them from `Claim.headers`.
 
     Raises:
         InvalidJob: An argument is invalid, or both *available_at* and *delay* are given.
@@ -222,6 +232,7 @@ class Job(Base):
         available_at: datetime | None = None,
         delay: timedelta | str | None = None,
         priority: int = 0,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         if available_at is not None and delay is not None:
             raise InvalidJob("available_at and delay are mutually exclusive; pass only one")
@@ -238,6 +249,23 @@ class Job(Base):
             values["available_at"] = NowPlus(_validate_delay(delay))
         # Bypass the instrumentation, which has nothing to track yet and would validate again.
         self.__dict__.update(values)
+        if headers is not None:
+            self.headers = headers
+        if _enqueue_hooks and _hooks_enabled.get():
+            for hook in _enqueue_hooks:
+                hook(self)
+
+    @property
+    def headers(self) -> MutableMapping[str, str]:
+        """The job's headers, which are stored in ``meta``. Assigning an invalid one raises `InvalidJob`."""
+        return _Headers(self)
+
+    @headers.setter
+    def headers(self, headers: Mapping[str, str]) -> None:
+        meta = {**(self.meta or {}), "headers": validate_headers(headers)}
+        if not headers:
+            del meta["headers"]
+        self.meta = meta or None
 
     def __repr__(self) -> str:
         # Reading an expired attribute would send SQL.
@@ -256,6 +284,33 @@ class Job(Base):
         if name in PROTECTED_COLUMNS:
             _reject_if_stored(self, name)
         super().__delattr__(name)
+
+
+class _Headers(MutableMapping[str, str]):
+    """A view of a job's headers. A change replaces ``meta``, since the ORM does not notice changes in place."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+
+    def __repr__(self) -> str:
+        return repr(dict(self))
+
+    def __len__(self) -> int:
+        return len(read_headers(self._job.meta))
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(read_headers(self._job.meta))
+
+    def __getitem__(self, name: str) -> str:
+        return read_headers(self._job.meta)[name]
+
+    def __setitem__(self, name: str, value: str) -> None:
+        self._job.headers = {**read_headers(self._job.meta), name: value}
+
+    def __delitem__(self, name: str) -> None:
+        headers = read_headers(self._job.meta)
+        del headers[name]
+        self._job.headers = headers
 
 
 metadata = Base.metadata
@@ -322,6 +377,32 @@ def set_schema(name: str) -> None:
         add_table(metadata, table)
 
 
+def on_enqueue(hook: _Hook) -> _Hook:
+    """Decorate a function to be called with every `Job` that this process constructs, typically to add headers.
+
+    Hooks run in the order of registration, in the caller's thread and context, and their exceptions propagate. They
+    are not called for the ticks of schedules or for replays. Registering a function again has no effect.
+
+    Raises:
+        RegistrationError: *hook* is not a sync function.
+    """
+    if not callable(hook) or iscoroutinefunction(hook):
+        raise RegistrationError(f"on_enqueue takes a sync function that accepts a job, got {hook!r}")
+    if hook not in _enqueue_hooks:
+        _enqueue_hooks.append(hook)
+    return hook
+
+
+@contextmanager
+def without_enqueue_hooks() -> Iterator[None]:
+    """Skip the `on_enqueue` hooks for the jobs that the block constructs."""
+    token = _hooks_enabled.set(False)
+    try:
+        yield
+    finally:
+        _hooks_enabled.reset(token)
+
+
 def is_postgresql(dialect: Dialect) -> bool:
     """Return whether *dialect* is PostgreSQL's or derived from it."""
     return isinstance(dialect, PGDialect)
@@ -364,6 +445,28 @@ def _validate_key(key: str | None) -> str | None:
     if _UNSTORABLE_CHARACTER.search(key):
         raise InvalidJob(f"idempotency_key must not contain NUL or a lone surrogate, got {short_repr(key)}")
     return str.__str__(key)
+
+
+def validate_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of *headers*, or raise `InvalidJob`. Values may be private, so errors do not quote them."""
+    if not isinstance(headers, Mapping):
+        raise InvalidJob(f"headers must be a mapping of strings, got {type(headers).__name__}")
+    for name, value in headers.items():
+        if not isinstance(name, str) or not isinstance(value, str):
+            raise InvalidJob(f"headers must map strings to strings, got {short_repr(name)}: {type(value).__name__}")
+        if _UNSTORABLE_CHARACTER.search(name + value):
+            raise InvalidJob(f"header {short_repr(name)} must not contain NUL or a lone surrogate")
+    if (size := sum(len(name) + len(value) for name, value in headers.items())) > _MAX_HEADER_CHARS:
+        raise InvalidJob(f"headers must have at most {_MAX_HEADER_CHARS} characters, got {size}; use the payload")
+    return dict(headers)
+
+
+def read_headers(meta: Any) -> dict[str, str]:
+    """Return a copy of the valid headers in a decoded ``meta`` column, to which plain SQL can write any JSON."""
+    headers = meta.get("headers") if isinstance(meta, dict) else None
+    if not isinstance(headers, dict):
+        return {}
+    return {name: value for name, value in headers.items() if isinstance(value, str)}
 
 
 def _validate_priority(priority: int) -> int:

@@ -6,21 +6,17 @@ import inspect
 import logging
 import traceback
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.db.errors import ASYNCPG_ARGUMENT, format_error, redact, sanitize_text
 from sqlalchemy_brooq.util.log import log
 
 _MAX_EXCEPTIONS: Final = 50
 """Maximum number of chained or grouped exceptions in one traceback."""
 _PACKAGE: Final = __name__.partition(".")[0]
-
-current_claim: Final[ContextVar[Claim | None]] = ContextVar("brooq_claim", default=None)
-"""The claim whose handler is running. Each attempt has its own context, so this is never reset."""
 
 
 class JobLogFilter(logging.Filter):
@@ -35,7 +31,7 @@ class JobLogFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Add the fields to *record* and return ``True``."""
-        if (claim := current_claim.get()) is not None:
+        if (claim := running_claim.get()) is not None:
             for name, value in job_fields(claim.id, claim.topic, claim.attempt).items():
                 record.__dict__.setdefault(name, value)
         return True

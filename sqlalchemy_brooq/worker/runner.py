@@ -15,10 +15,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import payload, tracing
-from sqlalchemy_brooq.claim import claim_state
+from sqlalchemy_brooq.claim import claim_state, running_claim
 from sqlalchemy_brooq.errors import Interruption, InvalidPayload, PayloadError, Signal, delay_of, find_exception
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
-from sqlalchemy_brooq.telemetry.logs import current_claim, format_traceback
+from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
@@ -203,7 +203,7 @@ class Runner:
 
 def _enter_context(attempt: Attempt) -> None:
     """Associate the log records and spans of the current context with the attempt's job."""
-    current_claim.set(attempt.claim)
+    running_claim.set(attempt.claim)
     if (tracer := tracing.active) is not None:
         attempt.span = tracer.start_span(attempt.claim)
 
