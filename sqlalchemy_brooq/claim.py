@@ -81,6 +81,16 @@ class Claim:
         return Lease(self._state.worker, self._state.locked_until)
 
     @property
+    def max_attempts(self) -> int:
+        """How many failed attempts make the job dead. Expired leases do not count, so `attempt` can exceed this."""
+        return self._state.max_attempts
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no attempts left if this one fails."""
+        return self.attempt - self.requeues >= self.max_attempts
+
+    @property
     def interrupted(self) -> bool:
         """Whether the worker has asked the handler to stop."""
         return self._state.cause is not None
@@ -159,6 +169,7 @@ class ClaimState:
     locked_until: datetime
     meta: str | None = None
     """The job's ``meta`` column as JSON text."""
+    max_attempts: int = 1
     cause: Interruption | None = None
     wakeup: threading.Event | None = None
     """Created by the first call to `Claim.wait`."""
@@ -169,7 +180,11 @@ class ClaimState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
-        return partial(ClaimState, cause=self.cause, closed=True), (self.worker, self.locked_until, self.meta)
+        return partial(ClaimState, max_attempts=self.max_attempts, cause=self.cause, closed=True), (
+            self.worker,
+            self.locked_until,
+            self.meta,
+        )
 
     def read_meta(self) -> dict[str, Any]:
         """Decode `meta`, ignoring anything but an object: plain SQL can write any JSON."""

@@ -6,11 +6,13 @@ the reference documentation all derive from these fields.
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import ipaddress
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from datetime import timedelta
 from pathlib import Path
@@ -18,12 +20,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypedDi
 
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr, suggest
-from sqlalchemy_brooq.util.durations import DurationLike, format_duration, parse_duration
+from sqlalchemy_brooq.util.durations import MAX_DURATION, DurationLike, format_duration, parse_bounded_duration
 
 MAX_INTEGER: Final = 2**31 - 1
 """The largest value of PostgreSQL's ``integer`` type."""
-MAX_DURATION: Final = timedelta(days=36_500)
-"""A century. Much longer durations overflow thread timeouts and ``datetime``."""
 ENV_PREFIX: Final = "QUEUE_"
 TOKEN_VARIABLE: Final = "QUEUE_API_TOKEN"  # noqa: S105 - the name of a variable
 
@@ -78,11 +78,21 @@ def _check_integer(value: object) -> int:
     return int(value)
 
 
-def _check_duration(value: DurationLike) -> timedelta:
-    duration = parse_duration(value)
-    if duration > MAX_DURATION:
-        raise ValueError(f"{format_duration(duration)} is too long: at most {format_duration(MAX_DURATION)}")
-    return duration
+def _check_exceptions(value: object) -> object:
+    classes = value if isinstance(value, tuple) else (value,)
+    if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
+        raise ValueError(f"must be an exception class or a tuple of them, got {short_repr(value)}")
+    return value
+
+
+def _check_backoff(value: Any) -> object:
+    if isinstance(value, list | tuple) and value:
+        return tuple(map(parse_bounded_duration, value))
+    with contextlib.suppress(TypeError):
+        inspect.signature(value).bind("attempt", "error")
+        if not inspect.iscoroutinefunction(value):
+            return value
+    raise ValueError(f"must be a list like ['10s', '5m'] or a sync function (attempt, error), got {short_repr(value)}")
 
 
 def _check_boolean(value: object) -> bool:
@@ -130,9 +140,11 @@ def _default_retention_period(values: Mapping[str, Any]) -> timedelta:
 
 
 INTEGER: Final = Kind("integer", _check_integer, lambda text: int(text) if re.fullmatch(r"[+-]?[0-9]+", text) else text)
-DURATION: Final = Kind("duration", _check_duration, display=format_duration)
+DURATION: Final = Kind("duration", parse_bounded_duration, display=format_duration)
 BOOLEAN: Final = Kind("boolean", _check_boolean, lambda text: _BOOLEANS.get(text.lower(), text))
 STRING: Final = Kind("string", _check_string)
+EXCEPTIONS: Final = Kind("exception class or tuple", _check_exceptions)
+BACKOFF: Final = Kind("list or function", _check_backoff)
 ADDRESS: Final = Kind("address", _check_address)
 SECRET: Final = Kind("secret", _check_token, display=lambda _: "***")
 
@@ -205,6 +217,9 @@ _DerivedDuration = Setting[timedelta, DurationLike | None]
 _OptionalInt = Setting[int | None, int | None]
 _OptionalStr = Setting[str | None, str | None]
 _OptionalDuration = Setting[timedelta | None, DurationLike | None]
+_Exceptions = type[BaseException] | tuple[type[BaseException], ...]
+_BackoffFunction = Callable[[int, Any], DurationLike]
+_Backoff = Sequence[DurationLike] | _BackoffFunction
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(field,))
@@ -374,6 +389,13 @@ class _HandlerOnlyOptions(_Settings):
 
     transactional: _Bool = Setting(BOOLEAN, False, help="Whether the outcome commits with the handler's own changes.")
     keep_result: _Bool = Setting(BOOLEAN, False, help="Whether the handler's return value is stored with the job.")
+    keep_payload: _Bool = Setting(BOOLEAN, True, help="Whether a done job keeps its payload, which a replay needs.")
+    retry_on: Setting[_Exceptions | None, _Exceptions | None] = Setting(
+        EXCEPTIONS, help="The exceptions to retry, by default all; any other makes the job dead."
+    )
+    backoff: Setting[tuple[timedelta, ...] | _BackoffFunction | None, _Backoff | None] = Setting(
+        BACKOFF, help="The exact retry delays, of which the last repeats, or a function of the attempt and the error."
+    )
     interrupt: _Str = Setting(
         STRING,
         "cooperative",
@@ -405,11 +427,19 @@ class HandlerOptions(_HandlerOnlyOptions):
     def resolve(self, config: Config) -> ResolvedOptions:
         """Return these options, with each ``None`` replaced by the setting in *config*.
 
+        An ``attempt_timeout`` or ``backoff_base`` above the queue's maximum raises that maximum for this handler.
+
         Raises:
             ConfigError: An option conflicts with a setting.
         """
         own = {name: value for name, value in vars(self).items() if value is not None}
         values = {name: getattr(config, name) for name in SETTINGS} | own
+        if self.backoff_max is None:
+            values["backoff_max"] = max(config.backoff_max, values["backoff_base"])
+        if self.max_execution_timeout is None and values["attempt_timeout"] > config.max_execution_timeout:
+            # Keep the time that an interrupted handler has to return.
+            grace = config.max_execution_timeout - config.attempt_timeout
+            values["max_execution_timeout"] = min(values["attempt_timeout"] + grace, MAX_DURATION)
         if problems := list(_find_conflicts(values, own, "queue setting")):
             raise ConfigError(problems)
         return ResolvedOptions(**values)
@@ -435,6 +465,9 @@ class CallKeywords(TypedDict, total=False):
     backoff_max: DurationLike | None
     max_requeues: int | None
     keep_result: bool
+    keep_payload: bool
+    retry_on: _Exceptions | None
+    backoff: _Backoff | None
     interrupt: str
     on_invalid: str
 

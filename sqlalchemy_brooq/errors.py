@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 from sqlalchemy_brooq.util import short_repr
-from sqlalchemy_brooq.util.durations import parse_duration
+from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration, parse_duration
 
 E = TypeVar("E", bound=BaseException)
 
@@ -116,7 +116,8 @@ class Signal(Exception):
 class RetryLater(Signal):
     """Fail the attempt and retry after *delay*.
 
-    The delay is limited to the handler's ``backoff_max``. If this was the last attempt, the job is dead.
+    The delay is limited to the handler's ``backoff_max``. If this was the last attempt, the job is dead. `Snooze`
+    has neither limit.
 
     Args:
         delay: A ``timedelta``, or a string such as ``"30s"``.
@@ -140,6 +141,25 @@ class RetryLater(Signal):
 
     def __hash__(self) -> int:
         return hash(self.args)
+
+
+class Snooze(Signal):
+    """Make the job ``pending`` again, to run after exactly *delay*. This uses no attempt and records no error.
+
+    Args:
+        delay: A ``timedelta``, or a string such as ``"1h"``.
+
+    Raises:
+        ValueError: *delay* is not a duration, is negative, or is longer than a century.
+    """
+
+    def __init__(self, delay: DurationLike) -> None:
+        self.delay = parse_bounded_duration(delay)
+        super().__init__(delay)
+
+
+class FailJob(Signal):
+    """Make the job ``dead``, even if it has attempts left."""
 
 
 class PreserveAttempt(Signal):

@@ -57,6 +57,7 @@ class LogEvent(StrEnum):
     SLOTS_HUNG = "SlotsHung"
     HANDLER_ABANDONED = "HandlerAbandoned"
     DELAY_CAPPED = "DelayCut"
+    BACKOFF_FAILED = "BackoffFailed"
     JOB_REJECTED = "JobRefused"
     OUTCOME_REJECTED = "OutcomeRefused"
     RESULT_DROPPED = "ResultLeftOut"
@@ -147,8 +148,8 @@ class Outcome:
     """The result of an attempt, to be written to the job's row."""
 
     event: Event
-    delay: timedelta = timedelta(0)
-    """How long a failed job waits before its next attempt."""
+    delay: timedelta | None = None
+    """How long the job waits before its next attempt; ``None`` keeps its ``available_at``."""
     refund: bool = False
     """Whether the attempt is subtracted from ``attempts`` again."""
     error: str | None = None

@@ -64,7 +64,8 @@ class AttemptRecord:
     """The number of the attempt, from 1."""
     outcome: str
     """``done``, ``failed``, ``dead`` or ``canceled``; ``preserved`` if it failed without using up an attempt;
-    ``requeued`` if the job became available again; ``lost`` if the lease was lost, so that nothing was written;
+    ``requeued`` if the job is pending again, as after `Snooze`;
+    ``lost`` if the lease was lost, so that nothing was written;
     ``crashed`` if a simulated fault killed the worker.
     """
     state: JobState | None
@@ -213,9 +214,8 @@ class InlineWorker:
             self._record_unsettled(claim, OutcomeLabel.LOST.value)
             return
         label, state = outcome.label.value, outcome.state
-        delay = outcome.delay if state is JobState.FAILED else None
         self._records.append(
-            AttemptRecord(claim.id, claim.topic, claim.attempt, label, state, outcome.error, delay, trace)
+            AttemptRecord(claim.id, claim.topic, claim.attempt, label, state, outcome.error, outcome.delay, trace)
         )
 
     def _record_unsettled(self, claim: Claim, label: str) -> None:

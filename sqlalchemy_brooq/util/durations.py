@@ -15,6 +15,9 @@ from sqlalchemy_brooq.util import short_repr
 
 DurationLike: TypeAlias = timedelta | str | Literal[0]
 
+MAX_DURATION: Final = timedelta(days=36_500)
+"""A century. Much longer durations overflow thread timeouts and ``datetime``."""
+
 _MICROSECONDS: Final = {"d": 86_400_000_000, "h": 3_600_000_000, "m": 60_000_000, "s": 1_000_000, "ms": 1_000}
 _NUMBER: Final = r"[0-9]{1,100}(?:\.[0-9]{1,100})?"
 _PATTERN: Final = re.compile("".join(f"(?:(?P<{unit}>{_NUMBER}){unit})?" for unit in _MICROSECONDS))
@@ -37,6 +40,14 @@ def parse_duration(value: DurationLike) -> timedelta:
         return timedelta(0)
     problem = "has no unit" if type(value) in (int, float) else "is not a duration"
     raise ValueError(f"{short_repr(value)} {problem}: {_HINT}, or a timedelta")
+
+
+def parse_bounded_duration(value: DurationLike) -> timedelta:
+    """Like `parse_duration`, but also raise ``ValueError`` for more than `MAX_DURATION`."""
+    duration = parse_duration(value)
+    if duration > MAX_DURATION:
+        raise ValueError(f"{format_duration(duration)} is too long: at most {format_duration(MAX_DURATION)}")
+    return duration
 
 
 def _parse_string(text: str) -> timedelta:

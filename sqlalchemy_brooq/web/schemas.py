@@ -13,9 +13,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from sqlalchemy_brooq.admin.bulk import CANCELABLE
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
-from sqlalchemy_brooq.config import MAX_DURATION
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.util.durations import parse_duration
+from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 
 _ModelT = TypeVar("_ModelT", bound=BaseModel)
 

@@ -85,7 +85,12 @@ class Attempt:
     abort: Callable[[], object] | None = None
     """Aborts that connection while the worker commits or rolls back. See `abort_if_stalled`."""
     last_response_at: float = 0.0
+    transaction_failed: bool = False
+    """Whether the worker's part of the attempt's transaction raised. ``retry_on`` does not apply to that."""
     _concluded: bool = False
+
+    def __post_init__(self) -> None:
+        claim_state(self.claim).max_attempts = self.handler.options.max_attempts
 
     def start(self) -> bool:
         """Mark the attempt as running. Return False if it was concluded while waiting for a slot."""

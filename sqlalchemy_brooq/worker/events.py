@@ -56,7 +56,7 @@ class EventReporter:
     def settled(self, claim: Claim, outcome: Outcome) -> None:
         """Report a written outcome."""
         if outcome.event is Event.REQUEUED:
-            self._metrics.requeued.labels(claim.topic, "shutdown").inc()
+            self._metrics.requeued.labels(claim.topic, "shutdown" if outcome.delay is None else "snoozed").inc()
         else:
             self._metrics.settled.labels(claim.topic, outcome.label).inc()
         if self._is_observed(outcome.event):
@@ -113,7 +113,7 @@ class EventReporter:
         """Report a `RetryLater` delay above ``backoff_max``, once per topic."""
         if claim.topic not in self._capped_topics:
             self._capped_topics.add(claim.topic)
-            message = "%s: RetryLater(%s) was capped at the backoff_max of %s"
+            message = "%s: RetryLater(%s) was capped at the backoff_max of %s; raise Snooze to wait longer"
             log_attempt(logging.WARNING, LogEvent.DELAY_CAPPED, claim, message, *map(format_duration, (delay, cap)))
 
     def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:

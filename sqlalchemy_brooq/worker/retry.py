@@ -1,18 +1,21 @@
-"""The retry policy: pure functions that turn a handler's exception into an outcome and a retry delay."""
+"""The retry policy: turns a handler's exception into an outcome and a retry delay."""
 
 from __future__ import annotations
 
 import random
 from asyncio import CancelledError
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq import errors
 from sqlalchemy_brooq.config import ResolvedOptions
-from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception
-from sqlalchemy_brooq.states import Event, Outcome
+from sqlalchemy_brooq.states import Event, LogEvent, Outcome
+from sqlalchemy_brooq.util.durations import format_duration, parse_bounded_duration
+from sqlalchemy_brooq.util.log import log
 
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """Makes the job pending again without counting the attempt."""
@@ -37,7 +40,13 @@ def backoff(attempt: int, base: timedelta, cap: timedelta, *, rng: Callable[[], 
 
 
 def decide(
-    attempts: int, requeues: int, options: ResolvedOptions, error: BaseException, cause: Interruption | None = None
+    attempts: int,
+    requeues: int,
+    options: ResolvedOptions,
+    error: BaseException,
+    cause: Interruption | None = None,
+    *,
+    retryable: bool = False,
 ) -> Outcome | None:
     """Return the outcome of an attempt whose handler raised, or ``None`` if its lease is lost.
 
@@ -46,10 +55,16 @@ def decide(
         requeues: How many of those attempts ended with an expired lease.
         options: The handler's options.
         error: The handler's exception.
-        cause: Why the worker interrupted the handler. Ignored unless *error* is an interruption.
+        cause: Why the worker interrupted the handler. It decides the outcome if *error* is an interruption.
+        retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
     """
     if cause is None or not is_interruption(error):
-        return _outcome_for_error(attempts, requeues, options, error)
+        if outcome := _outcome_for_signal(attempts, requeues, options, error):
+            return outcome
+        # A library may have turned the interruption into an exception of its own.
+        if _is_permanent(options, error, exempt=retryable or cause is not None):
+            return Outcome(Event.DEAD, error=format_error(error))
+        return failure(attempts, requeues, options, error)
     if isinstance(cause, errors.LeaseLost):
         return None
     if isinstance(cause, errors.Shutdown):
@@ -60,13 +75,18 @@ def decide(
 def failure(
     attempts: int, requeues: int, options: ResolvedOptions, error: BaseException, delay: timedelta | None = None
 ) -> Outcome:
-    """Return ``dead`` if no attempts are left, otherwise ``failed`` with *delay*, which defaults to the `backoff`."""
+    """Return ``dead`` if no attempts are left, otherwise ``failed`` with *delay*, by default the handler's backoff."""
     failures = attempts - requeues
     if failures >= options.max_attempts:
         return Outcome(Event.DEAD, error=format_error(error))
     if delay is None:
-        delay = backoff(failures, options.backoff_base, options.backoff_max)
+        delay = _retry_delay(failures, options, error)
     return Outcome(Event.FAILED, delay=delay, error=format_error(error))
+
+
+def snooze(delay: timedelta) -> Outcome:
+    """Return the outcome that makes the job pending again after *delay*, without counting the attempt."""
+    return replace(RELEASED, delay=delay)
 
 
 def is_interruption(error: BaseException) -> bool:
@@ -79,14 +99,50 @@ def is_interruption(error: BaseException) -> bool:
     return isinstance(error, Interruption | CancelledError)
 
 
-def _outcome_for_error(attempts: int, requeues: int, options: ResolvedOptions, error: BaseException) -> Outcome:
+def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     if find_exception(error, errors.CancelJob):
         return Outcome(Event.CANCELED, error=format_error(error))
-    if find_exception(error, errors.PreserveAttempt):
-        delay = backoff(attempts - requeues, options.backoff_base, options.backoff_max)
-        return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
-    if signal := find_exception(error, errors.RetryLater):
-        return failure(attempts, requeues, options, error, min(signal.delay, options.backoff_max))
-    if isinstance(error, errors.InvalidPayload) and options.on_invalid == "dead":
+    if find_exception(error, errors.FailJob):
         return Outcome(Event.DEAD, error=format_error(error))
-    return failure(attempts, requeues, options, error)
+    if signal := find_exception(error, errors.Snooze):
+        return snooze(signal.delay)
+    if find_exception(error, errors.PreserveAttempt):
+        delay = _retry_delay(attempts - requeues, options, error)
+        return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
+    if (requested := errors.delay_of(error)) is not None:
+        outcome = failure(attempts, requeues, options, error, min(requested, options.backoff_max))
+        return replace(outcome, error=_state_delay(format_error(error), requested, outcome.delay))
+    return None
+
+
+def _state_delay(message: str, requested: timedelta, used: timedelta | None) -> str:
+    """Correct the *message* of a `RetryLater` whose delay was not granted."""
+    default = f"retry in {requested}"
+    if used is None:
+        message = message.replace(default, "no attempts left")
+    elif used < requested:
+        actual = f"retry in {used} (backoff_max is {format_duration(used)})"
+        message = message.replace(default, actual) if default in message else f"{message}; {actual}"
+    return sanitize_text(message)
+
+
+def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: bool) -> bool:
+    """Return whether ``on_invalid`` or, unless the error is *exempt* from it, ``retry_on`` rules out a retry."""
+    if isinstance(error, errors.InvalidPayload):
+        return options.on_invalid == "dead"
+    if exempt or options.retry_on is None or isinstance(error, options.retry_on) or is_interruption(error):
+        return False
+    return not (isinstance(error, BaseExceptionGroup) and error.subgroup(options.retry_on))
+
+
+def _retry_delay(failures: int, options: ResolvedOptions, error: BaseException) -> timedelta:
+    failures = max(failures, 1)  # plain SQL may have reset attempts, but not requeues
+    if isinstance(options.backoff, tuple):
+        return options.backoff[:failures][-1]
+    if options.backoff is not None:
+        try:
+            return parse_bounded_duration(options.backoff(failures, error))
+        except BaseException as problem:  # noqa: BLE001 - the attempt needs an outcome, whatever application code does
+            message = "the backoff function failed, using the default delay: %s"
+            log.error(message, format_error(problem), exc_info=problem, extra={"event": LogEvent.BACKOFF_FAILED.value})
+    return backoff(failures, options.backoff_base, options.backoff_max)

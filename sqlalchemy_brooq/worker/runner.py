@@ -174,7 +174,9 @@ class Runner:
         # Inspecting the exception runs application code such as __str__, which may block or raise. Do it before
         # concluding the attempt, while the watchdog can still time it out.
         try:
-            outcome = retry.decide(claim.attempt, claim.requeues, options, error, claim.cause)
+            outcome = retry.decide(
+                claim.attempt, claim.requeues, options, error, claim.cause, retryable=attempt.transaction_failed
+            )
             interrupted = retry.is_interruption(error)
             deliberate = isinstance(error, InvalidPayload) or find_exception(error, Signal) is not None
             delay = delay_of(error)

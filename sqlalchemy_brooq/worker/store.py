@@ -269,7 +269,7 @@ def settlement_parameters(settlements: Sequence[Settlement]) -> dict[str, Any]:
         "outcome_id": [claim.id for claim in claims],
         "outcome_claimed_at": [claim.claimed_at for claim in claims],
         "outcome_state": [outcome.state.value for outcome in outcomes],
-        "outcome_delay": [outcome.delay for outcome in outcomes],
+        "outcome_delay": [None if outcome.delay is None else outcome.delay.total_seconds() for outcome in outcomes],
         "outcome_refund": [int(outcome.refund) for outcome in outcomes],
         "outcome_error": [outcome.error for outcome in outcomes],
         "outcome_result": [outcome.result for outcome in outcomes],

@@ -87,6 +87,7 @@ class AttemptTransaction:
         self._claim = attempt.claim
         self._outcome: Outcome | None = None
         self._committed = False
+        self._in_handler = False
 
     def run_sync(self, session: Session, outcome: Outcome | Callable[[Session], Outcome]) -> None:
         """Run the transaction and close *session*.
@@ -99,7 +100,7 @@ class AttemptTransaction:
             try:
                 self._begin()
                 if callable(outcome):
-                    with self._guarded.guard():
+                    with self._calling_handler():
                         outcome = outcome(session)
                 for callback in claim_state(self._claim).drain_callbacks():
                     with self._guarded.guard(), ExitIfForked():
@@ -122,7 +123,7 @@ class AttemptTransaction:
             try:
                 await _run_shielded(session, self._begin)
                 if callable(outcome):
-                    with self._guarded.guard():
+                    with self._calling_handler():
                         outcome = await outcome(session)
                 for callback in claim_state(self._claim).drain_callbacks():
                     with self._guarded.guard(), ExitIfForked():
@@ -138,6 +139,13 @@ class AttemptTransaction:
                 await _run_shielded(session, self._close)
 
     @contextlib.contextmanager
+    def _calling_handler(self) -> Iterator[None]:
+        with self._guarded.guard():
+            self._in_handler = True
+            yield
+            self._in_handler = False  # not reached if the handler raises
+
+    @contextlib.contextmanager
     def _settling(self, session: Session) -> Iterator[None]:
         """Report the result of the enclosed transaction to the tracker."""
         self._guarded = GuardedSession(session)
@@ -146,6 +154,7 @@ class AttemptTransaction:
             yield
         except BaseException as error:
             if self._outcome is None:
+                attempt.transaction_failed = not self._in_handler
                 raise
             if not self._committed:  # a task can be canceled during a successful commit
                 self._fail(error)

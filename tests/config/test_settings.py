@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.config import (
-    MAX_DURATION,
     OPTIONS,
     SETTINGS,
     Config,
     HandlerKeywords,
 )
+from sqlalchemy_brooq.util.durations import MAX_DURATION
 from tests.support.invalid_settings import DURATIONS, INVALID_VALUES, config_problems
 
 TOKEN = "s3cr3t-t0k3n"  # noqa: S105

@@ -80,6 +80,11 @@ def leased() -> ColumnElement[bool]:
     return and_(processing(), JOB.c.locked_until.is_not(None))
 
 
+def not_expired() -> ColumnElement[bool]:
+    """Match jobs whose ``expires_at`` still allows an attempt. Every claim must check this."""
+    return JOB.c.expires_at.is_(None) | (JOB.c.expires_at > func.now())
+
+
 def state_literal(state: JobState) -> ColumnClause[str]:
     """Return *state* as a SQL literal. With a bound parameter, a generic plan cannot use the partial indexes."""
     return literal_column(f"'{state}'")
