@@ -15,7 +15,7 @@ from sqlalchemy.sql.expression import ColumnClause, ColumnElement, Executable, S
 from sqlalchemy.types import DateTime, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Event, JobState
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
@@ -83,6 +83,11 @@ def leased() -> ColumnElement[bool]:
 def not_expired() -> ColumnElement[bool]:
     """Match jobs whose ``expires_at`` still allows an attempt. Every claim must check this."""
     return JOB.c.expires_at.is_(None) | (JOB.c.expires_at > func.now())
+
+
+def blocked() -> ColumnElement[bool]:
+    """Match jobs that wait for their parents, using the predicate of the ``job_waiting`` index and of no other."""
+    return and_(JOB.c.waits_for.is_not(None), ~in_states(TERMINAL))
 
 
 def state_literal(state: JobState) -> ColumnClause[str]:
