@@ -31,6 +31,7 @@ _MAX_TOKEN_LENGTH: Final = 4_096  # HTTP servers reject longer headers
 _MAX_PORT: Final = 65_535
 _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _ADDRESS_PATTERN: Final = re.compile(r"(?:\[(?P<ipv6>.+)\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]{1,9})")
+_RATE_PATTERN: Final = re.compile(r"(?P<count>[1-9][0-9]{0,8}) ?/ ?(?P<period>[0-9a-z.]+)")
 _UPPER_BOUNDS: Final = {"attempt_timeout": "max_execution_timeout", "backoff_base": "backoff_max"}
 """Settings that must not exceed another setting."""
 
@@ -113,6 +114,11 @@ def _check_address(value: object) -> object:
     return value
 
 
+def _check_rate(value: object) -> object:
+    parse_rate(value)
+    return value
+
+
 def _check_token(value: object) -> str | None:
     token = _check_string(value)
     if len(token) > _MAX_TOKEN_LENGTH:
@@ -145,6 +151,7 @@ BOOLEAN: Final = Kind("boolean", _check_boolean, lambda text: _BOOLEANS.get(text
 STRING: Final = Kind("string", _check_string)
 EXCEPTIONS: Final = Kind("exception class or tuple", _check_exceptions)
 BACKOFF: Final = Kind("list or function", _check_backoff)
+RATE: Final = Kind("rate", _check_rate)
 ADDRESS: Final = Kind("address", _check_address)
 SECRET: Final = Kind("secret", _check_token, display=lambda _: "***")
 
@@ -405,6 +412,23 @@ class _HandlerOnlyOptions(_Settings):
     on_invalid: _Str = Setting(
         STRING, "retry", _one_of("retry", "dead"), help="Whether a job with an invalid payload is retried or dead."
     )
+    local_concurrency: _OptionalInt = Setting(
+        INTEGER, None, _at_least(1), help="How many slots the topic may occupy in each process."
+    )
+    global_concurrency: _OptionalInt = Setting(
+        INTEGER, None, _at_least(1), help="How many jobs of the topic may run across all workers."
+    )
+    key_concurrency: _OptionalInt = Setting(
+        INTEGER, None, _at_least(1), help="How many jobs of the topic may run per concurrency_key."
+    )
+    fifo: _Bool = Setting(BOOLEAN, False, help="Whether the jobs of each concurrency_key run one at a time, in order.")
+    rate_limit: _OptionalStr = Setting(RATE, help="How fast all workers together may claim, such as 100/s or 5/10s.")
+    rate_burst: _OptionalInt = Setting(
+        INTEGER,
+        None,
+        _at_least(1),
+        help="How many unused claims are saved up; by default, a tenth of a second's worth.",
+    )
 
 
 @_settings_class
@@ -470,6 +494,12 @@ class CallKeywords(TypedDict, total=False):
     backoff: _Backoff | None
     interrupt: str
     on_invalid: str
+    local_concurrency: int | None
+    global_concurrency: int | None
+    key_concurrency: int | None
+    fifo: bool
+    rate_limit: str | None
+    rate_burst: int | None
 
 
 class HandlerKeywords(CallKeywords, total=False):
@@ -512,6 +542,9 @@ def _find_conflicts(
     for name, bound in _UPPER_BOUNDS.items():
         if values.get(name) and values.get(bound) and values[name] > values[bound]:
             yield f"{label(name)}: {describe(name)} must not exceed {label(bound)}, which is {describe(bound)}"
+
+    if values.get("rate_burst") and given.get("rate_limit") is None:
+        yield "rate_burst: has no effect without a rate_limit; add one, such as '100/s'"
 
     address = values.get("listen_address", "off")
     if address != "off" and not values.get("allow_public") and not is_loopback(host_and_port(address)[0]):
@@ -584,6 +617,15 @@ def _warn_about_unknown_variables(environ: Mapping[str, str]) -> None:
 
 
 # Conversions
+
+
+def parse_rate(text: object) -> float:
+    """Convert a rate such as ``"12/m"`` or ``"5/10s"`` to a number per second, or raise ``ValueError``."""
+    if isinstance(text, str) and (match := _RATE_PATTERN.fullmatch(text)):
+        count, period = match.groups()
+        with contextlib.suppress(ValueError, ZeroDivisionError):
+            return int(count) / parse_bounded_duration(f"1{period}" if period.isalpha() else period).total_seconds()
+    raise ValueError(f"must be a count per period, such as '100/s', '12/m' or '5/10s', got {short_repr(text)}")
 
 
 def host_and_port(text: str) -> tuple[str, int]:
