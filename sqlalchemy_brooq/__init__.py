@@ -51,6 +51,7 @@ from sqlalchemy_brooq.producer.api import (
 )
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease
+from sqlalchemy_brooq.tasks import Task
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.worker.health import service_app
 
@@ -88,6 +89,7 @@ __all__ = [
     "Shutdown",
     "Signal",
     "Snooze",
+    "Task",
     "TransactionMisused",
     "acancel",
     "aenqueue",

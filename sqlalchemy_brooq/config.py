@@ -12,7 +12,7 @@ import ipaddress
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from datetime import timedelta
 from pathlib import Path
@@ -34,6 +34,14 @@ _ADDRESS_PATTERN: Final = re.compile(r"(?:\[(?P<ipv6>.+)\]|(?P<host>[A-Za-z0-9._
 _RATE_PATTERN: Final = re.compile(r"(?P<count>[1-9][0-9]{0,8}) ?/ ?(?P<period>[0-9a-z.]+)")
 _UPPER_BOUNDS: Final = {"attempt_timeout": "max_execution_timeout", "backoff_base": "backoff_max"}
 """Settings that must not exceed another setting."""
+_SYNONYMS: Final = {
+    **dict.fromkeys(("max_retries", "max_tries", "retries", "retry"), "max_attempts"),
+    **dict.fromkeys(("soft_time_limit", "time_limit", "timeout"), "attempt_timeout"),
+    "autoretry_for": "retry_on",
+    "countdown": "delay",
+    "eta": "available_at",
+}
+"""Names from other queues, for which the closest spelling would be a misleading suggestion."""
 
 _T = TypeVar("_T")
 _Stored = TypeVar("_Stored")
@@ -511,6 +519,11 @@ class HandlerKeywords(CallKeywords, total=False):
 # Validation
 
 
+def find_unknown(names: Iterable[str], known: Collection[str], noun: str) -> list[str]:
+    """Return a message, with a suggestion if there is one, for each of *names* that is not *known*."""
+    return [f"{name}: unknown {noun}{suggest(_SYNONYMS.get(name, name), known)}" for name in names if name not in known]
+
+
 def _validate(
     settings: Mapping[str, Setting[Any, Any]],
     given: Mapping[str, object],
@@ -519,7 +532,7 @@ def _validate(
 ) -> dict[str, Any]:
     """Return a value for each of *settings*, or raise `ConfigError`. *label* names a setting in messages."""
     values: dict[str, Any] = {}
-    problems = [f"{name}: unknown {noun}{suggest(name, settings)}" for name in given if name not in settings]
+    problems = find_unknown(given, settings, noun)
     for name, setting in settings.items():
         try:
             values[name] = setting.validate(given.get(name, setting.default))

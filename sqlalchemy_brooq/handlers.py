@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import Field, replace
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, ClassVar, Protocol, TypeVar, get_type_hints, overload
+from typing import Any, ClassVar, Final, Protocol, TypeVar, get_type_hints, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -16,22 +16,23 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
-from sqlalchemy_brooq.payload import is_payload_type, make_loader
+from sqlalchemy_brooq.payload import is_payload_type, make_loader, union_classes
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.worker.attempt import Handler
 from sqlalchemy_brooq.worker.events import Callback, Callbacks
 
+POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+TASK_HINT: Final = "for a function with ordinary arguments, use @queue.task"
+
 
 class Registry:
-    """The handlers and event callbacks of a queue.
+    """The handlers and event callbacks of a queue."""
 
-    Args:
-        has_async_engine: Whether the queue has an ``AsyncEngine``, which requires transactional handlers to be async.
-    """
-
-    def __init__(self, *, has_async_engine: bool) -> None:
-        self._has_async_engine = has_async_engine
+    def __init__(self) -> None:
+        self._has_async_engine: bool | None = None  # until the queue is bound
+        self.session_classes: set[type] = set()
+        """The classes with which transactional handlers annotate their sessions."""
         self._options: dict[str, HandlerOptions] = {}
         self._callbacks: dict[Event, list[Callback]] = {}
         self.handlers: Mapping[str, Handler] = MappingProxyType({})
@@ -42,8 +43,10 @@ class Registry:
         """The callbacks by event."""
         return {event: tuple(callbacks) for event, callbacks in self._callbacks.items()}
 
-    def add(self, topic: str, function: Callable[..., Any], options: HandlerOptions, config: Config) -> None:
-        """Register *function* as the handler of *topic*.
+    def add(
+        self, topic: str, function: Callable[..., Any], options: HandlerOptions, config: Config, *, is_task: bool
+    ) -> None:
+        """Register *function* as the handler of *topic*. The handler of a task wraps the task's function.
 
         Raises:
             ConfigError: An option conflicts with *config*.
@@ -51,20 +54,20 @@ class Registry:
         """
         resolved = options.resolve(config)
         if topic in self.handlers:
-            existing = inspect.unwrap(self.handlers[topic].function)
-            raise RegistrationError(f"topic {topic!r} already has a handler: {existing!r}")
+            existing, new = qualified_name(self.handlers[topic].function), qualified_name(function)
+            raise RegistrationError(f"topic {topic!r} already has a handler: {existing}; give {new} another topic")
         try:
-            call = _adapt_handler(function, transactional=resolved.transactional)
+            call = function if is_task else _adapt_handler(function, transactional=resolved.transactional)
         except TypeError as error:
             raise RegistrationError(f"invalid handler for {topic!r}: {error}") from error.__cause__
-        is_async = _is_async(function)
-        if resolved.transactional and is_async != self._has_async_engine:
-            kind, engine = ("an async", "AsyncEngine") if is_async else ("a sync", "Engine")
-            raise RegistrationError(
-                f"invalid handler for {topic!r}: {kind} transactional handler needs a queue with an {engine}"
-            )
-        self.handlers = MappingProxyType({**self.handlers, topic: Handler(topic, call, resolved, is_async)})
+        is_async = _is_async(vars(call)["__wrapped__"] if is_task else function)
+        handler = Handler(topic, call, resolved, is_async, is_task)
+        _check_engine(handler, self._has_async_engine)
+        self.handlers = MappingProxyType({**self.handlers, topic: handler})
         self._options[topic] = options
+        if resolved.transactional:
+            hints = (evaluate_annotation(each.annotation, call) for each in get_signature(call).parameters.values())
+            self.session_classes.update(hint for hint in hints if is_subclass(hint, Session, AsyncSession))
 
     def add_callback(self, event: str, callback: Callback) -> None:
         """Register *callback* for *event*.
@@ -84,6 +87,17 @@ class Registry:
             )
         self._callbacks.setdefault(Event(event), []).append(callback)
 
+    def bind(self, config: Config, *, has_async_engine: bool) -> None:
+        """Check the handlers against the queue's new engine, and `reconfigure` them.
+
+        Raises:
+            RegistrationError: A transactional handler needs the other kind of engine. Nothing is changed.
+        """
+        for handler in self.handlers.values():
+            _check_engine(handler, has_async_engine)
+        self.reconfigure(config)
+        self._has_async_engine = has_async_engine
+
     def reconfigure(self, config: Config) -> None:
         """Resolve the options of all handlers against a new *config*.
 
@@ -102,6 +116,14 @@ class Registry:
         self.handlers = MappingProxyType(handlers)
 
 
+def _check_engine(handler: Handler, has_async_engine: bool | None) -> None:
+    if handler.options.transactional and has_async_engine not in (None, handler.is_async):
+        kind, engine = ("an async", "AsyncEngine") if handler.is_async else ("a sync", "Engine")
+        raise RegistrationError(
+            f"invalid handler for {handler.topic!r}: {kind} transactional handler needs a queue with an {engine}"
+        )
+
+
 # Handler signatures
 
 
@@ -111,26 +133,24 @@ def _adapt_handler(function: Callable[..., Any], *, transactional: bool) -> Call
     Raises:
         TypeError: *function* is not a valid handler.
     """
-    if not callable(function):
-        raise TypeError(f"{function!r} is not a function")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError(f"{function!r} is a generator and would never run")
+    check_callable(function)
     try:
-        signature = _get_signature(function)
+        signature = get_signature(function)
     except ValueError:  # a builtin without a signature
         return function
 
+    _check_claim(signature, function)
     hints = {
-        parameter.name: _evaluate_annotation(parameter.annotation, function)
+        parameter.name: evaluate_annotation(parameter.annotation, function)
         for parameter in list(signature.parameters.values())[1 : 3 if transactional else 2]
-        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+        if parameter.kind in POSITIONAL
     }
     payloads = [(index, hint) for index, hint in enumerate(hints.values()) if is_payload_type(hint)]
     if len(payloads) > 1:
         raise TypeError("two parameters have a payload type, but one of them must receive the session")
     _check_arguments(signature, hints, transactional=transactional, typed=bool(payloads))
     if transactional:
-        _check_session_type(hints, is_async=_is_async(function))
+        check_session_type(hints, function)
     return _with_payload(function, *payloads[0]) if payloads else function
 
 
@@ -145,33 +165,47 @@ def _with_payload(function: Callable[..., Any], index: int, annotation: Any) -> 
     return call
 
 
+def check_callable(function: Callable[..., Any]) -> None:
+    """Raise `TypeError` unless calling *function* runs it."""
+    if not callable(function):
+        raise TypeError(f"{function!r} is not a function")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{function!r} is a generator and would never run")
+
+
+def _check_claim(signature: inspect.Signature, function: Callable[..., Any]) -> None:
+    first = next(iter(signature.parameters.values()), None)
+    if first and not can_receive(evaluate_annotation(first.annotation, function), Claim):
+        raise TypeError(f"its first parameter, {first.name!r}, would receive a Claim; {TASK_HINT}")
+
+
 def _check_arguments(signature: inspect.Signature, hints: dict[str, Any], *, transactional: bool, typed: bool) -> None:
     arguments = ["claim", *["payload"] * typed, *["session"] * transactional]
     try:
         signature.bind(*arguments)
     except TypeError as error:
         message = f"it must accept ({', '.join(arguments)}): {error}"
-        has_session = "session" in hints or any(_is_subclass(hint, Session, AsyncSession) for hint in hints.values())
+        has_session = "session" in hints or any(is_subclass(hint, Session, AsyncSession) for hint in hints.values())
         if name := next((name for name, hint in hints.items() if isinstance(hint, Exception)), None):
-            message += (
-                f"; cannot resolve the annotation of {name!r} ({hints[name]}):"
-                " define or import the type at module level, outside `if TYPE_CHECKING`"
-            )
+            message += f"; {describe_unresolved(name, hints[name])}"
         elif has_session and not transactional:
             message += "; set transactional=True to receive a session"
         elif hints and not typed:
             message += "; to receive the payload, use a dataclass, TypedDict, pydantic model or msgspec Struct"
-        raise TypeError(message) from None
+        raise TypeError(message if "claim" in signature.parameters else f"{message}; {TASK_HINT}") from None
 
 
-def _check_session_type(hints: dict[str, Any], *, is_async: bool) -> None:
+def check_session_type(hints: dict[str, Any], function: Callable[..., Any]) -> None:
+    """Raise `TypeError` if a sync function expects an async session, or the reverse."""
+    is_async = _is_async(function)
     kind, expected, wrong = ("an async", AsyncSession, Session) if is_async else ("a sync", Session, AsyncSession)
     for name, hint in hints.items():
-        if _is_subclass(hint, wrong):
+        if is_subclass(hint, wrong):
             raise TypeError(f"parameter {name!r} of {kind} handler must be {expected.__name__}, got {hint.__name__}")
 
 
-def _get_signature(function: Callable[..., Any]) -> inspect.Signature:
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of *function*, even if its annotations cannot be evaluated."""
     if sys.version_info >= (3, 14):  # by default, a name imported under TYPE_CHECKING would raise NameError
         from annotationlib import Format
 
@@ -179,25 +213,48 @@ def _get_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def _evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
+def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
     """Return the evaluated annotation, or the exception, which matters only if the parameter is for the payload."""
     function = inspect.unwrap(function)
     if isinstance(function, functools.partial):
-        return _evaluate_annotation(annotation, function.func)
+        return evaluate_annotation(annotation, function.func)
     if not inspect.isroutine(function):
         function = inspect.unwrap(type(function).__call__)
-    holder = SimpleNamespace(__annotations__={"value": annotation})
+    holder = SimpleNamespace(__annotations__={"value": Any if annotation is inspect.Parameter.empty else annotation})
     try:
         return get_type_hints(holder, getattr(function, "__globals__", {}), {}, include_extras=True)["value"]
     except Exception as error:  # noqa: BLE001 - an annotation can be any expression
         return error
 
 
+def describe_unresolved(name: str, error: Exception) -> str:
+    """Return the message for a parameter whose annotation raised *error*."""
+    return (
+        f"cannot resolve the annotation of {name!r} ({error}):"
+        " define or import the type at module level, outside `if TYPE_CHECKING`, before the function"
+    )
+
+
+def can_receive(hint: Any, *classes: type) -> bool:
+    """Return whether a parameter annotated with *hint* may be meant for an instance of one of *classes*."""
+    return any(
+        not isinstance(cls, type) or cls in (Any, object) or Protocol in cls.__bases__ or issubclass(cls, classes)
+        for cls in union_classes(hint)
+    )
+
+
+def qualified_name(function: Callable[..., Any]) -> str:
+    """Return the module and name of *function*, for messages."""
+    function = inspect.unwrap(function)
+    return f"{function.__module__}.{function.__qualname__}" if inspect.isroutine(function) else repr(function)
+
+
 def _is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-def _is_subclass(hint: Any, *classes: type) -> bool:
+def is_subclass(hint: Any, *classes: type) -> bool:
+    """Like ``issubclass``, for any annotation."""
     return isinstance(hint, type) and issubclass(hint, classes)
 
 

@@ -428,6 +428,9 @@ def validate_topic(topic: str) -> str:
     """Return *topic* as a plain ``str``, or raise `InvalidJob`."""
     if isinstance(topic, str) and len(topic) <= MAX_NAME_LENGTH and _TOPIC_PATTERN.fullmatch(topic):
         return str.__str__(topic)  # drivers treat a StrEnum differently
+    if callable(topic):
+        name = getattr(topic, "__name__", "task")
+        raise InvalidJob(f"topic must be a string, got {name}: for a @queue.task, use {name}.job(...) or {name}.topic")
     length = f" ({len(topic)} characters)" if isinstance(topic, str) and len(topic) > MAX_NAME_LENGTH else ""
     raise InvalidJob(
         f"topic must be 1 to {MAX_NAME_LENGTH} characters of a-z 0-9 . - _ and start with a letter or digit,"

@@ -9,6 +9,7 @@ Payloads may contain secrets, so their values never appear in error messages or 
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import inspect
 import json
@@ -17,9 +18,13 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from datetime import date
+from decimal import Decimal
+from enum import Enum
 from functools import cache, lru_cache, partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
+from uuid import UUID
 
 from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
 
@@ -33,6 +38,11 @@ EMPTY: Final = object()
 _NUL_ESCAPE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
 _SURROGATE_ESCAPE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u[dD][89a-fA-F]")
 _STRING_OR_BRACKET: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|([\[\]{}])')
+_CONVERTED: Final = (UUID, date, Decimal, Enum)
+"""The types that are converted to JSON in any payload. ``date`` includes ``datetime``."""
+_SCALARS: Final = (str, int, float, NoneType, *_CONVERTED)
+_SECRET_MASK: Final = '"**********"'  # noqa: S105 - what pydantic writes for a SecretStr
+_DUMP_OPTIONS: Final[dict[str, Any]] = {"mode": "json", "by_alias": True, "round_trip": True, "warnings": False}
 _MAX_PROBLEMS: Final = 20
 _REDACTED_KEY: Final = "[…]"
 _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
@@ -49,9 +59,9 @@ _dumps: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators
 
 
 def copy_payload(payload: Any) -> Any:
-    """Return a copy of *payload* as ``jsonb`` would return it, with models converted to JSON values.
+    """Return a copy of *payload* as ``jsonb`` would return it, with models and the `_CONVERTED` types as JSON values.
 
-    Other objects, such as a ``datetime``, are copied unchanged, because the engine's serializer may support them.
+    Other objects, such as a ``set``, are copied unchanged, because the engine's serializer may support them.
     `encode_payload` checks that when the job is inserted.
 
     Raises:
@@ -61,8 +71,8 @@ def copy_payload(payload: Any) -> Any:
         return json.loads(_encode(payload, None, "the payload"))
     except TypeError:
         leaves = list(_iter_leaves(payload, "the payload"))
-    if any(_is_model(type(leaf)) for leaf in leaves):
-        return copy_payload(_dump_models(payload, "the payload"))
+    if any(map(_is_convertible, leaves)):
+        return copy_payload(_convert(payload, "the payload"))
     for leaf in leaves:
         if isinstance(leaf, str) or type(leaf) is float:  # a serializer may handle subclasses of float itself
             encode_payload(leaf)
@@ -86,8 +96,8 @@ def encode_payload(payload: Any, serializer: Serializer | None = None, what: str
     try:
         return _encode(payload, serializer, what)
     except TypeError as error:
-        if any(_is_model(type(leaf)) for leaf in _iter_leaves(payload, what)):
-            return encode_payload(_dump_models(payload, what), serializer, what)
+        if any(map(_is_convertible, _iter_leaves(payload, what))):
+            return encode_payload(_convert(payload, what), serializer, what)
         path = ".".join(_find_unserializable(payload, serializer or _dumps))
         culprit = f"the value at {path!r}" if path else "it"
         raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
@@ -152,7 +162,7 @@ def _items(value: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _iter_leaves(payload: Any, what: str) -> Iterator[Any]:
-    """Yield the string keys of *payload*, and the values that are not containers."""
+    """Yield the keys of *payload* that are stored as text, and the values that are not containers."""
     stack = [(payload, 0)]
     while stack:
         value, depth = stack.pop()
@@ -162,7 +172,7 @@ def _iter_leaves(payload: Any, what: str) -> Iterator[Any]:
             yield value
         for key, item in _items(value):
             stack.append((item, depth + 1))
-            if isinstance(key, str):
+            if isinstance(key, (str, *_CONVERTED)):
                 yield key
 
 
@@ -181,22 +191,26 @@ def _find_unserializable(value: Any, serializer: Serializer) -> list[str]:
 
 def is_payload_type(annotation: Any) -> bool:
     """Return whether *annotation* is a model or a union of models, optionally with ``None``."""
-    classes = _union_classes(annotation)
+    classes = union_classes(annotation)
     return bool(classes) and all(map(_is_model, classes))
 
 
-def _union_classes(annotation: Any) -> list[Any]:
+def union_classes(annotation: Any) -> list[Any]:
     """Return the classes other than ``None`` that *annotation* allows, looking through ``Annotated`` and aliases."""
     origin = get_origin(annotation) or annotation
     if origin in (Union, UnionType):
-        return [cls for member in get_args(annotation) for cls in _union_classes(member)]
+        return [cls for member in get_args(annotation) for cls in union_classes(member)]
     if origin is Annotated:
-        return _union_classes(annotation.__origin__)
+        return union_classes(annotation.__origin__)
     if isinstance(origin, NewType):
-        return _union_classes(origin.__supertype__)
+        return union_classes(origin.__supertype__)
     if type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions
-        return _union_classes(origin.__value__)
+        return union_classes(origin.__value__)
     return [] if origin is NoneType else [origin]
+
+
+def _is_convertible(value: Any) -> bool:
+    return isinstance(value, _CONVERTED) or _is_model(type(value))
 
 
 def _is_model(cls: Any) -> bool:
@@ -212,29 +226,41 @@ def _is_struct(cls: Any) -> bool:
     return hasattr(cls, "__struct_fields__")
 
 
+def _is_mapped(value: Any) -> bool:
+    return hasattr(value, "__mapper__")
+
+
 def _is_sqlmodel_table(cls: Any) -> bool:
     """Such a model skips validation, and serializes as empty once a commit has expired it."""
-    return _is_pydantic(cls) and hasattr(cls, "__mapper__")
+    return _is_pydantic(cls) and _is_mapped(cls)
 
 
 # Converting models to JSON
 
 
-def _dump_models(payload: Any, what: str) -> Any:
+def _convert(payload: Any, what: str) -> Any:
     try:
-        return _dump(payload)
+        return _dump(payload, _dump_scalar)
     except RecursionError:
         raise _too_deep(what) from None
 
 
-def _dump(value: Any) -> Any:
+def _dump_scalar(value: Any) -> Any:
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, date):
+        return value.isoformat()
+    return str(value) if isinstance(value, UUID | Decimal) else value
+
+
+def _dump(value: Any, scalar: Callable[[Any], Any] = lambda value: value) -> Any:
     cls: Any = type(value)
     if isinstance(value, dict):
-        return {key: _dump(item) for key, item in value.items()}
+        return {scalar(key): _dump(item, scalar) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_dump(item) for item in value]
+        return [_dump(item, scalar) for item in value]
     if not _is_model(cls):
-        return value
+        return scalar(value)
     if _is_sqlmodel_table(cls):
         raise PayloadError(f"{cls.__name__} is a table model: enqueue its primary key instead")
     if is_dataclass(value) and not _is_pydantic(cls):
@@ -273,7 +299,7 @@ def _pydantic_dumper() -> Callable[[Any], Any]:
 
     # NaN is kept so that it is rejected; by default it would silently become null.
     adapter: Any = pydantic.TypeAdapter(Any, config={"ser_json_inf_nan": "constants"})
-    return partial(adapter.dump_python, mode="json", by_alias=True, round_trip=True, warnings=False)
+    return partial(adapter.dump_python, **_DUMP_OPTIONS)
 
 
 # Converting JSON to models
@@ -285,47 +311,69 @@ def make_loader(annotation: Any) -> Loader:
     Raises:
         TypeError: The annotation is unsupported, or refers to an undefined name.
     """
-    classes = _union_classes(annotation)
+    return _make_adapter(annotation).load
+
+
+def _make_adapter(annotation: Any, root: str = "", **config: Any) -> _PydanticAdapter | _MsgspecAdapter:
+    """Return the adapter for *annotation*. The paths in its error messages begin with *root*."""
+    classes = union_classes(annotation)
     if table := next(filter(_is_sqlmodel_table, classes), None):
         raise TypeError(f"{table.__name__} is a table model: enqueue its primary key and load the row in the handler")
     try:
-        return _msgspec_loader(annotation) if all(map(_is_struct, classes)) else _pydantic_loader(annotation)
+        if classes and all(map(_is_struct, classes)):
+            return _MsgspecAdapter(annotation, root)
+        return _PydanticAdapter(annotation, root, {"strict": True, **config})
     except Exception as error:
         # Only the first sentence: pydantic goes on to recommend settings that do not help with JSON.
         reason = re.split(r"\.\s|\n", str(error))[0]
         raise TypeError(f"unsupported payload type: {reason}") from error
 
 
-def _pydantic_loader(annotation: Any) -> Loader:
-    import pydantic
+class _PydanticAdapter:
+    def __init__(self, annotation: Any, root: str, config: Any) -> None:
+        import pydantic
+        import pydantic_core
 
-    # TypeAdapter accepts no config for a dataclass or TypedDict, but they inherit that of an enclosing list.
-    # pydantic's own models keep their config.
-    adapter = pydantic.TypeAdapter(list[annotation], config={"strict": True})
-    if not getattr(adapter, "pydantic_complete", True):
-        adapter.rebuild()  # raises for the undefined name, which pydantic 2.10+ would report only on first use
-    _check_loadable(adapter.core_schema, {})
-    declared = frozenset(_iter_declared_names(adapter.core_schema))
+        # TypeAdapter accepts no config for a dataclass or TypedDict, but they inherit that of an enclosing list.
+        # pydantic's own models keep their config.
+        self._adapter = adapter = pydantic.TypeAdapter(list[annotation], config=config)
+        if not getattr(adapter, "pydantic_complete", True):
+            adapter.rebuild()  # raises for the undefined name, which pydantic 2.10+ would report only on first use
+        _check_loadable(adapter.core_schema, {})
+        self._declared = frozenset(_iter_declared_names(adapter.core_schema))
+        self._root = root
+        self._core = pydantic_core
 
-    def validate(values: list[Any]) -> list[Any]:
+    def load(self, value: Any) -> Any:
         try:
-            text = json.dumps(values)
+            # to_json() is several times faster, but would also accept what is not JSON.
+            text = self._core.to_json([value]) if type(value) in (str, int) else json.dumps([value])
+        except RecursionError:
+            raise InvalidPayload("payload: nested too deeply") from None
         except TypeError:  # the engine's json_deserializer has produced other types
-            return adapter.validate_python(values, strict=False)
-        return adapter.validate_json(text)  # strict mode accepts a string for a date only in JSON
+            return self._validate(partial(self._adapter.validate_python, strict=False), [value])
+        # Strict mode accepts a string for a date only in JSON.
+        return self._validate(self._adapter.validator.validate_json, text)
 
-    def load(value: Any) -> Any:
+    def dump(self, value: Any, *, is_plain: bool) -> Any:
+        """Validate *value*, and convert it to what `encode_payload` accepts, unless it *is_plain* already."""
+        self._validate(self._adapter.validate_python, [value])  # not the result: validators run again in the worker
+        if not is_plain:
+            # The message may quote a value. `encode_payload` reports the type that is not JSON.
+            with contextlib.suppress(TypeError, ValueError):
+                return self._adapter.dump_python([value], **_DUMP_OPTIONS)[0]
+        return value
+
+    def _validate(self, validate: Callable[[Any], Any], values: Any) -> Any:
         try:
-            return validate([value])[0]
+            return validate(values)[0]
         except RecursionError:
             problems = ["payload: nested too deeply"]
-        except pydantic.ValidationError as error:
-            problems = [_format_error(details, declared) for details in error.errors()[:_MAX_PROBLEMS]]
+        except self._core.ValidationError as error:
+            problems = [_format_error(each, self._declared, self._root) for each in error.errors()[:_MAX_PROBLEMS]]
             if omitted := error.error_count() - len(problems):
                 problems.append(f"and {omitted} more")
         raise InvalidPayload(*problems)  # outside the except block, so that the original is not chained
-
-    return load
 
 
 def _check_loadable(schema: Any, definitions: dict[str, Any]) -> None:
@@ -360,9 +408,8 @@ def _iter_declared_names(schema: Any) -> Iterator[str]:
             yield leaf if isinstance(leaf, str) else leaf.__name__
 
 
-def _format_error(error: Mapping[str, Any], declared: frozenset[str]) -> str:
+def _format_error(error: Mapping[str, Any], declared: frozenset[str], path: str) -> str:
     """Format a pydantic error as ``path: message``. A key that the model does not declare is data, and is redacted."""
-    path = ""
     for step in error["loc"][1:]:
         if isinstance(step, int):
             path += f"[{step}]"
@@ -379,24 +426,65 @@ def _format_error(error: Mapping[str, Any], declared: frozenset[str]) -> str:
     return f"{path.removeprefix('.') or 'payload'}: {message}"
 
 
-def _msgspec_loader(annotation: Any) -> Loader:
-    msgspec = sys.modules["msgspec"]
-    msgspec.json.Decoder(annotation)  # raises if the type is unsupported
+class _MsgspecAdapter:
+    def __init__(self, annotation: Any, root: str) -> None:
+        self._msgspec = sys.modules["msgspec"]
+        self._msgspec.json.Decoder(annotation)  # raises if the type is unsupported
+        self._annotation = annotation
+        self._root = root
 
-    def load(value: Any) -> Any:
+    def load(self, value: Any) -> Any:
         try:
-            return msgspec.convert(value, annotation, str_keys=True)
-        except msgspec.ValidationError as error:
-            problem = _format_msgspec_error(str(error))
+            return self._msgspec.convert(value, self._annotation, str_keys=True)
+        except self._msgspec.ValidationError as error:
+            problem = _format_msgspec_error(str(error), self._root)
         raise InvalidPayload(problem)
 
-    return load
 
-
-def _format_msgspec_error(text: str) -> str:
+def _format_msgspec_error(text: str, path: str) -> str:
     """Reformat a message such as "Expected `int`, got `str` - at `$.items[0].price`" as ``path: message``."""
-    path = ""
-    if match := re.fullmatch(r"(.*) - at (`key` in )?`\$\.?(.*)`", text, re.DOTALL):
-        text, path = match[1], match[3].replace("[...]", _REDACTED_KEY) + ("[key]" if match[2] else "")
+    if match := re.fullmatch(r"(.*) - at (`key` in )?`\$(.*)`", text, re.DOTALL):
+        text, path = match[1], path + match[3].replace("[...]", _REDACTED_KEY) + ("[key]" if match[2] else "")
     quoting_input = re.match("Invalid (enum )?value|Object contains unknown field", text)
-    return f"{path or 'payload'}: {quoting_input[0] if quoting_input else text}"
+    return f"{path.removeprefix('.') or 'payload'}: {quoting_input[0] if quoting_input else text}"
+
+
+# The arguments of tasks
+
+
+class ArgumentCodec:
+    """Converts the argument *name* of a task to JSON and back, by its annotation.
+
+    Raises:
+        TypeError: The annotation is unsupported.
+    """
+
+    def __init__(self, name: str, annotation: Any) -> None:
+        if mapped := next(filter(_is_mapped, union_classes(annotation)), None):
+            raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
+        self._what = f"argument {name!r}"
+        self._adapter = _make_adapter(
+            annotation, name, ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
+        )
+        self.load = self._adapter.load
+
+    def dump(self, value: Any) -> Any:
+        """Return *value* as JSON, or raise `PayloadError` if a worker could not restore it."""
+        objects = self._find_objects(value)
+        if any(map(_is_mapped, objects)):
+            raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")
+        try:
+            adapter = self._adapter
+            dumped = adapter.dump(value, is_plain=not objects) if isinstance(adapter, _PydanticAdapter) else value
+            text = encode_payload(dumped, what=self._what)
+            loaded = self.load(stored := json.loads(text))
+        except InvalidPayload as error:
+            raise PayloadError(f"invalid argument {error}") from None
+        if objects and _SECRET_MASK in text and loaded != value:
+            raise PayloadError(f"{self._what} has a secret that would be stored as asterisks: pass a str instead")
+        if objects and len(self._find_objects(loaded)) < len(objects):
+            encode_payload(value, what=self._what)  # no annotation restores them, so the rules of any payload apply
+        return stored
+
+    def _find_objects(self, value: Any) -> list[Any]:
+        return [leaf for leaf in _iter_leaves(value, self._what) if not isinstance(leaf, _SCALARS)]

@@ -25,10 +25,11 @@ from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, Handl
 from sqlalchemy_brooq.db.connection import check_out, short_transaction, wait_for_database
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.handlers import HandlerDecorator, Registry, TransactionalDecorator
+from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
+from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
@@ -51,10 +52,12 @@ class Queue:
     """A job queue in the database of *engine*. Creating one opens no connection and starts no thread.
 
     Args:
-        engine: The application's ``Engine`` or ``AsyncEngine``. Enqueuing and running jobs require PostgreSQL.
+        engine: The application's ``Engine`` or ``AsyncEngine``. Enqueuing and running jobs require PostgreSQL. Omit it
+            to declare tasks before the engine exists, and call `bind` later.
         config: The settings; ``Config()`` by default.
         session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
-            ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``.
+            ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``. By default, sessions have the class with
+            which transactional handlers annotate them, such as SQLModel's ``Session``.
         around: Returns a context manager to enter around each handler, such as Flask's ``app.app_context``.
         registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
@@ -67,7 +70,7 @@ class Queue:
 
     def __init__(
         self,
-        engine: Engine | AsyncEngine,
+        engine: Engine | AsyncEngine | None = None,
         config: Config | None = None,
         *,
         session_factory: Callable[[], Any] | None = None,
@@ -75,9 +78,10 @@ class Queue:
         registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
     ) -> None:
-        # These three are internal. The test helpers and the commands use them.
-        self.database = Database(engine, session_factory, worker_engine)
-        self.handler_registry = Registry(has_async_engine=isinstance(engine, AsyncEngine))
+        self._database: Database | None = None
+        # Given together with an engine, these two belong to it, and must not carry over to the next one.
+        self._session_factory, self._worker_engine = (None, None) if engine else (session_factory, worker_engine)
+        self.handler_registry = Registry()  # internal, for the test helpers and the commands
         self.around = around
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
@@ -89,10 +93,63 @@ class Queue:
         self._closed = False
         self._last_report = StopReport(0, 0)
         register_after_fork(self._reset_after_fork)
+        if engine is not None:
+            self.bind(engine, session_factory=session_factory, worker_engine=worker_engine)
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "running" if self._worker else "idle"
+        state = "closed" if self._closed else "running" if self._worker else "idle" if self.is_bound else "unbound"
         return f"<Queue {state} serving {', '.join(sorted(self.topics)) or 'no topic'}>"
+
+    # -- the database
+
+    def bind(
+        self,
+        engine: Engine | AsyncEngine,
+        config: Config | None = None,
+        *,
+        session_factory: Callable[[], Any] | None = None,
+        registry: CollectorRegistry | None = None,
+        worker_engine: Engine | None = None,
+    ) -> None:
+        """Use the database of *engine*. The arguments are those of `Queue`. No connection is opened.
+
+        A queue that is not running can be bound again, for example to the application of each test; that also reopens
+        a closed queue. Omitted arguments keep their values, except for a *session_factory* or *worker_engine* that was
+        given together with an earlier engine. After an error, nothing has changed.
+
+        Raises:
+            TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``.
+            LifecycleError: The queue is running.
+            RegistrationError: A transactional handler is async and the engine is not, or the reverse.
+            ConfigError: *config* conflicts with the options of a handler.
+        """
+        session_factory, worker_engine = session_factory or self._session_factory, worker_engine or self._worker_engine
+        database = Database(engine, session_factory, worker_engine, self.handler_registry.session_classes)
+        with self._lock:
+            if self._worker is not None:
+                raise LifecycleError("cannot bind a running queue: call stop() first")
+            self.handler_registry.bind(config or self.config, has_async_engine=isinstance(engine, AsyncEngine))
+            if self._database is not None:
+                self._database.close()
+            self._database, self.config, self._closed = database, config or self.config, False
+            if registry is not None:
+                self.metrics = Metrics(registry)
+                self.metrics.count_enqueued(notify.subscribe)
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether the queue has an engine."""
+        return self._database is not None
+
+    @property
+    def database(self) -> Database:
+        """The engines and sessions of the queue. Raises `LifecycleError` if it is not bound.
+
+        :meta private:
+        """
+        if self._database is None:
+            raise LifecycleError("the queue has no database: call queue.bind(engine) first")
+        return self._database
 
     # -- handlers
 
@@ -100,6 +157,45 @@ class Queue:
     def topics(self) -> frozenset[str]:
         """The topics that have a handler in this queue."""
         return frozenset(self.handler_registry.handlers)
+
+    @overload
+    def task(self, topic: Callable[P, R], /, **options: Unpack[TaskKeywords]) -> Task[P, R]: ...
+    @overload
+    def task(
+        self, topic: str | None = None, *, transactional: Literal[False] = False, **options: Unpack[TaskKeywords]
+    ) -> TaskDecorator: ...
+    @overload
+    def task(
+        self, topic: str | None = None, *, transactional: Literal[True], **options: Unpack[TaskKeywords]
+    ) -> TransactionalTaskDecorator: ...
+    def task(self, topic: Any = None, **options: Any) -> Any:
+        """Decorate a function, ``def`` or ``async def``, as a `Task`. The parentheses are optional.
+
+        The payload is a JSON object of the function's arguments, which the worker converts back by their annotations.
+        A ``transactional`` task takes the session first. A return value other than ``None`` is stored, unless
+        ``keep_result`` is false.
+
+        Args:
+            topic: By default the function's name in lower case, without leading underscores.
+            options: The options of `HandlerOptions`, and defaults for these keywords of `Job`: ``priority``, ``delay``,
+                ``max_delay``, ``expires``, ``idempotency_key``, ``concurrency_key`` and ``debounce_key``. A key is a
+                format string over the arguments, such as ``"{account_id}"``.
+
+        Raises:
+            InvalidJob: The topic is invalid.
+            ConfigError: An option or a default is invalid.
+            RegistrationError: The topic already has a handler, the queue was started, or the function has ``*args`` or
+                a parameter whose type cannot be loaded from JSON.
+        """
+        if callable(topic):
+            return self.task(**options)(topic)
+
+        def register(function: Callable[P, R]) -> Task[P, R]:
+            task = Task(function, topic, options)
+            self._register(task.topic, task.parameters.make_handler(), task.options, is_task=True)
+            return task
+
+        return register
 
     @overload
     def handler(
@@ -124,7 +220,7 @@ class Queue:
         """
         if not isinstance(topic, str):
             name = getattr(topic, "__name__", "function")
-            raise RegistrationError(f'the decorator of {name} needs a topic: use @queue.handler("topic")')
+            raise RegistrationError(f'the decorator of {name} needs a topic: use @queue.handler("topic"); {TASK_HINT}')
         resolved = HandlerOptions(**options)
 
         def register(function: Function) -> Function:
@@ -133,7 +229,13 @@ class Queue:
 
         return register
 
-    def register(self, topic: str, function: Callable[..., Any], options: HandlerOptions | None = None) -> None:
+    def register(
+        self,
+        topic: str,
+        function: Callable[..., Any],
+        options: HandlerOptions | None = None,
+        **keywords: Unpack[HandlerKeywords],
+    ) -> None:
         """Register *function* as the handler of *topic*.
 
         The function is called with the `Claim`. With the option ``transactional`` it also gets a session. If a
@@ -144,18 +246,21 @@ class Queue:
             topic: The topic to handle: 1 to 255 characters of ``a-z 0-9 . - _``, beginning with a letter or digit.
             function: A ``def`` or ``async def`` function. Its return value is stored if ``keep_result`` is set.
             options: Options for this handler. Omitted options default to the queue's settings.
+            keywords: Options as keywords. They override *options*.
 
         Raises:
             InvalidJob: The topic is invalid.
-            ConfigError: An option conflicts with the queue's settings.
+            ConfigError: An option is invalid, or conflicts with the queue's settings.
             RegistrationError: The topic already has a handler, the queue was started, or the function has an
                 unsupported signature.
         """
-        validate_topic(topic)
+        self._register(validate_topic(topic), function, replace(options or HandlerOptions(), **keywords), is_task=False)
+
+    def _register(self, topic: str, function: Callable[..., Any], options: HandlerOptions, *, is_task: bool) -> None:
         with self._lock:
             if self._was_started():
                 raise RegistrationError(f"the handler for {topic!r} must be registered before start()")
-            self.handler_registry.add(topic, function, options or HandlerOptions(), self.config)
+            self.handler_registry.add(topic, function, options, self.config, is_task=is_task)
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
         """Call *callback* with a `JobEvent` whenever *event* occurs in this queue's worker.
@@ -290,7 +395,7 @@ class Queue:
         return await run_in_thread(self.stop)
 
     def close(self) -> None:
-        """Stop the worker and close the queue's own connections. The queue cannot be started again.
+        """Stop the worker and close the queue's own connections. Only `bind` lets the queue start again.
 
         The application's engine stays open.
         """
@@ -300,7 +405,8 @@ class Queue:
             try:
                 self._stop()
             finally:
-                self.database.close()
+                if self._database is not None:
+                    self._database.close()
 
     async def aclose(self) -> None:
         """`close` without blocking the event loop."""
@@ -372,7 +478,8 @@ class Queue:
         worker, self._worker, self._loop = self._worker, None, None
         if worker is not None:
             worker.detach_after_fork()
-        self.database.detach_after_fork()
+        if self._database is not None:
+            self._database.detach_after_fork()
 
     def _start(self, loop: asyncio.AbstractEventLoop | None, *, checked: bool = False) -> None:
         with self._lock:

@@ -6,7 +6,9 @@ The application's engine is never disposed; one that is created here is. Nothing
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator
+import inspect
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Engine, StaticPool
@@ -29,6 +31,7 @@ class Database:
         engine: The application's engine.
         session_factory: The application's sessionmaker, sync or async to match *engine*.
         worker_engine: An engine for the worker's own connections.
+        session_classes: The session classes that handlers expect, now or later. Used if there is no *session_factory*.
 
     Raises:
         TypeError: *engine* is not an engine.
@@ -39,10 +42,12 @@ class Database:
         engine: Engine | AsyncEngine,
         session_factory: Callable[[], Any] | None = None,
         worker_engine: Engine | None = None,
+        session_classes: Collection[type] = (),
     ) -> None:
         _check_engine(engine)
         self.engine = engine
         self._session_factory = session_factory
+        self._session_classes = session_classes
         self._worker_engine = worker_engine
         self._derived: Engine | None = None
         self._derived_from: object = None
@@ -89,11 +94,24 @@ class Database:
         """Return the session factory for sync handlers. It uses *fallback* if the application's engine is async."""
         if isinstance(self.engine, AsyncEngine):
             return sessionmaker(fallback)
-        return self._session_factory or sessionmaker(self.engine)
+        return self._application_sessions() or sessionmaker(self.engine, class_=self.session_class())
 
     def async_sessions(self) -> Callable[[], AsyncSession] | None:
         """Return the session factory for async handlers, or ``None`` if the application's engine is sync."""
         return self._async_sessions(self.engine) if isinstance(self.engine, AsyncEngine) else None
+
+    def session_class(self) -> type[Any]:
+        """Return the application's session class, such as SQLModel's, if an engine suffices to create one."""
+        if (factory := getattr(self._session_factory, "session_factory", self._session_factory)) is not None:
+            expected = [getattr(factory, "class_", None) or type(factory())]
+        else:
+            expected = list(self._session_classes)
+        for cls in expected:
+            if all(issubclass(cls, other) for other in expected):
+                with contextlib.suppress(TypeError):  # Flask-SQLAlchemy's needs further arguments
+                    inspect.signature(cls).bind(bind=self.engine)
+                    return cls
+        return AsyncSession if isinstance(self.engine, AsyncEngine) else Session
 
     def worker_engine(self, *, pooler_mode: bool = False) -> Engine:
         """Return the psycopg engine for the worker's own connections, creating one if necessary."""
@@ -143,7 +161,13 @@ class Database:
             self._derived.dispose()
 
     def _async_sessions(self, engine: AsyncEngine) -> Callable[[], AsyncSession]:
-        return self._session_factory or async_sessionmaker(engine)
+        return self._application_sessions() or async_sessionmaker(engine, class_=self.session_class())
+
+    def _application_sessions(self) -> Callable[[], Any] | None:
+        factory = self._session_factory
+        if isinstance(factory, sessionmaker | async_sessionmaker) and factory.kw.get("bind") is None:
+            return partial(factory, bind=self.engine)  # it was created before the engine
+        return factory
 
 
 def begin_read_committed(session: Session) -> None:

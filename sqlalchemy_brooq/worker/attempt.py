@@ -42,6 +42,7 @@ class Handler:
     function: Callable[..., Any]
     options: ResolvedOptions
     is_async: bool
+    is_task: bool = False
 
 
 class Stage(Enum):

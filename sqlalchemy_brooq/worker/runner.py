@@ -150,7 +150,7 @@ class Runner:
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError("the handler returned a coroutine that was never awaited; declare it with 'async def'")
-        if attempt.handler.options.keep_result:
+        if attempt.handler.options.keep_result and not (result is None and attempt.handler.is_task):
             try:
                 return Outcome(Event.DONE, result=self._encode(result))
             except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything

@@ -25,7 +25,7 @@ def test_topic_is_registered_once_and_before_start(engine: Engine, make_queue: M
     queue = make_queue(engine)
     queue.register("t", takes_address)
 
-    with pytest.raises(brooq.RegistrationError, match="'t' already has a handler: <function takes_address at"):
+    with pytest.raises(brooq.RegistrationError, match=r"'t' already has a handler: tests.*takes_address"):
         queue.register("t", takes_address)
     queue.start()
     with pytest.raises(brooq.RegistrationError, match="before start"):
@@ -40,7 +40,10 @@ def test_decorator_requires_topic(engine: Engine) -> None:
     with pytest.raises(brooq.RegistrationError) as caught:
         queue.handler(send)
 
-    assert str(caught.value) == 'the decorator of send needs a topic: use @queue.handler("topic")'
+    assert str(caught.value) == (
+        'the decorator of send needs a topic: use @queue.handler("topic");'
+        " for a function with ordinary arguments, use @queue.task"
+    )
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,7 @@ def test_invalid_signature_is_rejected(engine: Engine, make_queue: MakeQueue, fu
 
 
 def test_no_payload_hint_without_parameters(engine: Engine, make_queue: MakeQueue) -> None:
-    with pytest.raises(RegistrationError, match=r"too many positional arguments$"):
+    with pytest.raises(RegistrationError, match=r"too many positional arguments; [^;]* use @queue.task$"):
         make_queue(engine).register("t", rejected.no_parameters)
 
 

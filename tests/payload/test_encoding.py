@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import threading
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
-from enum import IntEnum, StrEnum
+from enum import Enum, IntEnum, StrEnum
 from typing import Any
+from uuid import UUID
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -108,6 +109,27 @@ def test_int_and_str_enums_become_values() -> None:
     }
 
 
+class Rate(Enum):
+    REDUCED = Decimal("0.07")
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        (UUID(int=1), "00000000-0000-0000-0000-000000000001"),
+        (datetime(2030, 5, 17, 8, 0, 0, 5, UTC), "2030-05-17T08:00:00.000005+00:00"),
+        (date(2030, 5, 17), "2030-05-17"),
+        (Decimal("1.50"), "1.50"),
+        (Rate.REDUCED, "0.07"),
+    ],
+)
+def test_common_types_are_encoded_in_any_payload(value: Any, stored: str) -> None:
+    assert Job("t", value).payload == stored
+    assert Job("t", {"list": [value]}).payload == {"list": [stored]}
+    assert Job("t", {value: 1}).payload == {stored: 1}
+    assert json.loads(encode_payload([value], json.dumps)) == [stored]
+
+
 def nested(depth: int, inner: Any = 0) -> Any:
     for _ in range(depth):
         inner = [inner]
@@ -136,9 +158,9 @@ def cyclic() -> Any:
         (nested(100_000), "nested too deeply"),
         (nested(100_000, object()), "nested too deeply"),
         (cyclic(), "not JSON|nested too deeply"),
-        ({"when": datetime.now(UTC), "nul": "\x00"}, "NUL character"),
-        ({"when": datetime.now(UTC), "nan": float("nan")}, "not JSON"),
-        ({"when": datetime.now(UTC), "\ud800": 1}, "lone surrogate"),
+        ({"set": {1}, "nul": "\x00"}, "NUL character"),
+        ({"set": {1}, "nan": float("nan")}, "not JSON"),
+        ({"set": {1}, "\ud800": 1}, "lone surrogate"),
         ({"lock": threading.Lock()}, "cannot be copied"),
     ],
     ids=lambda value: value if isinstance(value, str) and value.isprintable() else "value",
@@ -148,7 +170,7 @@ def test_unstorable_payload_is_rejected_by_constructor(value: Any, message: str)
         Job("t", value)
 
 
-@pytest.mark.parametrize("value", [datetime.now(UTC), Decimal("1.5"), {1, 2}, b"bytes", object(), {(1, 2): 3}])
+@pytest.mark.parametrize("value", [{1, 2}, b"bytes", object(), {(1, 2): 3}])
 def test_unknown_type_is_left_to_engine_serializer(value: Any) -> None:
     job = Job("t", {"value": value})
 
@@ -160,9 +182,9 @@ def test_unknown_type_is_left_to_engine_serializer(value: Any) -> None:
 @pytest.mark.parametrize(
     ("value", "culprit"),
     [
-        (datetime.now(UTC), "it"),
-        ({"at": datetime.now(UTC)}, "the value at 'at'"),
-        ({"id": 1, "items": [{"price": 5}, {"price": Decimal("1.5")}]}, "the value at 'items.1.price'"),
+        ({1}, "it"),
+        ({"at": b"x", "when": datetime.now(UTC)}, "the value at 'at'"),
+        ({"id": 1, "items": [{"price": 5}, {"price": 1j}]}, "the value at 'items.1.price'"),
         ([{"pairs": {(1, 2): 3}}], "the value at '0.pairs'"),
     ],
 )

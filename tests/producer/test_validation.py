@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import time
 from typing import Any
 
 import pytest
@@ -26,7 +26,7 @@ INVALID_JOB_FACTORIES: list[Callable[[], Job]] = [
     lambda: Job("t", "\ud800"),
     lambda: Job("t\x00"),
     lambda: Job("t", idempotency_key="k\x00"),
-    lambda: Job("t", {"when": datetime.now(UTC)}),  # only rejected on insert, since a custom serializer may support it
+    lambda: Job("t", {"set": {1}}),  # only rejected on insert, since a custom serializer may support it
     lambda: with_payload_value(Job("t"), float("inf")),
     lambda: with_payload_value(Job("t"), "\x00"),
     lambda: with_id(Job("t"), "order-42"),
@@ -84,10 +84,10 @@ def test_invalid_job_rejects_whole_batch(engine: Engine, session: Session) -> No
 
 def test_engine_serializer_handles_custom_types(database_url: URL) -> None:
     def dumps(value: Any) -> str:
-        return json.dumps(value, default=datetime.isoformat)
+        return json.dumps(value, default=time.isoformat)
 
     engine = create_engine(database_url, json_serializer=dumps)
-    timestamp = datetime(2030, 5, 17, tzinfo=UTC)
+    timestamp = time(8, 30)
     with Session(engine) as session, session.begin():
         brooq.enqueue(session, Job("t", {"when": timestamp}))
         session.add(Job("t", {"when": timestamp}))
@@ -95,7 +95,7 @@ def test_engine_serializer_handles_custom_types(database_url: URL) -> None:
         with pytest.raises(PayloadError, match="the payload is not JSON: "):
             brooq.enqueue(session, Job("t", {"what": object()}))
 
-    assert [row.payload for row in committed_jobs(engine)] == [{"when": "2030-05-17T00:00:00+00:00"}] * 3
+    assert [row.payload for row in committed_jobs(engine)] == [{"when": "08:30:00"}] * 3
     engine.dispose()
 
 

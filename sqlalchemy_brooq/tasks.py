@@ -1,0 +1,308 @@
+"""Tasks: handlers that are ordinary functions, and whose payload is a JSON object of their arguments."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import string
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from inspect import Parameter
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
+from uuid import UUID
+
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq import handlers
+from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.config import OPTIONS, CallKeywords, HandlerOptions, find_unknown
+from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, RegistrationError
+from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.payload import ArgumentCodec
+from sqlalchemy_brooq.util import short_repr, suggest
+from sqlalchemy_brooq.util.durations import DurationLike
+
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S", bound=Session | AsyncSession)
+
+
+class JobDefaults(TypedDict, total=False):
+    """The keyword arguments of `Job` for which a task can have defaults."""
+
+    priority: int
+    delay: DurationLike | None
+    max_delay: DurationLike | None
+    expires: DurationLike | datetime | None
+    idempotency_key: str | None
+    concurrency_key: str | None
+    debounce_key: str | None
+
+
+class JobKeywords(JobDefaults, total=False):
+    """All keyword arguments of `Job`."""
+
+    available_at: datetime | None
+    headers: Mapping[str, str] | None
+    depends_on: Iterable[Job | UUID | str]
+    after: Iterable[Job | UUID | str]
+
+
+class TaskKeywords(CallKeywords, JobDefaults, total=False):
+    """The keyword arguments of `Queue.task`, except for ``transactional``."""
+
+
+_KEYS: Final = ("idempotency_key", "concurrency_key", "debounce_key")
+_FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__defaults__", "__kwdefaults__")
+"""With these, ``inspect.iscoroutinefunction``, on which frameworks and mocks rely, recognizes an async task."""
+
+
+class JobFactory(Generic[P]):
+    """Creates the jobs of a task. `using` returns one, and a `Task` is one itself."""
+
+    topic: str
+    """The topic of the jobs."""
+
+    def __init__(self, topic: str, parameters: Parameters, keywords: Mapping[str, Any]) -> None:
+        self.topic = topic
+        # These two are internal.
+        self.parameters = parameters
+        self.keywords = keywords
+
+    def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
+        """Return a `Job` that calls the task with these arguments. Add it to a session to enqueue it.
+
+        Only the given arguments are stored, so the worker's code decides the defaults of the others.
+
+        Raises:
+            TypeError: An argument is missing or unknown.
+            PayloadError: A value does not match its annotation, cannot be stored, or is an ORM instance.
+            InvalidJob: A key or another keyword of the job is invalid.
+        """
+        arguments = self.parameters.bind(args, kwargs)
+        payload = self.parameters.dump(arguments)
+        keywords: dict[str, Any] = {
+            name: value.render(arguments) if isinstance(value, KeyTemplate) else value
+            for name, value in self.keywords.items()
+        }
+        return Job(self.topic, payload, **keywords)
+
+    def using(self, **keywords: Unpack[JobKeywords]) -> JobFactory[P]:
+        """Return a factory whose jobs have these keyword arguments of `Job`. The task itself is not changed.
+
+        They override the defaults of the decorator, and ``None`` removes one. Keys are not format strings here.
+
+        Raises:
+            TypeError: `Job` has no such keyword.
+        """
+        if problems := find_unknown(keywords, JobKeywords.__optional_keys__, "keyword of using()"):
+            raise TypeError("; ".join(problems))
+        inherited = dict(self.keywords)
+        if keywords.get("available_at") is not None or keywords.get("delay") is not None:
+            inherited.update(available_at=None, delay=None)  # two ways to say when the job starts
+        if not keywords.get("debounce_key", True):
+            inherited.pop("max_delay", None)
+        return JobFactory(self.topic, self.parameters, {**inherited, **keywords})
+
+
+class Task(JobFactory[P], Generic[P, R]):
+    """A function that was decorated with `Queue.task`. Calling it runs the function directly, without a job."""
+
+    __name__: str
+    __qualname__: str
+    __wrapped__: Callable[P, R]
+
+    def __init__(self, function: Callable[P, R], topic: str | None, keywords: Mapping[str, Any]) -> None:
+        functools.update_wrapper(self, function, _FUNCTION_ATTRIBUTES)
+        topic = _default_topic(function) if topic is None else validate_topic(topic)
+        self.options, defaults = _split_keywords(keywords)
+        try:
+            parameters = Parameters(function, transactional=self.options.transactional)
+        except TypeError as error:
+            raise RegistrationError(f"invalid task {topic!r}: {error}") from error.__cause__
+        templates = {name: KeyTemplate(name, defaults[name], parameters) for name in _KEYS if defaults.get(name)}
+        super().__init__(topic, parameters, defaults | templates)
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function."""
+        return self.__wrapped__(*args, **kwargs)
+
+    def __repr__(self) -> str:
+        return f"<Task {self.topic}>"
+
+    def __reduce__(self) -> str:
+        return self.__qualname__  # by reference, like a function
+
+
+def _default_topic(function: Callable[..., Any]) -> str:
+    try:
+        return validate_topic(getattr(function, "__name__", "").lstrip("_").lower())
+    except InvalidJob:
+        raise RegistrationError(f'the name of {function!r} is not a valid topic: use @queue.task("topic")') from None
+
+
+def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[str, Any]]:
+    """Validate the keywords of the decorator, and return the handler options and the job defaults."""
+    if problems := find_unknown(keywords, OPTIONS.keys() | TaskKeywords.__optional_keys__, "option"):
+        raise ConfigError(problems)
+    given: dict[str, Any] = {"keep_result": True, **keywords}
+    defaults = {name: given.pop(name) for name in keywords if name in JobDefaults.__optional_keys__}
+    options = HandlerOptions(**given)
+    try:
+        Job("task", **defaults)
+    except InvalidJob as error:
+        raise ConfigError([str(error)]) from None
+    if defaults.get("concurrency_key") and not (given.get("key_concurrency") or given.get("fifo")):
+        raise ConfigError(["concurrency_key: has no effect without key_concurrency=N or fifo=True"])
+    return options, defaults
+
+
+class Parameters:
+    """The parameters of a task, without its session. Converts between their arguments and a payload.
+
+    Raises:
+        TypeError: A worker could not call *function* with the arguments in a payload.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, transactional: bool) -> None:
+        handlers.check_callable(function)
+        parameters = list(handlers.get_signature(function).parameters.values())
+        if transactional:
+            _check_session(parameters.pop(0) if parameters else None, function)
+        self._function = function
+        self._signature = inspect.Signature(parameters)
+        self._codecs = {each.name: _make_codec(each, function) for each in parameters}
+        self._kwargs = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
+        self._kwargs_codec = self._codecs.pop(self._kwargs, None)
+        self.defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+        self.required = self._codecs.keys() - self.defaults
+
+    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the given arguments by name, or raise `TypeError` as a call would."""
+        try:
+            self._signature.bind_partial(*args, **kwargs)  # reports a misspelled name, rather than the missing one
+            arguments = self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            raise TypeError(f"{handlers.qualified_name(self._function)}.job(): {error}") from None
+        extra = arguments.pop(self._kwargs, {})
+        return dict(**arguments, **extra)
+
+    def dump(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the payload for *arguments*, or raise `PayloadError`."""
+        return {name: self._codec(name).dump(value) for name, value in arguments.items()}
+
+    def load(self, payload: Any) -> dict[str, Any]:
+        """Return the arguments in *payload*, or raise `InvalidPayload`."""
+        if not isinstance(payload, dict):
+            raise InvalidPayload(f"payload: must be an object of arguments, got {type(payload).__name__}")
+        arguments, problems = {}, []
+        if not payload.keys() >= self.required:
+            problems = [f"{name}: missing argument" for name in sorted(self.required - payload.keys())]
+        for name, value in payload.items():
+            try:
+                arguments[name] = self._codec(name).load(value)
+            except InvalidPayload as error:
+                problems += error.problems
+        if problems:
+            raise InvalidPayload(*problems)
+        return arguments
+
+    def make_handler(self) -> Callable[..., Any]:
+        """Return the handler that calls the task's function."""
+        function, load = self._function, self.load
+        positional = [name for name, each in self._signature.parameters.items() if each.kind is each.POSITIONAL_ONLY]
+
+        @functools.wraps(function, updated=())
+        def call(claim: Claim, *args: Any) -> Any:
+            arguments = load(claim.payload)
+            for name in positional:
+                args += (arguments.pop(name, self.defaults.get(name)),)
+            return function(*args, **arguments)
+
+        return call
+
+    def _codec(self, name: str) -> ArgumentCodec:
+        if codec := self._codecs.get(name, self._kwargs_codec):
+            return codec
+        # A key that cannot be the name of a parameter is data, and may be a secret.
+        raise InvalidPayload(f"{name if name.isidentifier() else 'payload'}: unknown argument")
+
+
+def _check_session(parameter: Parameter | None, function: Callable[..., Any]) -> None:
+    if parameter is not None and parameter.kind in handlers.POSITIONAL:
+        hint = handlers.evaluate_annotation(parameter.annotation, function)
+        if handlers.can_receive(hint, Session, AsyncSession):
+            handlers.check_session_type({parameter.name: hint}, function)
+            return
+    raise TypeError("the first parameter of a transactional task must receive the session")
+
+
+def _make_codec(parameter: Parameter, function: Callable[..., Any]) -> ArgumentCodec:
+    name, hint = parameter.name, handlers.evaluate_annotation(parameter.annotation, function)
+    if parameter.kind is parameter.VAR_POSITIONAL:
+        raise TypeError(f"*{name} cannot be stored by name: use a list, or functools.wraps if this is a decorator")
+    if isinstance(hint, Exception):
+        raise TypeError(handlers.describe_unresolved(name, hint))
+    if hint is Claim:
+        raise TypeError(f"parameter {name!r} is a Claim: call brooq.current_claim() in the task, or use @queue.handler")
+    if handlers.is_subclass(hint, Session, AsyncSession):
+        raise TypeError(f"parameter {name!r} is a session: put it first and set transactional=True")
+    try:
+        return ArgumentCodec(name, hint)
+    except TypeError as error:
+        raise TypeError(f"parameter {name!r}: {error}") from error.__cause__
+
+
+class KeyTemplate:
+    """A default key: a format string over the arguments of a task.
+
+    Raises:
+        ConfigError: The string is malformed, or names something that is not a parameter.
+    """
+
+    def __init__(self, keyword: str, template: str, parameters: Parameters) -> None:
+        self._label = f"{keyword}: {short_repr(template)}"
+        self._template = template
+        self._defaults = parameters.defaults
+        known = {*parameters.required, *parameters.defaults}
+        try:
+            fields = [field for _, field, _, _ in string.Formatter().parse(template) if field is not None]
+        except ValueError as error:
+            raise ConfigError([f"{self._label} is not a format string: {error}"]) from None
+        for field in fields:
+            if (name := re.split(r"[.\[]", field)[0]) not in known:
+                raise ConfigError([f"{self._label} uses {name!r}, which is not a parameter{suggest(name, known)}"])
+
+    def render(self, arguments: dict[str, Any]) -> str:
+        """Return the key for *arguments*, or raise `InvalidJob`."""
+        try:
+            return self._template.format_map(self._defaults | arguments)
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            raise InvalidJob(f"{self._label} does not fit the arguments: {error!r}") from None
+
+
+# The static types of `Queue.task`
+
+if TYPE_CHECKING:
+
+    class TransactionalTask(Task[P, R], Generic[S, P, R]):
+        """A task whose function takes a session, which its jobs do not."""
+
+        def __call__(self, /, session: S, *args: P.args, **kwargs: P.kwargs) -> R:  # type: ignore[override]
+            """Call the function."""
+
+
+class TaskDecorator(Protocol):
+    """Decorates a task that is not transactional."""
+
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]:
+        """Register *function*."""
+
+
+class TransactionalTaskDecorator(Protocol):
+    """Decorates a transactional task."""
+
+    def __call__(self, function: Callable[Concatenate[S, P], R], /) -> TransactionalTask[S, P, R]:
+        """Register *function*."""
