@@ -1,6 +1,6 @@
-"""The `Job` model: columns, constraints, indexes, validation, and the schema of its table.
+"""The `Job` model with its validation, the supporting tables, and the schema that contains them.
 
-The migrations create the same table; a test compares the two.
+The migrations create the same tables; a test compares the two.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, ClassVar, Final, TypeVar, cast
 from uuid import UUID
@@ -33,8 +34,8 @@ from sqlalchemy_brooq.util.compat import add_table
 from sqlalchemy_brooq.util.durations import parse_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
 
-REVISION: Final = "brooq0001"
-"""The migration that creates the table as this model describes it."""
+REVISION: Final = "brooq0002"
+"""The migration that creates the tables as the models describe them."""
 VERSION_MARK: Final = "sqlalchemy-brooq: "
 """The prefix of the table comment; the revision follows."""
 LAST_TOPIC: Final = "_last_topic"
@@ -56,8 +57,11 @@ STORAGE_PARAMETERS: Final = {
 }
 MAX_DELAY: Final = timedelta(days=36_500)
 """A century. With a longer delay ``available_at`` could be a timestamp that drivers can't read."""
+DEFAULT_MAX_DELAY_FACTOR: Final = 10
+"""A debounced job without ``max_delay`` is postponed by at most this many times its ``delay``."""
 PROTECTED_COLUMNS: Final = frozenset(
     {"state", "attempts", "requeues", "claimed_at", "locked_by", "locked_until", "last_error", "result"}
+    | {"errors", "progress", "waits_for", "awaited"}
 )
 """The columns that ORM code cannot change once a job has a row."""
 _TOPIC_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]*")
@@ -73,7 +77,7 @@ _tables_used = False
 
 
 class NowPlus(FunctionElement[datetime]):
-    """The SQL expression ``now() + delay``: the ``available_at`` of a delayed job until the job is written.
+    """The SQL expression ``now() + delay``: a relative ``available_at`` or ``expires_at`` until the job is written.
 
     Being an expression, it is computed by the database even if the ORM writes it, as after ``session.merge()``.
     """
@@ -148,7 +152,7 @@ class _MergedIfChanged(MappedSQLExpression[datetime]):
 
 
 class Base(DeclarativeBase):
-    """The declarative base of this library's own table."""
+    """The declarative base of this library's own tables."""
 
     __table_cls__ = _MovableTable
     type_annotation_map: ClassVar[dict[Any, Any]] = {str: sa.Text, datetime: sa.DateTime(timezone=True)}
@@ -177,9 +181,15 @@ class Job(Base):
         priority: From -2 to 2; jobs with a higher priority run first.
         headers: Context for middleware, such as a tenant or a request id: strings by name, at most 8,192 characters in
             total. The worker reads them from `Claim.headers`.
+        expires: No attempt starts after this time, and the job is canceled instead: a ``datetime`` with a time zone,
+            or a duration that is measured like *delay*.
+        concurrency_key: Groups the jobs of a topic for the handler options ``key_concurrency`` and ``fifo``.
+        debounce_key: If the topic has a job with this key that was never claimed, no job is created. Instead, that
+            job gets the payload, headers, start time and expiry of this one.
+        max_delay: A debounced job starts at most this long after it was first enqueued. By default ten times *delay*.
 
     Raises:
-        InvalidJob: An argument is invalid, or both *available_at* and *delay* are given.
+        InvalidJob: An argument is invalid, or two arguments cannot be combined.
         PayloadError: PostgreSQL's ``jsonb`` can't store the payload.
     """
 
@@ -192,6 +202,8 @@ class Job(Base):
             "state <> 'processing' OR (locked_by IS NOT NULL AND locked_until IS NOT NULL AND claimed_at IS NOT NULL)",
             name="job_lease",
         ),
+        # The year 9000. PostgreSQL would print a timestamp literal differently in each time zone.
+        CheckConstraint("waits_for IS NULL OR available_at >= to_timestamp(221845392000)", name="job_blocked"),
         {"comment": VERSION_MARK + REVISION},
     )
 
@@ -219,7 +231,16 @@ class Job(Base):
     updated_at: Mapped[datetime] = _MergedIfChanged(
         sa.Column(sa.DateTime(timezone=True), nullable=False, server_default=func.now(), onupdate=func.now())
     )
+    expires_at: Mapped[datetime | None]
+    concurrency_key: Mapped[str | None]
+    debounce_key: Mapped[str | None]
+    waits_for: Mapped[UUID | None]
+    awaited: Mapped[bool | None]
+    errors: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
+    progress: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
 
+    max_delay: timedelta | None = None
+    """The ``max_delay`` argument. It applies when the job is enqueued, and is not stored."""
     created: bool | None = None
     """False if a job with this topic and key already existed, True if not; ``None`` before the job is written."""
 
@@ -233,6 +254,10 @@ class Job(Base):
         delay: timedelta | str | None = None,
         priority: int = 0,
         headers: Mapping[str, str] | None = None,
+        expires: datetime | timedelta | str | None = None,
+        concurrency_key: str | None = None,
+        debounce_key: str | None = None,
+        max_delay: timedelta | str | None = None,
     ) -> None:
         if available_at is not None and delay is not None:
             raise InvalidJob("available_at and delay are mutually exclusive; pass only one")
@@ -247,6 +272,14 @@ class Job(Base):
             values["available_at"] = _validate_timestamp(available_at)
         if delay is not None:
             values["available_at"] = NowPlus(_validate_delay(delay))
+        if expires is not None:
+            values["expires_at"] = _validate_expires(expires)
+        if concurrency_key is not None:
+            values["concurrency_key"] = _validate_key(concurrency_key, "concurrency_key")
+        if debounce_key is not None or max_delay is not None:
+            values["debounce_key"] = _validate_key(debounce_key, "debounce_key")
+            values["max_delay"] = None if max_delay is None else _validate_delay(max_delay, "max_delay")
+            validate_debounce(values)
         # Bypass the instrumentation, which has nothing to track yet and would validate again.
         self.__dict__.update(values)
         if headers is not None:
@@ -330,6 +363,73 @@ Index("job_ready_topic", Job.topic, Job.priority.desc(), Job.available_at, Job.i
 Index("job_idempotency", Job.topic, Job.idempotency_key, unique=True, postgresql_where=text(_HAS_KEY))
 Index("job_leased", Job.locked_until, postgresql_where=text("state = 'processing' AND locked_until IS NOT NULL"))
 Index("job_terminal", Job.updated_at, postgresql_where=text(_state_in(TERMINAL)))
+Index("job_expiring", Job.expires_at, postgresql_where=text(f"expires_at IS NOT NULL AND {_READY}"))
+
+_KEY_HASH: Final = text("hashtextextended(concurrency_key, 0::bigint)")
+_KEYED: Final = f"{_KEY_HASH} IS NOT NULL AND state NOT IN ('processing', 'done', 'dead', 'canceled')"
+_KEY_READY: Final = text(f"{_KEYED} AND priority >= {PRIORITIES[0]}")
+_KEY_ORDER: Final = text(f"{_KEYED} AND priority <= {PRIORITIES[-1]}")
+Index("job_key_ready", Job.topic, Job.priority, _KEY_HASH, Job.available_at, Job.id, postgresql_where=_KEY_READY)
+Index("job_key_order", Job.topic, _KEY_HASH, Job.created_at, Job.id, postgresql_where=_KEY_ORDER)
+
+DEBOUNCING: Final = text("debounce_key IS NOT NULL AND state = 'pending' AND claimed_at IS NULL")
+"""Nothing resets ``claimed_at``, so a requeued job cannot collide with its successor."""
+Index("job_debounce", Job.topic, Job.debounce_key, unique=True, postgresql_where=DEBOUNCING)
+
+_BLOCKED: Final = "waits_for IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')"
+Index("job_waiting", Job.waits_for, Job.id, postgresql_where=text(_BLOCKED))
+Index("job_awaited", Job.id, postgresql_where=text(f"awaited AND {_state_in(TERMINAL)}"))
+
+# The supporting tables have no foreign keys, which would slow down settling and deleting every job.
+LIMIT: Final = _MovableTable(
+    "brooq_limit",
+    metadata,
+    sa.Column("topic", sa.Text, primary_key=True),
+    sa.Column("spent_until", sa.DateTime(timezone=True)),
+)
+"""One row per limited topic. Its lock serializes the topic's claims."""
+
+PAUSE: Final = _MovableTable(
+    "brooq_pause",
+    metadata,
+    sa.Column("topic", sa.Text, primary_key=True),
+    sa.Column("paused_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+)
+"""The paused topics."""
+
+DEPENDENCY: Final = _MovableTable(
+    "brooq_dependency",
+    metadata,
+    sa.Column("job_id", sa.Uuid, primary_key=True),
+    sa.Column("parent_id", sa.Uuid, primary_key=True),
+    sa.Column("required", sa.Boolean, nullable=False, server_default=text("true")),
+    Index("brooq_dependency_parent", "parent_id", postgresql_where=text("job_id <> parent_id")),
+)
+"""The parents of each job. ``required`` is true for ``depends_on`` and false for ``after``."""
+
+STEP: Final = _MovableTable(
+    "brooq_step",
+    metadata,
+    sa.Column("job_id", sa.Uuid, primary_key=True),
+    sa.Column("name", sa.Text, primary_key=True),
+    sa.Column("value", JSONB, nullable=False),
+    sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+)
+"""The results of finished steps."""
+
+WORKERS: Final = _MovableTable(
+    "brooq_worker",
+    metadata,
+    sa.Column("name", sa.Text, primary_key=True),
+    sa.Column("host", sa.Text, nullable=False),
+    sa.Column("version", sa.Text, nullable=False),
+    sa.Column("topics", JSONB, nullable=False),
+    sa.Column("limits", JSONB, nullable=False),
+    sa.Column("slots", sa.Integer, nullable=False),
+    sa.Column("started_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+    sa.Column("seen_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+)
+"""The live workers, for display only."""
 
 # SQLAlchemy 2.0 has no construct for storage parameters.
 _STORAGE: Final = ", ".join(f"{name} = {value}" for name, value in STORAGE_PARAMETERS.items())
@@ -356,8 +456,7 @@ def set_schema(name: str) -> None:
     """
     if not isinstance(name, str) or not 0 < len(name.encode()) <= _MAX_SCHEMA_BYTES or "\0" in name:
         raise ConfigError([f"schema name must be a string of 1 to {_MAX_SCHEMA_BYTES} bytes, got {short_repr(name)}"])
-    # A subclass of Job may have added one of the application's tables.
-    tables = [table for table in metadata.tables.values() if table.name == "job" or table.name.startswith(TABLE_PREFIX)]
+    tables = library_tables()
     current = tables[0].schema
     if current == name:
         return
@@ -403,6 +502,11 @@ def without_enqueue_hooks() -> Iterator[None]:
         _hooks_enabled.reset(token)
 
 
+def library_tables() -> list[Table]:
+    """Return this library's tables, ``job`` first. A subclass of `Job` may have added others to the metadata."""
+    return [table for table in metadata.tables.values() if table.name == "job" or table.name.startswith(TABLE_PREFIX)]
+
+
 def is_postgresql(dialect: Dialect) -> bool:
     """Return whether *dialect* is PostgreSQL's or derived from it."""
     return isinstance(dialect, PGDialect)
@@ -438,15 +542,24 @@ def validate_topic(topic: str) -> str:
     )
 
 
-def _validate_key(key: str | None) -> str | None:
+def validate_debounce(values: Mapping[str, Any]) -> None:
+    """Raise `InvalidJob` if the debounce options among a job's *values* conflict with the others."""
+    key = values.get("debounce_key")
+    if key and values.get("idempotency_key"):
+        raise InvalidJob("debounce_key and idempotency_key are mutually exclusive; pass only one")
+    if not key and values.get("max_delay") is not None:
+        raise InvalidJob("max_delay only applies to debounced jobs; pass a debounce_key too")
+
+
+def _validate_key(key: str | None, name: str = "idempotency_key") -> str | None:
     if key is None or key == "":
         return None
     if not isinstance(key, str):
-        raise InvalidJob(f"idempotency_key must be a string or None, got {short_repr(key)}")
+        raise InvalidJob(f"{name} must be a string or None, got {short_repr(key)}")
     if len(key) > MAX_NAME_LENGTH:
-        raise InvalidJob(f"idempotency_key must have at most {MAX_NAME_LENGTH} characters, got {len(key)}")
+        raise InvalidJob(f"{name} must have at most {MAX_NAME_LENGTH} characters, got {len(key)}")
     if _UNSTORABLE_CHARACTER.search(key):
-        raise InvalidJob(f"idempotency_key must not contain NUL or a lone surrogate, got {short_repr(key)}")
+        raise InvalidJob(f"{name} must not contain NUL or a lone surrogate, got {short_repr(key)}")
     return str.__str__(key)
 
 
@@ -480,24 +593,30 @@ def _validate_priority(priority: int) -> int:
     return int(priority)
 
 
-def _validate_timestamp(value: datetime) -> datetime:
+def _validate_timestamp(value: datetime, name: str = "available_at") -> datetime:
     if not isinstance(value, datetime):
-        raise InvalidJob(f"available_at must be a datetime with a time zone, got {short_repr(value)}")
+        raise InvalidJob(f"{name} must be a datetime with a time zone, got {short_repr(value)}")
     if value.utcoffset() is None:
-        raise InvalidJob(f"available_at must have a time zone, as in datetime.now(UTC), got the naive {value}")
+        raise InvalidJob(f"{name} must have a time zone, as in datetime.now(UTC), got the naive {value}")
     # Drivers can read the years 1 to 9999, and PostgreSQL converts to the session's time zone, so leave a margin.
     if not MINYEAR < value.year < MAXYEAR:
-        raise InvalidJob(f"available_at must be in the years {MINYEAR + 1} to {MAXYEAR - 1}, got {value}")
+        raise InvalidJob(f"{name} must be in the years {MINYEAR + 1} to {MAXYEAR - 1}, got {value}")
     return value.astimezone(UTC)
 
 
-def _validate_delay(delay: timedelta | str) -> timedelta:
+def _validate_expires(expires: datetime | timedelta | str) -> datetime | NowPlus:
+    if isinstance(expires, datetime):
+        return _validate_timestamp(expires, "expires")
+    return NowPlus(_validate_delay(expires, "expires"))
+
+
+def _validate_delay(delay: timedelta | str, name: str = "delay") -> timedelta:
     try:
         duration = parse_duration(delay)
     except ValueError as error:
-        raise InvalidJob(f"invalid delay: {error}") from error
+        raise InvalidJob(f"invalid {name}: {error}") from error
     if duration > MAX_DELAY:
-        raise InvalidJob(f"delay must be at most {MAX_DELAY.days} days, got {short_repr(delay)}")
+        raise InvalidJob(f"{name} must be at most {MAX_DELAY.days} days, got {short_repr(delay)}")
     return duration
 
 
@@ -519,14 +638,16 @@ def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None
         if instance_state(job).key is not None:
             is_computed = isinstance(value, sa.ClauseElement)
         else:
-            is_computed = column == "available_at" and isinstance(value, NowPlus | None)
+            is_computed = column in ("available_at", "expires_at") and isinstance(value, NowPlus | None)
         return value if is_computed else validate(value)
 
 
 _validate_on_assignment("topic", validate_topic)
 _validate_on_assignment("priority", _validate_priority)
 _validate_on_assignment("payload", payloads.copy_payload)
-_validate_on_assignment("idempotency_key", _validate_key)
 _validate_on_assignment("available_at", _validate_timestamp)
+_validate_on_assignment("expires_at", lambda value: None if value is None else _validate_timestamp(value, "expires_at"))
+for _column in ("idempotency_key", "concurrency_key", "debounce_key"):
+    _validate_on_assignment(_column, partial(_validate_key, name=_column))
 for _column in PROTECTED_COLUMNS:
     event.listen(getattr(Job, _column), "set", _keep_stored_value, retval=True, active_history=True, propagate=True)

@@ -255,9 +255,9 @@ def _check_table(connection: Connection, *, columns_only: bool = False) -> Itera
     if schema_state(connection).compatible:
         yield _note(_NOT_COMPARED)
         return
-    alter = f"ALTER TABLE {_qualify(connection)}"
     for difference in table_differences(connection):
-        kind, name, expected, actual = difference
+        table, kind, name, expected, actual = difference
+        alter = f"ALTER TABLE {_qualify(connection, table)}"
         if kind == "index" or (columns_only and kind != "column"):
             continue
         if expected is not None and kind == "setting":
@@ -283,7 +283,7 @@ def _check_indexes(connection: Connection) -> Iterator[Finding]:
 
 
 def _index_finding(connection: Connection, difference: Difference) -> Finding:
-    _, name, expected, actual = difference
+    table, _, name, expected, actual = difference
     index = f"INDEX CONCURRENTLY {_qualify(connection, name)}"
     invalid = f"the index {name} is invalid, probably because its build was interrupted"
     if expected is None:
@@ -292,16 +292,20 @@ def _index_finding(connection: Connection, difference: Difference) -> Finding:
     if actual == expected + catalog_sql.INVALID_SUFFIX:
         return _problem(invalid, f"REINDEX {index}")
     unique, _, definition = expected.partition("USING ")
-    create = f"CREATE {unique}INDEX CONCURRENTLY {name} ON {_qualify(connection)} USING {definition}"
+    create = f"CREATE {unique}INDEX CONCURRENTLY {name} ON {_qualify(connection, table)} USING {definition}"
     return _problem(str(difference), *([f"DROP {index}"] if actual else []), create)
 
 
 def _check_privileges(connection: Connection) -> Iterator[Finding]:
     row_security, schema_usage = connection.execute(catalog_sql.restrictions(translated_schema(connection))).one()
-    privileges = connection.execute(catalog_sql.privileges(translated_schema(connection))).mappings().one()
-    if missing := ", ".join(name for name, granted in privileges.items() if not granted):
-        advice = f"as the table's owner: GRANT {missing} ON {_qualify(connection)} TO <role>"
-        yield _problem(f"this role lacks {missing} on the table", advice)
+    lacking: dict[str, list[str]] = {}
+    for table, *granted in connection.execute(catalog_sql.privileges(translated_schema(connection))):
+        if missing := ", ".join(name for name, has in zip(catalog_sql.PRIVILEGES, granted, strict=True) if not has):
+            lacking.setdefault(missing, []).append(_qualify(connection, table))
+    if lacking:
+        text = "; ".join(f"{missing} on {', '.join(tables)}" for missing, tables in lacking.items())
+        grants = (f"GRANT {missing} ON {', '.join(tables)} TO <role>" for missing, tables in lacking.items())
+        yield _problem(f"this role lacks {text}", *(f"as the owner: {grant}" for grant in grants))
     elif not schema_usage:
         yield _problem("this role lacks USAGE on the table's schema", "GRANT USAGE ON SCHEMA <schema> TO <role>")
     elif row_security:
@@ -309,7 +313,7 @@ def _check_privileges(connection: Connection) -> Iterator[Finding]:
             "row-level security may hide jobs from this role", "use the table's owner or a role with BYPASSRLS"
         )
     else:
-        yield _ok("this role can read and write the table")
+        yield _ok("this role can read and write the tables")
 
 
 # -- jobs

@@ -45,9 +45,10 @@ _MIN_WRAP_WIDTH: Final = 40
     metavar="REV",
     default="head",
     show_default=True,
-    help="Target revision: head, a name such as brooq0001, or base, which drops the table and all its jobs.",
+    help="Target revision: head, a name such as brooq0002, or base, which drops the table and all its jobs.",
 )
-@click.option("--sql", is_flag=True, help="Print the SQL for an empty database instead of running it.")
+@click.option("--sql", is_flag=True, help="Print the SQL instead of running it.")
+@click.option("--from", "since", metavar="REV", help="With --sql: the current revision, if the database has one.")
 @click.option(
     "--stamp",
     is_flag=True,
@@ -57,7 +58,7 @@ _MIN_WRAP_WIDTH: Final = 40
 @duration_option("--lock-timeout", default="1m", help="How long to wait for other migrations and for the table lock.")
 @database_options
 def migrate_command(
-    to: str, sql: bool, stamp: bool, lock_timeout: timedelta, url: str | None, schema: str | None
+    to: str, sql: bool, since: str | None, stamp: bool, lock_timeout: timedelta, url: str | None, schema: str | None
 ) -> None:
     """Create the job table, or upgrade it to the revision that this version needs.
 
@@ -72,8 +73,10 @@ def migrate_command(
     if sql:
         if stamp or url is not None or schema is not None:
             raise UsageError("--sql cannot be combined with --stamp, --database-url or --schema")
-        click.echo(migrations.migration_sql(to).rstrip())
+        click.echo(migrations.migration_sql(to, since).rstrip())
         return
+    if since is not None:
+        raise UsageError("--from requires --sql; otherwise the revision is read from the database")
     operation = migrations.stamp if stamp else migrations.migrate
     try:
         with database_engine(url, schema) as engine, _index_progress(engine):

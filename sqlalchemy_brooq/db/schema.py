@@ -1,6 +1,6 @@
-"""The schema check: whether the ``job`` table exists, belongs to this library and is at the required revision.
+"""The schema check: whether the tables exist, belong to this library and are at the required revision.
 
-The table's comment holds its revision (the "version mark"). This module only reads, so that workers never have to
+The comment of ``job`` holds the revision (the "version mark"). This module only reads, so that workers never have to
 import the ``migrations`` package.
 """
 
@@ -8,22 +8,22 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Column, Connection, DefaultClause, Engine, func, select
+from sqlalchemy import Column, Connection, DefaultClause, Engine, Table, func, select
 from sqlalchemy.dialects import postgresql
 
-from sqlalchemy_brooq.db.sql.catalog import definitions, table_comment
+from sqlalchemy_brooq.db.sql.catalog import definitions, table_comments
 from sqlalchemy_brooq.errors import SchemaMismatch
-from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, VERSION_MARK
+from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, VERSION_MARK, library_tables
 
-REVISIONS: Final = ("brooq0001",)
+REVISIONS: Final = ("brooq0001", "brooq0002")
 """All known revisions, oldest first."""
 VERSIONS: Final = "sqlalchemy_brooq:migrations/versions"
-"""The alembic version location of the first revision."""
+"""The alembic version location of the revisions of version 0.1.0."""
 FOREIGN_TABLE_ADVICE: Final = (
     "use another schema or rename that table and its constraint job_pkey. For another schema, run `CREATE SCHEMA "
     'queue`, call brooq.set_schema("queue") in your application, then set brooq_schema = queue and run '
@@ -35,19 +35,37 @@ Part = tuple[str, str]
 
 _COMPATIBILITY_MARK: Final = re.compile(r"(brooq\d{4}) \(compatible with (brooq\d{4})\)")
 
-# As printed by PostgreSQL 14 to 18. A test compares these with a migrated table.
+# As printed by PostgreSQL 14 to 18; a test compares them with a migrated database. Each name starts with its table's.
+_TERMINAL_STATES: Final = "'done'::text, 'dead'::text, 'canceled'::text"
+_TERMINAL: Final = f"(state = ANY (ARRAY[{_TERMINAL_STATES}]))"
+_KEY_HASH: Final = "hashtextextended(concurrency_key, (0)::bigint)"
+_KEYED: Final = f"({_KEY_HASH} IS NOT NULL) AND (state <> ALL (ARRAY['processing'::text, {_TERMINAL_STATES}]))"
 _READY: Final = "(state = ANY (ARRAY['pending'::text, 'failed'::text]))"
 _INDEXES: Final = {
     "job_ready": f"USING btree (priority DESC, available_at, id) WHERE ({_READY} AND (priority >= '-2'::integer))",
     "job_ready_topic": f"USING btree (topic, priority DESC, available_at, id) WHERE {_READY}",
     "job_idempotency": "UNIQUE USING btree (topic, idempotency_key) WHERE (idempotency_key IS NOT NULL)",
     "job_leased": "USING btree (locked_until) WHERE ((state = 'processing'::text) AND (locked_until IS NOT NULL))",
-    "job_terminal": (
-        "USING btree (updated_at) WHERE (state = ANY (ARRAY['done'::text, 'dead'::text, 'canceled'::text]))"
+    "job_terminal": f"USING btree (updated_at) WHERE {_TERMINAL}",
+    "job_expiring": f"USING btree (expires_at) WHERE ((expires_at IS NOT NULL) AND {_READY})",
+    "job_key_ready": (
+        f"USING btree (topic, priority, {_KEY_HASH}, available_at, id) WHERE ({_KEYED} AND (priority >= '-2'::integer))"
     ),
+    "job_key_order": f"USING btree (topic, {_KEY_HASH}, created_at, id) WHERE ({_KEYED} AND (priority <= 2))",
+    "job_debounce": (
+        "UNIQUE USING btree (topic, debounce_key)"
+        " WHERE ((debounce_key IS NOT NULL) AND (state = 'pending'::text) AND (claimed_at IS NULL))"
+    ),
+    "job_waiting": (
+        f"USING btree (waits_for, id) WHERE ((waits_for IS NOT NULL) AND (state <> ALL (ARRAY[{_TERMINAL_STATES}])))"
+    ),
+    "job_awaited": f"USING btree (id) WHERE (awaited AND {_TERMINAL})",
+    "brooq_dependency_parent": "USING btree (parent_id) WHERE (job_id <> parent_id)",
 }
 _CONSTRAINTS: Final = {
-    "job_pkey": "PRIMARY KEY (id)",
+    "job_blocked": (
+        "CHECK (((waits_for IS NULL) OR (available_at >= to_timestamp(('221845392000'::bigint)::double precision))))"
+    ),
     "job_state": (
         "CHECK ((state = ANY (ARRAY['pending'::text, 'processing'::text, 'failed'::text, 'done'::text, 'dead'::text,"
         " 'canceled'::text])))"
@@ -84,6 +102,8 @@ class SchemaState:
     """The schema that was searched, or ``None`` for the ``search_path``."""
     compatible: bool = False
     """Whether the revision is newer, but its mark says that this version can use the table."""
+    missing: tuple[str, ...] = ()
+    """The names of this version's other tables that do not exist."""
 
     @property
     def found(self) -> str:
@@ -98,6 +118,11 @@ class SchemaState:
     @property
     def problem(self) -> str | None:
         """One line of the form "problem: fix", or ``None`` if this version can use the table."""
+        if self.missing and self.status is SchemaStatus.CURRENT:
+            return (
+                f"{self.found}, but {', '.join(self.missing)} cannot be found: keep all brooq_* tables in the schema "
+                "of job, or recreate them with brooq.metadata.create_all(engine)"
+            )
         return None if self.compatible else self.mismatch
 
     @property
@@ -117,10 +142,11 @@ class SchemaState:
                     f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:
-                newer = " and ".join(map(version_location, REVISIONS[REVISIONS.index(str(self.revision)) + 1 :]))
+                newer = " and ".join(version_locations(REVISIONS[REVISIONS.index(str(self.revision)) + 1 :]))
                 return (
                     f"{self.found}; this version needs {REVISION}: list {newer} in version_locations and run "
-                    f"`alembic merge heads` and `alembic upgrade head`, or run `{migrate}`"
+                    f"`alembic merge heads` and `alembic upgrade head`, or call brooq.migrations.upgrade(op, "
+                    f"to={REVISION!r}) in a new revision, or run `{migrate}`"
                 )
             case SchemaStatus.NEWER:
                 return (
@@ -135,8 +161,9 @@ class SchemaState:
 
 
 class Difference(NamedTuple):
-    """A column, index or other part of the table whose definition is not the expected one."""
+    """A column, index or other part of a table whose definition is not the expected one."""
 
+    table: str
     kind: str
     name: str
     expected: str | None
@@ -145,11 +172,12 @@ class Difference(NamedTuple):
     """``None`` if it is missing."""
 
     def __str__(self) -> str:
+        part = f"the {self.kind} {self.name}" + ("" if self.table == JOB.name else f" of {self.table}")
         if self.actual is None:
-            return f"the {self.kind} {self.name} is missing, expected {self.expected}"
+            return f"{part} is missing, expected {self.expected}"
         if self.expected is None:
-            return f"the {self.kind} {self.name} does not belong to sqlalchemy-brooq: {self.actual}"
-        return f"the {self.kind} {self.name} is {self.actual}, expected {self.expected}"
+            return f"{part} does not belong to sqlalchemy-brooq: {self.actual}"
+        return f"{part} is {self.actual}, expected {self.expected}"
 
 
 def check_schema(connection: Connection, schema: str | None = None) -> None:
@@ -161,8 +189,11 @@ def check_schema(connection: Connection, schema: str | None = None) -> None:
 def schema_state(connection: Connection, schema: str | None = None) -> SchemaState:
     """Read the version mark. Without a *schema*, `translated_schema` or the ``search_path`` finds the table."""
     schema = schema or translated_schema(connection)
-    comments = connection.scalars(table_comment(schema)).all()
-    return state_from_comment(comments[0], schema) if comments else SchemaState(SchemaStatus.MISSING, schema=schema)
+    comments = {row[0]: row[1] for row in connection.execute(table_comments(schema))}
+    if JOB.name not in comments:
+        return SchemaState(SchemaStatus.MISSING, schema=schema)
+    missing = tuple(table.name for table in library_tables() if table.name not in comments)
+    return replace(state_from_comment(comments[JOB.name], schema), missing=missing)
 
 
 def state_from_comment(comment: str | None, schema: str | None = None) -> SchemaState:
@@ -180,31 +211,41 @@ def state_from_comment(comment: str | None, schema: str | None = None) -> Schema
 
 
 def table_differences(connection: Connection, schema: str | None = None) -> list[Difference]:
-    """Compare every part of the table with its expected definition."""
-    rows = connection.execute(definitions(schema or translated_schema(connection)))
-    expected, actual = expected_definitions(), {(kind, name): definition for kind, name, definition in rows}
-    changed = (part for part in sorted({*expected, *actual}) if expected.get(part) != actual.get(part))
-    return [Difference(*part, expected.get(part), actual.get(part)) for part in changed]
+    """Compare every part of every table with its expected definition."""
+    differences = []
+    for table in library_tables():
+        rows = connection.execute(definitions(schema or translated_schema(connection), table.name))
+        expected, actual = expected_definitions(table), {(kind, name): definition for kind, name, definition in rows}
+        changed = (part for part in sorted({*expected, *actual}) if expected.get(part) != actual.get(part))
+        differences += [Difference(table.name, *part, expected.get(part), actual.get(part)) for part in changed]
+    return differences
 
 
-def expected_definitions() -> Mapping[Part, str]:
-    """Return all parts of this version's table as PostgreSQL prints them."""
+def expected_definitions(table: Table = JOB) -> Mapping[Part, str]:
+    """Return all parts of *table* as PostgreSQL prints them."""
+    primary_key = {f"{table.name}_pkey": f"PRIMARY KEY ({', '.join(table.primary_key.columns.keys())})"}
     kinds = {
-        "column": {column.name: _column_definition(column) for column in JOB.columns},
-        "index": _INDEXES,
-        "constraint": _CONSTRAINTS,
-        "setting": STORAGE_PARAMETERS,
+        "column": {column.name: _column_definition(column) for column in table.columns},
+        "index": {name: sql for name, sql in _INDEXES.items() if name.startswith(table.name)},
+        "constraint": primary_key | {name: sql for name, sql in _CONSTRAINTS.items() if name.startswith(table.name)},
+        "setting": STORAGE_PARAMETERS if table is JOB else {},
         "property": _PROPERTIES,
     }
     return {(kind, name): definition for kind, parts in kinds.items() for name, definition in parts.items()}
 
 
+def version_locations(revisions: Iterable[str] = REVISIONS) -> list[str]:
+    """Return the distinct locations of *revisions*."""
+    return sorted(set(map(version_location, revisions)))
+
+
 def version_location(revision: str) -> str:
     """Return the ``version_locations`` entry in which alembic finds *revision*.
 
-    Each revision has its own directory, so upgrading the library never adds a second head to an application's history.
+    After 0.1.0, each revision has its own directory, so that upgrading the library never adds a second head to an
+    application's history.
     """
-    if revision == REVISIONS[0]:
+    if revision <= "brooq0002":
         return VERSIONS
     return f"{VERSIONS}/{revision.removeprefix('brooq')}"
 

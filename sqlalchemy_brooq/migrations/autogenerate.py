@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import MetaData, Table
 
 from sqlalchemy_brooq.db.schema import (
-    REVISIONS,
     SchemaState,
     SchemaStatus,
     schema_state,
     state_from_comment,
     translated_schema,
-    version_location,
+    version_locations,
 )
 from sqlalchemy_brooq.migrations.helpers import command_error, is_skipped, schema_option
 from sqlalchemy_brooq.models import JOB, REVISION, TABLE_PREFIX, is_postgresql
@@ -129,7 +128,7 @@ def _check_up_to_date(table: Table, reflected: Table | None, migration: Migratio
         schema = schema_option(migration) or translated_schema(migration.connection)
         state = schema_state(migration.connection, schema) if schema else state
     if state.status is SchemaStatus.MISSING:
-        locations = " and ".join(map(version_location, REVISIONS))
+        locations = " and ".join(version_locations())
         raise command_error(
             f"{state.found}, and autogenerate cannot create it: list {locations} in version_locations, "
             "then run `alembic merge heads` and `alembic upgrade head`; or call "

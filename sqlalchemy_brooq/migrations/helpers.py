@@ -1,6 +1,6 @@
 """Helpers for revisions: find the target schema, and check the state of the table before changing it.
 
-Released revisions import this module and never change, so `is_skipped` and `begin` must stay backward compatible.
+Released revisions import this module and never change, so the functions that they call must stay backward compatible.
 """
 
 from __future__ import annotations
@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from sqlalchemy import Connection, inspect
 
-from sqlalchemy_brooq.db.schema import FOREIGN_TABLE_ADVICE, SchemaState, SchemaStatus, creation_schema, schema_state
+from sqlalchemy_brooq.db.schema import (
+    FOREIGN_TABLE_ADVICE,
+    SchemaState,
+    SchemaStatus,
+    creation_schema,
+    schema_state,
+    translated_schema,
+)
 from sqlalchemy_brooq.errors import SchemaMismatch
 from sqlalchemy_brooq.models import JOB, is_postgresql, require_postgresql
 
@@ -63,6 +70,12 @@ def begin(op: Op, since: str | None) -> str | None:
     if not context.as_sql:
         _check_revision(read_state(op), since)
     return schema
+
+
+def target_schema(op: Op) -> str | None:
+    """Return the schema of the job table with the ``schema_translate_map`` applied, which ``ALTER TABLE`` ignores."""
+    context = op.get_context()
+    return schema_option(context) or (JOB.schema if context.as_sql else translated_schema(op.get_bind()))
 
 
 def schema_option(context: MigrationContext) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus
+from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, SchemaStatus, version_location
 from sqlalchemy_brooq.migrations.helpers import Op, command_error, is_skipped, read_state
 
 if TYPE_CHECKING:
@@ -16,10 +16,10 @@ BASE: Final = "base"
 HEAD: Final = "head"
 
 
-def upgrade(op: Op, to: str = "brooq0001", since: str | None = None) -> None:
-    """Upgrade the ``job`` table to the revision *to*, as part of your own alembic revision.
+def upgrade(op: Op, to: str, since: str | None = None) -> None:
+    """Upgrade the library's tables to the revision *to*, as part of your own alembic revision.
 
-    With alembic's ``--sql``, the database can't be read, so *since* is required, unless *to* is the first revision.
+    With alembic's ``--sql``, the database can't be read, so pass *since* if the tables already exist.
     On a database other than PostgreSQL, this and `downgrade` only log a warning.
 
     Args:
@@ -34,7 +34,7 @@ def upgrade(op: Op, to: str = "brooq0001", since: str | None = None) -> None:
     _validate_revision("to", to)
     if is_skipped(op.get_context()):
         return
-    if op.get_context().as_sql and since is None and to != REVISIONS[0]:
+    if op.get_context().as_sql and since is None and version_location(to) != VERSIONS:
         raise command_error(
             f"--sql cannot read the current revision: call upgrade(op, to={to!r}, since='{BASE}') to create the table, "
             f"or pass since='{REVISIONS[revision_index(to) - 1]}' to upgrade it from that revision"

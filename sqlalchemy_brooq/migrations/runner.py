@@ -154,13 +154,14 @@ def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedel
     return MigrationResult(revision, revision, message)
 
 
-def migration_sql(to: str = HEAD) -> str:
-    """Return the SQL that migrates an empty database to *to*, or for ``"base"`` the SQL that drops the current table.
+def migration_sql(to: str = HEAD, since: str | None = None) -> str:
+    """Return the SQL that upgrades or downgrades a database to *to*.
 
     The SQL also records the revision in ``brooq_alembic_version``, so `migrate` can continue from there.
 
     Args:
-        to: ``"head"``, a revision, or ``"base"``.
+        to: ``"head"``, a revision, or ``"base"``, which drops the tables.
+        since: The database's current revision. By default it is empty, or at the newest revision if *to* is ``"base"``.
 
     Raises:
         ConfigError: There is no such revision.
@@ -169,15 +170,15 @@ def migration_sql(to: str = HEAD) -> str:
 
     config = alembic_config(schema=JOB.schema)
     config.output_buffer = buffer = StringIO()
+    start, target = _resolve_revision(since or (HEAD if to == BASE else BASE)), _resolve_revision(to)
+    run = command.downgrade if revision_index(target) < revision_index(start) else command.upgrade
     with _alembic_lock:
-        if to == BASE:
-            command.downgrade(config, f"{REVISIONS[-1]}:{BASE}", sql=True)
-            # Some versions of alembic drop it themselves; others leave it empty.
-            drop = DropTable(sa.Table(VERSION_TABLE, sa.MetaData(), schema=JOB.schema), if_exists=True)
-            dialect = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call]
-            buffer.write(f"{drop.compile(dialect=dialect)};\n".lstrip())
-        else:
-            command.upgrade(config, _resolve_revision(to), sql=True)
+        run(config, f"{start}:{target}", sql=True)
+    if to == BASE:
+        # Some versions of alembic drop it themselves; others leave it empty.
+        drop = DropTable(sa.Table(VERSION_TABLE, sa.MetaData(), schema=JOB.schema), if_exists=True)
+        dialect = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call]
+        buffer.write(f"{drop.compile(dialect=dialect)};\n".lstrip())
     return buffer.getvalue()
 
 

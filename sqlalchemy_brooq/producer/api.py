@@ -75,10 +75,10 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     """Enqueue many jobs in the transaction of *session*, using few statements.
 
     *jobs* is read and written in batches of up to 10,000, so it can be a generator of any length, and it may use the
-    session. If a job is invalid or the generator raises, the jobs that this call has written are deleted again. The
-    objects stay transient, and their ``id`` is that of their row.
+    session. If a job is invalid or the generator raises, the jobs that this call has written are deleted again; updates
+    of debounced jobs remain until you roll back. The objects stay transient, and their ``id`` is that of their row.
 
-    With psycopg, jobs without a key, delay or ``available_at`` are written with COPY, which does not trigger
+    With psycopg, jobs without a key, start time or expiry are written with COPY, which does not trigger
     SQLAlchemy's ``before_cursor_execute`` event. Within a batch, keys are written in sorted order, so concurrent
     producers cannot deadlock on them. Sort the jobs by key if they span several batches.
 
@@ -153,7 +153,7 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
         state = JobState.CANCELED.value if canceled else row.state
         if state in TERMINAL:
             if isinstance(target, Session):
-                orm.synchronize(target, job_id, shard, state, row.updated_at)
+                orm.synchronize(target, job_id, shard, state=state, updated_at=row.updated_at)
             _record(target, connection, PendingChanges(holders={row.locked_by} if canceled and row.locked_by else ()))
             return canceled is not None
     raise BrooqError(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -22,7 +22,16 @@ from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import JOB, MAPPER, Job, NowPlus, require_postgresql, validate_topic
+from sqlalchemy_brooq.models import (
+    DEFAULT_MAX_DELAY_FACTOR,
+    JOB,
+    MAPPER,
+    Job,
+    NowPlus,
+    require_postgresql,
+    validate_debounce,
+    validate_topic,
+)
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued
@@ -51,8 +60,13 @@ class InsertParams(NamedTuple):
     delay: timedelta | None
     idempotency_key: str | None
     meta: str | None
-    extra: Mapping[str, Any] | None
-    """Other columns that were set on the object, such as ``state``."""
+    extra: Mapping[str, Any]
+    """The values that most jobs lack, such as ``concurrency_key``, and other columns that were set on the object."""
+
+    @property
+    def unique_key(self) -> str | None:
+        """The key on which the insert may have to wait for another transaction."""
+        return self.idempotency_key or self.extra.get("debounce_key")
 
 
 class InsertResult(NamedTuple):
@@ -62,8 +76,9 @@ class InsertResult(NamedTuple):
     created: bool
     available_at: datetime | None = None
     created_at: datetime | None = None
+    expires_at: datetime | None = None
     existing: Mapping[str, Any] | None = None
-    """All columns of the existing row, if they were requested."""
+    """All columns of the existing row, if they were requested or the row was debounced."""
 
 
 def attach_span(job: Job) -> None:
@@ -97,7 +112,6 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         raise InvalidJob(f"id must be a UUID, got {job_id!r}")
     available_at, meta = values.get("available_at"), values.get("meta")
     delay = available_at.delay if isinstance(available_at, NowPlus) else None
-    extra = values.keys() & _EXTRA_COLUMNS
     return InsertParams(
         job,
         job_id,
@@ -108,7 +122,7 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         delay,
         values.get("idempotency_key"),
         None if meta is None else encode_payload(meta, what="the meta"),
-        {name: values[name] for name in extra if values[name] is not None} if extra else None,
+        {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values, delay),
     )
 
 
@@ -123,21 +137,21 @@ def insert_rows(
     """Insert the *rows* that do not exist yet, and return one result for each, in the same order.
 
     Rows with a key are inserted in key order, so that transactions that write the same keys cannot deadlock. Of several
-    rows with the same key or id, the first is inserted.
+    rows with the same key or id, the first is inserted; with a debounce key, the later ones update it.
 
     Args:
         connection: A connection in the application's transaction.
         rows: The values returned by `prepare`.
-        timestamps: Whether to return ``available_at`` and ``created_at`` of new rows.
+        timestamps: Whether to return the timestamps of new rows.
         load_existing: Whether to return all columns of existing rows.
         allow_copy: Whether COPY may be used. It returns no timestamps.
     """
     if len(rows) == 1:
         return [_insert_or_find(connection, rows, timestamps, load_existing)[rows[0].id]]
     by_id: dict[UUID, InsertParams] = {}
-    unique = [row for row in rows if by_id.setdefault(row.id, row) is row]
-    keyed = sorted((row for row in unique if row.idempotency_key), key=lambda row: (row.topic, row.idempotency_key))
-    unkeyed = [row for row in unique if not row.idempotency_key]
+    unique = _assign_fifo_order(connection, [row for row in rows if by_id.setdefault(row.id, row) is row])
+    keyed = sorted((row for row in unique if row.unique_key), key=lambda row: (row.topic, row.unique_key))
+    unkeyed = [row for row in unique if not row.unique_key] if keyed else unique
     results = _try_copy(connection, unkeyed) if allow_copy else {}
     for chunk in _split_statements([*(row for row in unkeyed if row.id not in results), *keyed]):
         results.update(_insert_or_find(connection, chunk, timestamps, load_existing))
@@ -194,17 +208,42 @@ def _subclass_columns(mapper: Mapper[Job]) -> dict[str, Column[Any]]:
     return {name: column for name, column in mapper.columns.items() if isinstance(column, Column) and column not in own}
 
 
+def _extra_values(values: Mapping[str, Any], delay: timedelta | None) -> dict[str, Any]:
+    extra = {name: values[name] for name in _EXTRA_COLUMNS.intersection(values) if values[name] is not None}
+    if isinstance(extra.get("expires_at"), NowPlus):
+        extra["expires_in"] = extra.pop("expires_at").delay
+    if "debounce_key" in extra:
+        validate_debounce(values)
+        extra["max_delay"] = values.get("max_delay")
+        if extra["max_delay"] is None and not isinstance(values.get("available_at"), datetime):
+            extra["max_delay"] = DEFAULT_MAX_DELAY_FACTOR * (delay or timedelta(0))
+    return extra
+
+
+def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
+    """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts."""
+    if indexes := [index for index, row in enumerate(rows) if "concurrency_key" in row.extra]:
+        start = connection.execute(sql.statement_time()).scalar_one().astimezone(UTC)
+        # Inserting a row takes longer than a microsecond, so the next batch starts after this one.
+        for offset, index in enumerate(indexes):
+            extra = {"created_at": start + timedelta(microseconds=offset), **rows[index].extra}
+            rows[index] = rows[index]._replace(extra=extra)
+    return rows
+
+
 def _savepoint(connection: Connection) -> AbstractContextManager[Any]:
     is_autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False)
     return nullcontext() if is_autocommit else connection.begin_nested()
 
 
 def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertParams]]:
-    """Yield the rows for each INSERT. A row with extra columns needs its own statement."""
+    """Yield the rows for each INSERT. A row with a debounce key or unusual columns needs its own statement."""
     chunk: list[InsertParams] = []
+    singles = []
     chars = 0
     for row in rows:
-        if row.extra:
+        if row.extra and row.extra.keys() - sql.OPTIONAL_TYPES.keys():
+            singles.append([row])
             continue
         chars += len(row.payload)
         if chunk and (len(chunk) == _MAX_STATEMENT_ROWS or chars > _MAX_STATEMENT_CHARS):
@@ -213,7 +252,7 @@ def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertP
         chunk.append(row)
     if chunk:
         yield chunk
-    yield from ([row] for row in rows if row.extra)
+    yield from singles
 
 
 def _insert_or_find(
@@ -222,8 +261,11 @@ def _insert_or_find(
     """Insert *rows* and look up the conflicting ones. Retry if a conflicting row is deleted in between."""
     results: dict[UUID, InsertResult] = {}
     for _ in range(MAX_TRIES):
-        for new in _execute_insert(connection, rows, timestamps):
-            results[new[0]] = InsertResult(new[0], True, *new[1:])
+        if "debounce_key" in rows[0].extra:
+            results.update(_debounce(connection, rows[0]))
+        else:
+            for new in _execute_insert(connection, rows, timestamps):
+                results[new[0]] = InsertResult(new[0], True, *new[1:])
         if rows := [row for row in rows if row.id not in results]:
             lookup = sql.find_jobs(all_columns=load_existing)
             for old in connection.execute(lookup, _to_arrays(rows, sql.LOOKUP_COLUMNS)):
@@ -235,15 +277,30 @@ def _insert_or_find(
 
 
 def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
-    """Return ``(id,)`` for each inserted row, or ``(id, available_at, created_at)`` with *timestamps*."""
+    """Return ``(id,)`` for each inserted row, or ``(id, available_at, created_at, expires_at)`` with *timestamps*."""
     if len(rows) > 1:
         payloads = f"[{','.join(row.payload for row in rows)}]"
         arrays = _to_arrays(rows, sql.PARAMETER_TYPES.keys() - {"payload"})
-        return connection.execute(sql.insert_jobs(timestamps=timestamps), {**arrays, "payloads": payloads}).all()
-    row, extra = rows[0], rows[0].extra or {}
-    values = {name: getattr(row, name) for name in sql.PARAMETER_TYPES}
-    result = connection.execute(sql.insert_job(*sorted(extra), timestamps=timestamps), {**values, **extra})
+        optional = sorted({name for row in rows for name in row.extra})
+        arrays.update({name: [row.extra.get(name) for row in rows] for name in optional})
+        statement = sql.insert_jobs(*optional, timestamps=timestamps)
+        return connection.execute(statement, {**arrays, "payloads": payloads}).all()
+    row = rows[0]
+    result = connection.execute(sql.insert_job(*sorted(row.extra), timestamps=timestamps), _to_parameters(row))
     return result.all() if timestamps else [(row.id,)] * result.rowcount
+
+
+def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:
+    """Insert *row*, or update the waiting job with its debounce key. There is no result if its id exists."""
+    job = connection.execute(sql.debounce_job(*sorted(row.extra)), _to_parameters(row)).one_or_none()
+    if job is None:
+        return {}
+    timestamps = job.available_at, job.created_at, job.expires_at
+    return {row.id: InsertResult(job.id, job.id == row.id, *timestamps, existing=job._asdict())}
+
+
+def _to_parameters(row: InsertParams) -> dict[str, Any]:
+    return {**{name: getattr(row, name) for name in sql.PARAMETER_TYPES}, **row.extra}
 
 
 def _to_arrays(rows: Sequence[InsertParams], names: Iterable[str]) -> dict[str, list[Any]]:

@@ -35,9 +35,10 @@ def mark_inserted(session: Session, job: Job, result: InsertResult) -> None:
     if result.created_at is not None:
         if "created_at" not in values:
             values.setdefault("updated_at", result.created_at)
-        values.update(available_at=result.available_at, created_at=result.created_at)
-    elif isinstance(values.get("available_at"), NowPlus):
-        del values["available_at"]
+        values.update(available_at=result.available_at, created_at=result.created_at, expires_at=result.expires_at)
+    for name in ("available_at", "expires_at"):
+        if isinstance(values.get(name), NowPlus):
+            del values[name]
     job.created = True
     _make_persistent(session, job)
 

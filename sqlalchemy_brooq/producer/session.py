@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection
-from datetime import datetime
 from typing import Any, Final, TypeAlias, TypeGuard, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
@@ -21,6 +20,7 @@ from sqlalchemy import ClauseElement, Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_value
 
+from sqlalchemy_brooq.db.sql.enqueue import DEBOUNCED_COLUMNS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, NowPlus, use_tables
 from sqlalchemy_brooq.payload import Serializer, encode_payload
@@ -56,8 +56,8 @@ class SessionState:
         """Duplicates that were added during a flush, with the session's object for the same row."""
         self.rolled_back: list[object] = []
         """Objects of any class that a rollback has made transient."""
-        self.synchronized: WeakKeyDictionary[Job, SessionTransaction] = WeakKeyDictionary()
-        """Objects that `synchronize` has updated."""
+        self.synchronized: WeakKeyDictionary[Job, tuple[SessionTransaction, set[str]]] = WeakKeyDictionary()
+        """Objects that `synchronize` has updated, with the names of the attributes."""
         self.changes: defaultdict[tuple[SessionTransaction, Connection], PendingChanges] = defaultdict(PendingChanges)
         self._notified: dict[Connection, set[str]] = {}
         self._snapshots: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
@@ -103,11 +103,9 @@ class SessionState:
         for parent in self.rolled_back if with_new_id else ():
             instances.flag_references(parent, with_new_id)
         self.rolled_back.clear()
-        for job, transaction in list(self.synchronized.items()):
-            if _is_within(transaction, ended):
-                del self.synchronized[job]
-                if job in session:
-                    session.expire(job, ["state", "updated_at"])
+        for job, (transaction, names) in list(self.synchronized.items()):
+            if _is_within(transaction, ended) and job in session:
+                session.expire(job, names)
         for key in [key for key in self.changes if _is_within(key[0], ended)]:
             del self.changes[key]
 
@@ -151,13 +149,15 @@ def insert_pending(session: Session, jobs: Collection[Job]) -> set[Job]:
     return {job for job in pending if job.created}
 
 
-def synchronize(session: Session, job_id: UUID, shard: Any, job_state: str, updated_at: datetime) -> None:
-    """Copy the state of a row to the session's objects for it, without marking them as changed."""
+def synchronize(session: Session, job_id: UUID, shard: Any, **values: Any) -> None:
+    """Copy the *values* of a row to the session's objects for it, without marking them as changed."""
     for mapper in MAPPER.self_and_descendants:
         if (job := instances.find_loaded(session, mapper, job_id, shard)) is not None:
-            set_committed_value(job, "state", job_state)
-            set_committed_value(job, "updated_at", updated_at)
-            get_state(session).synchronized.setdefault(job, _current_transaction(session))
+            for name, value in values.items():
+                set_committed_value(job, name, value)
+            synchronized = get_state(session).synchronized
+            _, earlier = synchronized.get(job, (None, ()))
+            synchronized[job] = _current_transaction(session), {*earlier, *values}
 
 
 def start_notifying(session: Session) -> None:
@@ -288,6 +288,9 @@ def _resolve_duplicates(session: Session, duplicates: dict[Job, insert.InsertRes
             deleted_ids.append(result.id)
         else:
             replacements[job] = loaded
+            if job.debounce_key and result.existing:
+                values = {name: result.existing[name] for name in DEBOUNCED_COLUMNS}
+                synchronize(session, result.id, instance_state(job).identity_token, **values)
     instances.replace_references(session, replacements)
     for job in replacements:
         _expunge(session, job)
@@ -320,9 +323,10 @@ def _validate_dirty(session: Session) -> None:
 
 
 def _flush_can_insert(job: Job) -> bool:
-    """Return whether a regular INSERT is enough: the job has no key, no delay and no row yet."""
-    has_delay = isinstance(job.__dict__.get("available_at"), NowPlus)
-    return not job.__dict__.get("idempotency_key") and not has_delay and job.created is None
+    """Return whether a regular INSERT is enough: the job has no key, no relative time and no row yet."""
+    has_key = job.idempotency_key or job.debounce_key or job.concurrency_key
+    is_relative = any(isinstance(value, NowPlus) for value in vars(job).values())
+    return not has_key and not is_relative and job.created is None
 
 
 def _expunge(session: Session, job: Job) -> None:

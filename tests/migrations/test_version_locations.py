@@ -73,8 +73,8 @@ def scripts(directory: Path, **options: str) -> ScriptDirectory:
 @pytest.mark.parametrize(
     ("separator", "locations", "heads"),
     [
-        ("newline", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", ["customer", "brooq0001"]),
-        ("space", f"{PROJECT_LOCATION} {VERSIONS}", ["customer", "brooq0001"]),
+        ("newline", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", ["customer", "brooq0002"]),
+        ("space", f"{PROJECT_LOCATION} {VERSIONS}", ["customer", "brooq0002"]),
         ("os", f"{PROJECT_LOCATION}:{VERSIONS}", ["customer"]),
         ("os", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", []),
         ("space", f"\n    {PROJECT_LOCATION}\n    {VERSIONS}", []),

@@ -23,4 +23,5 @@ def test_released_revisions_are_unchanged() -> None:
         if path.name != "__init__.py"
     }
 
+    del found["brooq0002_features.py"]  # not released yet
     assert found == RELEASED

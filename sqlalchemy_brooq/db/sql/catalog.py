@@ -13,16 +13,18 @@ from sqlalchemy.sql.expression import ColumnElement, TableClause, TextClause
 from sqlalchemy.types import BigInteger, Float, Text
 
 from sqlalchemy_brooq.db.sql.common import AnySelect
-from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.models import JOB, library_tables
 
 INVALID_SUFFIX: Final = " (not valid)"
 """What `definitions` appends to the definition of an invalid index."""
+PRIVILEGES: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
+"""What a worker needs on every table."""
 
-_JOB_CTE: Final = """
-    WITH job AS (
+_TARGET_CTE: Final = """
+    WITH target AS (
         SELECT pg_class.*, nspname
         FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace
-        WHERE relname = 'job'
+        WHERE relname = :table
         AND CASE WHEN CAST(:schema AS text) IS NULL THEN pg_table_is_visible(pg_class.oid) ELSE nspname = :schema END
     )
 """
@@ -41,9 +43,9 @@ _INDEX_BUILDS: Final = _catalog(
 )
 
 
-def table_comment(schema: str | None) -> AnySelect:
-    """Select the table's comment; no row if the table does not exist."""
-    return _select_table_info(schema, func.obj_description(_PG_CLASS.c.oid, "pg_class"))
+def table_comments(schema: str | None) -> AnySelect:
+    """Select (name, comment) of the library's tables that exist."""
+    return _select_tables_info(schema, _PG_CLASS.c.relname, func.obj_description(_PG_CLASS.c.oid, "pg_class"))
 
 
 def visible_schema() -> AnySelect:
@@ -57,8 +59,8 @@ def table_identity(schema: str | None) -> AnySelect:
     return select(func.pg_postmaster_start_time(), func.current_database(), oid)
 
 
-def definitions(schema: str | None) -> TextClause:
-    """Select (kind, name, definition) of the table's columns, indexes, constraints, triggers, settings and properties.
+def definitions(schema: str | None, table_name: str) -> TextClause:
+    """Select (kind, name, definition) of a table's columns, indexes, constraints, triggers, settings and properties.
 
     Implicit objects are omitted: the primary key's index, foreign key triggers and NOT NULL constraints.
     """
@@ -66,31 +68,32 @@ def definitions(schema: str | None) -> TextClause:
         SELECT 'column' AS kind, attname::text AS name, format_type(atttypid, atttypmod)
             || CASE WHEN attnotnull THEN ' NOT NULL' ELSE '' END
             || coalesce(' DEFAULT ' || pg_get_expr(adbin, adrelid), '') AS definition
-        FROM pg_catalog.pg_attribute JOIN job ON attrelid = job.oid
+        FROM pg_catalog.pg_attribute JOIN target ON attrelid = target.oid
         LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum
         WHERE attnum > 0 AND NOT attisdropped
         UNION ALL
         SELECT 'index', pg_class.relname::text, CASE WHEN indisunique THEN 'UNIQUE ' ELSE '' END
             || substring(pg_get_indexdef(indexrelid) FROM 'USING .*')
             || CASE WHEN indisvalid THEN '' ELSE ' (not valid)' END
-        FROM pg_catalog.pg_index JOIN job ON indrelid = job.oid JOIN pg_catalog.pg_class ON pg_class.oid = indexrelid
+        FROM pg_catalog.pg_index JOIN target ON indrelid = target.oid
+        JOIN pg_catalog.pg_class ON pg_class.oid = indexrelid
         WHERE NOT indisprimary
         UNION ALL
         SELECT 'constraint', conname::text, pg_get_constraintdef(pg_constraint.oid)
-        FROM pg_catalog.pg_constraint JOIN job ON conrelid = job.oid WHERE contype <> 'n'
+        FROM pg_catalog.pg_constraint JOIN target ON conrelid = target.oid WHERE contype <> 'n'
         UNION ALL
         SELECT 'trigger', tgname::text, pg_get_triggerdef(pg_trigger.oid)
-        FROM pg_catalog.pg_trigger JOIN job ON tgrelid = job.oid WHERE NOT tgisinternal
+        FROM pg_catalog.pg_trigger JOIN target ON tgrelid = target.oid WHERE NOT tgisinternal
         UNION ALL
         SELECT 'setting', split_part(setting, '=', 1), split_part(setting, '=', 2)
-        FROM job CROSS JOIN LATERAL unnest(reloptions) AS setting
+        FROM target CROSS JOIN LATERAL unnest(reloptions) AS setting
         UNION ALL
         SELECT 'property', property, holds::text
-        FROM job CROSS JOIN LATERAL unnest(
+        FROM target CROSS JOIN LATERAL unnest(
             ARRAY['logged', 'row security', 'partitioned'], ARRAY[relpersistence = 'p', relrowsecurity, relkind = 'p']
         ) AS properties (property, holds)
     """
-    return _about_table(schema, sql)
+    return _about_table(schema, sql, table_name)
 
 
 def index_build_progress(schema: str | None) -> AnySelect:
@@ -102,9 +105,9 @@ def index_build_progress(schema: str | None) -> AnySelect:
 
 
 def privileges(schema: str | None) -> AnySelect:
-    """Select a boolean column for each table privilege that a worker needs."""
-    names = ("SELECT", "INSERT", "UPDATE", "DELETE")
-    return _select_table_info(schema, *(func.has_table_privilege(_PG_CLASS.c.oid, name).label(name) for name in names))
+    """Select the name of each of the library's tables, and whether the role has each of `PRIVILEGES` on it."""
+    granted = (func.has_table_privilege(_PG_CLASS.c.oid, name) for name in PRIVILEGES)
+    return _select_tables_info(schema, _PG_CLASS.c.relname, *granted).order_by(_PG_CLASS.c.oid)
 
 
 def restrictions(schema: str | None) -> AnySelect:
@@ -122,7 +125,7 @@ def vacuum_status(schema: str | None) -> TextClause:
                current_setting('track_counts') = 'on' AS track_counts,
                EXISTS (SELECT FROM unnest(reloptions) AS option WHERE split_part(option, '=', 1) = 'autovacuum_enabled'
                        AND NOT split_part(option, '=', 2)::boolean) AS disabled_for_table
-        FROM job JOIN pg_catalog.pg_stat_all_tables ON relid = job.oid
+        FROM target JOIN pg_catalog.pg_stat_all_tables ON relid = target.oid
     """
     return _about_table(schema, sql)
 
@@ -131,7 +134,7 @@ def row_estimates(schema: str | None) -> TextClause:
     """Select the planner's row estimate for each state: (state, rows). Empty if the table was never analyzed."""
     sql = """
         SELECT state, (reltuples * frequency)::bigint AS rows
-        FROM job
+        FROM target
         JOIN pg_catalog.pg_stats ON schemaname = nspname AND tablename = relname AND attname = 'state' AND NOT inherited
         CROSS JOIN unnest(most_common_vals::text::text[], most_common_freqs) AS common (state, frequency)
         WHERE reltuples > 0
@@ -143,7 +146,7 @@ def foreign_keys(schema: str | None) -> TextClause:
     """Select (table, constraint) of the foreign keys that reference the table, without the copies on partitions."""
     sql = """
         SELECT conrelid::regclass::text AS table, conname AS constraint FROM pg_catalog.pg_constraint
-        WHERE contype = 'f' AND confrelid = (SELECT oid FROM job) AND conparentid = 0 ORDER BY 1, 2
+        WHERE contype = 'f' AND confrelid = (SELECT oid FROM target) AND conparentid = 0 ORDER BY 1, 2
     """
     return _about_table(schema, sql)
 
@@ -242,15 +245,19 @@ def _lock_holders() -> AnySelect:
 
 
 def _select_table_info(schema: str | None, *columns: ColumnElement[Any]) -> AnySelect:
-    """Select *columns* from the table's rows in ``pg_class`` and ``pg_namespace``."""
+    return _select_tables_info(schema, *columns).where(_PG_CLASS.c.relname == JOB.name)
+
+
+def _select_tables_info(schema: str | None, *columns: ColumnElement[Any]) -> AnySelect:
+    """Select *columns* from the rows of the library's tables in ``pg_class`` and ``pg_namespace``."""
     in_schema = func.pg_table_is_visible(_PG_CLASS.c.oid) if schema is None else _PG_NAMESPACE.c.nspname == schema
     return (
         select(*columns)
         .join_from(_PG_CLASS, _PG_NAMESPACE, _PG_NAMESPACE.c.oid == _PG_CLASS.c.relnamespace)
-        .where(_PG_CLASS.c.relname == JOB.name, in_schema)
+        .where(_PG_CLASS.c.relname.in_([table.name for table in library_tables()]), in_schema)
     )
 
 
-def _about_table(schema: str | None, sql: str) -> TextClause:
-    """Return *sql* with a CTE ``job``, which holds the table's ``pg_class`` row and schema name."""
-    return text(_JOB_CTE + sql).bindparams(bindparam("schema", schema, Text))
+def _about_table(schema: str | None, sql: str, table_name: str = JOB.name) -> TextClause:
+    """Return *sql* with a CTE ``target``, which holds the table's ``pg_class`` row and schema name."""
+    return text(_TARGET_CTE + sql).bindparams(bindparam("schema", schema, Text), table=table_name)

@@ -19,7 +19,7 @@ from sqlalchemy.sql.selectable import TableValuedAlias
 
 from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving
 from sqlalchemy_brooq.db.sql.jobs import cancel_where, insert_replays
-from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.models import DEBOUNCING, JOB
 from sqlalchemy_brooq.states import CHANNEL, Event
 
 #: The parameters of an insert. ``payload`` and ``meta`` are JSON text.
@@ -33,8 +33,19 @@ PARAMETER_TYPES: Final[dict[str, Any]] = {
     "idempotency_key": Text(),
     "meta": Text(),
 }
+#: Further parameters, which a statement only has if one of its jobs needs them.
+OPTIONAL_TYPES: Final[dict[str, Any]] = {
+    "expires_at": TIMESTAMP,
+    "expires_in": sa.Interval(),
+    "concurrency_key": Text(),
+    "created_at": TIMESTAMP,
+    "waits_for": Uuid(),
+}
+DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at")
+"""The columns that `debounce_job` replaces."""
+_TYPES: Final = PARAMETER_TYPES | OPTIONAL_TYPES | {"max_delay": sa.Interval()}
 _UTC: Final[ColumnElement[str]] = sa.literal_column("'UTC'")
-_ID_AND_TIMESTAMPS: Final = (JOB.c.id, JOB.c.available_at, JOB.c.created_at)
+_ID_AND_TIMESTAMPS: Final = (JOB.c.id, JOB.c.available_at, JOB.c.created_at, JOB.c.expires_at)
 LOOKUP_COLUMNS: Final = ("id", "topic", "idempotency_key")
 """The parameters of `find_jobs`."""
 
@@ -46,12 +57,11 @@ def insert_job(*extra: str, timestamps: bool) -> Executable:
     Parameters: those of `PARAMETER_TYPES`, and one for each column in *extra*.
 
     Args:
-        extra: The names of further columns to write.
+        extra: The names of further columns to write, or of `OPTIONAL_TYPES`.
         timestamps: Whether to return the same columns as `insert_jobs`. Without them only the row count is available,
             which is faster.
     """
-    given = {name: cast(bind(name, type_=kind), kind) for name, kind in PARAMETER_TYPES.items()}
-    values = _column_values({**given, "payload": cast(given["payload"], JSONB)}, extra)
+    values = _single_job_values(extra)
     statement = _insert(values, select(*values.values()))
     return (
         statement.returning(*_ID_AND_TIMESTAMPS) if timestamps else statement.execution_options(preserve_rowcount=True)
@@ -59,7 +69,24 @@ def insert_job(*extra: str, timestamps: bool) -> Executable:
 
 
 @cache
-def insert_jobs(*, timestamps: bool) -> Executable:
+def debounce_job(*extra: str) -> Executable:
+    """Insert one job, or update the never-claimed job with its debounce key; returns the row.
+
+    The update locks the row, so workers skip it until the commit. If a worker has claimed it first, a new job is
+    inserted. Nothing is written or returned if the id exists. Parameters: those of `insert_job`, and ``max_delay``.
+    """
+    values, max_delay = _single_job_values(extra), _parameter("max_delay")
+    values["available_at"] = func.least(values["available_at"], _add(func.now(), max_delay))
+    row = select(*values.values()).where(~sa.exists().where(JOB.c.id == values["id"]))
+    statement = insert(JOB).from_select(list(values), row, include_defaults=False)
+    changes: dict[str, Any] = {name: statement.excluded[name] for name in DEBOUNCED_COLUMNS}
+    changes["available_at"] = func.least(changes["available_at"], _add(JOB.c.created_at, max_delay))
+    key = [JOB.c.topic, JOB.c.debounce_key]
+    return statement.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes).returning(JOB)
+
+
+@cache
+def insert_jobs(*optional: str, timestamps: bool) -> Executable:
     """Insert the jobs whose id and key don't exist yet; returns the ids of the inserted rows, in any order.
 
     If another transaction has inserted the same key and not committed yet, the statement waits for it.
@@ -69,11 +96,12 @@ def insert_jobs(*, timestamps: bool) -> Executable:
     Parameters: one array per entry of `PARAMETER_TYPES`, except that the JSON array ``payloads`` replaces ``payload``.
 
     Args:
-        timestamps: Whether to return ``available_at`` and ``created_at`` as well.
+        optional: The entries of `OPTIONAL_TYPES` that are passed too.
+        timestamps: Whether to return ``available_at``, ``created_at`` and ``expires_at`` as well.
     """
-    given = _unnest([name for name in PARAMETER_TYPES if name != "payload"], numbered=True)
+    given = _unnest([name for name in (*PARAMETER_TYPES, *optional) if name != "payload"], numbered=True)
     documents = _unnest_payloads()
-    values = _column_values({**given.c, "payload": documents.c.payload})
+    values = _column_values({**given.c, "payload": documents.c.payload}, optional)
     rows = select(*values.values()).where(given.c.n == documents.c.n).order_by(given.c.n)
     return _insert(values, rows).returning(*(_ID_AND_TIMESTAMPS if timestamps else _ID_AND_TIMESTAMPS[:1]))
 
@@ -163,13 +191,24 @@ def default_isolation() -> Executable:
     return select(func.current_setting("default_transaction_isolation"))
 
 
+@cache
+def statement_time() -> Executable:
+    """Select the current time, which unlike ``now()`` advances within a transaction."""
+    return select(func.statement_timestamp(type_=TIMESTAMP))
+
+
+def _parameter(name: str) -> ColumnElement[Any]:
+    type_ = _TYPES[name] if name in _TYPES else JOB.c[name].type
+    return cast(bind(name, type_=type_), type_)
+
+
 def _unnest(names: Collection[str], *, numbered: bool = False) -> TableValuedAlias:
     """Return a table made of the array parameters *names*. If *numbered*, its column ``n`` numbers the rows.
 
     The casts are needed for drivers that write parameters into the SQL text, where an array of NULLs has no type.
     """
-    arrays = [cast(bind(name, type_=ARRAY(PARAMETER_TYPES[name])), ARRAY(PARAMETER_TYPES[name])) for name in names]
-    typed: list[Any] = [column(name, PARAMETER_TYPES[name]) for name in names]
+    arrays = [cast(bind(name, type_=ARRAY(_TYPES[name])), ARRAY(_TYPES[name])) for name in names]
+    typed: list[Any] = [column(name, _TYPES[name]) for name in names]
     number = {"with_ordinality": "n"} if numbered else {}
     return func.unnest(*arrays).table_valued(*typed, name="given", **number).render_derived()
 
@@ -183,18 +222,33 @@ def _unnest_payloads() -> TableValuedAlias:
     return documents.table_valued(column("payload", JSONB), with_ordinality="n", name="document").render_derived()
 
 
-def _column_values(
-    given: Mapping[str, ColumnElement[Any]], extra: Collection[str] = ()
-) -> dict[str, ColumnElement[Any]]:
+def _single_job_values(extra: Collection[str]) -> dict[str, ColumnElement[Any]]:
+    given = {name: _parameter(name) for name in (*PARAMETER_TYPES, *extra)}
+    return _column_values({**given, "payload": cast(given["payload"], JSONB)}, extra)
+
+
+def _column_values(given: Mapping[str, ColumnElement[Any]], extra: Collection[str]) -> dict[str, ColumnElement[Any]]:
     """Return the columns to insert, with their values. The columns that are missing get their defaults."""
-    # The sum is computed in UTC: in the session's time zone a day may have 23 hours.
-    later = func.timezone(_UTC, func.timezone(_UTC, func.now()) + given["delay"])
-    return {
+    values = {
         **{name: given[name] for name in ("id", "topic", "priority", "payload", "idempotency_key")},
         "meta": cast(given["meta"], JSONB),
-        "available_at": func.coalesce(given["available_at"], later, func.now()),
-        **{name: bind(name, type_=JOB.c[name].type) for name in extra},
+        "available_at": func.coalesce(given["available_at"], _add(func.now(), given["delay"]), func.now()),
+        **{name: given[name] for name in extra if name in JOB.c},
     }
+    if "expires_in" in extra:
+        values["expires_at"] = func.coalesce(given.get("expires_at"), _add(func.now(), given["expires_in"]))
+    if "created_at" in extra:
+        values["created_at"] = func.coalesce(given["created_at"], func.now())
+    elif "concurrency_key" in extra:
+        values["created_at"] = func.statement_timestamp()  # defines the FIFO order
+    if "concurrency_key" in extra:
+        values.setdefault("updated_at", values["created_at"].label("updated_at"))
+    return values
+
+
+def _add(timestamp: ColumnElement[Any], duration: ColumnElement[Any]) -> ColumnElement[Any]:
+    # The sum is computed in UTC: in the session's time zone a day may have 23 hours.
+    return func.timezone(_UTC, func.timezone(_UTC, timestamp) + duration)
 
 
 def _insert(columns: Iterable[str], rows: AnySelect) -> Insert:
