@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 from sqlalchemy import URL, Engine, MetaData, Table, create_engine
 from sqlalchemy.schema import CreateSchema
 
-from sqlalchemy_brooq import metadata
+from sqlalchemy_brooq import Queue, SchemaMismatch, metadata
 from sqlalchemy_brooq.db.schema import Part, expected_definitions
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import drift, run_sql
@@ -155,8 +157,32 @@ def test_bare_copy_reports_each_missing_definition(engine: Engine) -> None:
     run_sql(engine, "CREATE SCHEMA copy; CREATE TABLE copy.job AS SELECT * FROM job")
     run_sql(engine, f"COMMENT ON TABLE copy.job IS '{VERSION_MARK}{REVISION}'")
 
+    metadata.create_all(engine.execution_options(schema_translate_map={None: "copy"}))  # the other tables
+
     lines = get_drift(engine, "copy")
 
     assert sum(line.startswith("the index ") for line in lines) == len(table.indexes)
-    assert sum(line.startswith("the constraint ") for line in lines) == 4
+    assert sum(line.startswith("the constraint ") for line in lines) == 5
     assert sum(line.startswith("the setting ") for line in lines) == 3
+
+
+def test_supporting_tables_are_compared(engine: Engine) -> None:
+    run_sql(engine, "DROP INDEX brooq_dependency_parent; ALTER TABLE brooq_step DROP COLUMN value")
+
+    assert [line.split(" is missing")[0] for line in get_drift(engine)] == [
+        "the index brooq_dependency_parent of brooq_dependency",
+        "the column value of brooq_step",
+    ]
+
+
+def test_worker_rejects_missing_supporting_table(engine: Engine) -> None:
+    run_sql(engine, "DROP TABLE brooq_pause")
+
+    with (
+        closing(Queue(engine)) as queue,
+        pytest.raises(SchemaMismatch, match=r"brooq_pause cannot be found.*create_all"),
+    ):
+        queue.start()
+
+    metadata.create_all(engine)
+    assert get_drift(engine) == []

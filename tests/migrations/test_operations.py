@@ -149,7 +149,7 @@ def test_unrelated_job_table_is_rejected(empty_engine: Engine) -> None:
 
     with empty_engine.begin() as connection:
         op = Operations(MigrationContext.configure(connection))
-        for call in (migrations.upgrade, migrations.downgrade):
+        for call in (lambda op: migrations.upgrade(op, to=NEWEST), migrations.downgrade):
             with pytest.raises(CommandError, match="does not belong to sqlalchemy-brooq"):
                 call(op)
 

@@ -244,3 +244,14 @@ def test_savepoint_rollback_discards_copied_jobs(engine: Engine, session: Sessio
 
     assert {row.topic for row in committed_jobs(engine)} == {"kept"}
     assert [dict(changes.counts) for changes in commits] == [{("kept", True): 200}]
+
+
+def test_created_at_follows_enqueue_order_of_keyed_jobs(session: Session) -> None:
+    # Both the ids and the idempotency keys sort the other way.
+    jobs = [Job("t", n, concurrency_key="c", idempotency_key=str(9 - n) if n % 2 else None) for n in range(6, 0, -1)]
+    session.add_all([*reversed(jobs[1:]), Job("other", expires="1h")])
+    session.flush()
+    brooq.enqueue(session, jobs[0])
+
+    order = session.scalars(text("SELECT payload FROM job WHERE topic = 't' ORDER BY created_at, id"))
+    assert list(order) == [1, 2, 3, 4, 5, 6]

@@ -1,0 +1,120 @@
+"""Upgrading a populated brooq0001 database to brooq0002 and back, through each migration path."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from sqlalchemy import Engine, MetaData, text
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.cli.database import migrate_command
+from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.models import library_tables
+from tests.support.alembic_chains import CONVENTION, EMPTY, MERGE, Chain
+from tests.support.catalogs import catalog, drift, list_objects, run_sql, tables
+from tests.support.rows import insert_jobs
+
+Steps = tuple[Callable[[], Any], Callable[[], Any]]
+"""The upgrade and the downgrade of a database that is at brooq0001."""
+
+CALL = """
+    import sqlalchemy_brooq as brooq
+    from alembic import op
+
+    revision, down_revision = {to!r}, {since!r}
+
+    def upgrade():
+        brooq.migrations.upgrade(op, to={to!r})
+
+    def downgrade():
+        brooq.migrations.downgrade(op, to={since!r}, since={to!r})
+    """
+
+
+def merged(engine: Engine, directory: Path) -> Steps:
+    first = MERGE.replace("brooq0002", "brooq0001")
+    second = MERGE.replace('"merge"', '"second"').replace('"customer"', '"merge"')
+    options = {"target_metadata": MetaData(naming_convention=CONVENTION)}
+    chain = Chain(directory, engine, EMPTY, first, second, options=options)
+    chain.upgrade("merge")
+    return chain.upgrade, lambda: chain.downgrade("brooq0001")
+
+
+def called(engine: Engine, directory: Path) -> Steps:
+    revisions = CALL.format(to="brooq0001", since=None), CALL.format(to="brooq0002", since="brooq0001")
+    chain = Chain(directory, engine, *revisions, locations=())
+    chain.upgrade("brooq0001")
+    return chain.upgrade, lambda: chain.downgrade("brooq0001")
+
+
+def standalone(engine: Engine, directory: Path) -> Steps:
+    migrate(engine, to="brooq0001")
+    return lambda: migrate(engine), lambda: migrate(engine, to="brooq0001")
+
+
+def offline(engine: Engine, directory: Path) -> Steps:
+    def apply(options: str) -> None:
+        run_sql(engine, CliRunner().invoke(migrate_command, f"--sql {options}", catch_exceptions=False).stdout)
+
+    apply("--to brooq0001")
+    return lambda: apply("--from brooq0001"), lambda: apply("--from brooq0002 --to brooq0001")
+
+
+def stored_rows(engine: Engine) -> list[Any]:
+    """Return the values of each row, with its file and version, which a rewrite or an update would change."""
+    query = "SELECT pg_relation_filenode('job'), xmin::text, jsonb_strip_nulls(to_jsonb(job)) FROM job ORDER BY id"
+    with engine.connect() as connection:
+        return list(connection.execute(text(query)))
+
+
+def definition(engine: Engine) -> tuple[Any, Any]:
+    with engine.connect() as connection:
+        return catalog(connection), list_objects(engine)
+
+
+@pytest.mark.parametrize("path", [merged, called, standalone, offline])
+def test_jobs_survive_upgrade_and_downgrade(
+    empty_engine: Engine, tmp_path: Path, path: Callable[[Engine, Path], Steps]
+) -> None:
+    upgrade, downgrade = path(empty_engine, tmp_path)
+    for state in brooq.JobState:
+        insert_jobs(empty_engine, state)
+    rows, before = stored_rows(empty_engine), definition(empty_engine)
+
+    upgrade()
+    assert stored_rows(empty_engine) == rows
+    with empty_engine.connect() as connection:
+        assert drift(connection) == []
+
+    downgrade()
+    assert stored_rows(empty_engine) == rows
+    assert definition(empty_engine) == before
+
+
+def test_downgrade_cancels_blocked_jobs(engine: Engine) -> None:
+    insert_jobs(engine, "pending", waits_for="gen_random_uuid()", available_at="'9999-01-01Z'")
+
+    migrate(engine, to="brooq0001")
+
+    assert [values["state"] for *_, values in stored_rows(engine)] == ["canceled"]
+
+
+def test_translated_schema_gets_all_tables(engine: Engine) -> None:
+    run_sql(engine, 'CREATE SCHEMA "Tenant 1"')
+    translated = engine.execution_options(schema_translate_map={None: "Tenant 1"})
+
+    migrate(translated)
+    assert tables(engine, "Tenant 1") >= {table.name for table in library_tables()}
+    migrate(translated, to="base")
+
+    assert tables(engine, "Tenant 1") == set()
+    with engine.connect() as connection:
+        assert drift(connection) == []
+
+
+def test_from_requires_sql() -> None:
+    assert "--from requires --sql" in CliRunner().invoke(migrate_command, "--from brooq0001").output
