@@ -418,7 +418,7 @@ def test_table_in_other_schema(empty_database_url: URL) -> None:
 def test_missing_privileges(other_role: Engine) -> None:
     problem = single_problem(other_role, "rights")
 
-    assert "lacks UPDATE, DELETE on the table" in problem.text
+    assert "lacks UPDATE, DELETE on job; SELECT, INSERT, UPDATE, DELETE on brooq_" in problem.text
     assert "GRANT UPDATE, DELETE ON job" in problem.advice[0]
 
 
@@ -574,7 +574,7 @@ def test_start_warns_if_jobs_cannot_run(
     warning: str | None,
 ) -> None:
     role = other_role.url.username
-    run_sql(engine, f"GRANT ALL ON job TO {role}; {change.format(role=role)}")
+    run_sql(engine, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}; {change.format(role=role)}")
 
     with make_queue(other_role):
         found = [message for message in caplog.messages if message.startswith("startup check")]

@@ -19,7 +19,7 @@ from sqlalchemy_brooq.cli.database import _index_progress
 from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.migrations.runner import LOCK_KEY
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
-from tests.support.catalogs import run_sql, tables
+from tests.support.catalogs import LIBRARY_TABLES, run_sql, tables
 from tests.support.commands import SECRET, CommandResult, free_port, invoke, render_url
 from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
@@ -40,7 +40,7 @@ def test_migrate_is_idempotent(tmp_path: Path, empty_database_url: URL) -> None:
 
     assert (first.code, first.err) == (0, "")
     assert first.out == f"migrated the schema 'public' from base to {REVISION}\n"
-    assert tables(empty_database_url) == {"job", "brooq_alembic_version"}
+    assert tables(empty_database_url) == {*LIBRARY_TABLES, "brooq_alembic_version"}
     assert (again.code, again.err) == (0, "")
     assert again.out.startswith("nothing to do: ")
     assert len(again.out.splitlines()) == 1
@@ -90,7 +90,7 @@ def test_stamp_adopts_and_releases_table(database_url: URL) -> None:
     assert adopted.out.startswith(f"recorded {REVISION} in brooq_alembic_version: ")
     assert current.out.startswith("nothing to do: ")
     assert released.out.startswith("dropped brooq_alembic_version: ")
-    assert tables(database_url) == {"job"}
+    assert tables(database_url) == LIBRARY_TABLES
 
 
 class FakeTerminal(StringIO):

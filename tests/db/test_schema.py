@@ -19,7 +19,14 @@ from sqlalchemy.exc import IntegrityError
 import sqlalchemy_brooq
 from sqlalchemy_brooq import SchemaMismatch, metadata
 from sqlalchemy_brooq.db import schema
-from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus, check_schema, schema_state, version_location
+from sqlalchemy_brooq.db.schema import (
+    REVISIONS,
+    SchemaStatus,
+    check_schema,
+    schema_state,
+    version_location,
+    version_locations,
+)
 from sqlalchemy_brooq.migrations import migrate, migration_sql
 from sqlalchemy_brooq.migrations.operations import alembic_config
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
@@ -101,7 +108,7 @@ def test_revisions_are_in_their_version_locations() -> None:
     package = Path(sqlalchemy_brooq.__file__).parent
     checkout = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["alembic"]["version_locations"]
 
-    assert checkout == [version_location(revision) for revision in REVISIONS]
+    assert checkout == version_locations()
     for script in ScriptDirectory.from_config(alembic_config()).walk_revisions():
         directory = version_location(script.revision).removeprefix("sqlalchemy_brooq:")
         assert Path(script.path).parent == package / directory

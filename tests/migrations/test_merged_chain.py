@@ -17,7 +17,7 @@ from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.migrations import migrate, migration_sql
 from tests.support.alembic_chains import CONVENTION, CUSTOMER, EMPTY, MERGE, ORDER, Chain, add_jobs
 from tests.support.alembic_projects import NEWEST
-from tests.support.catalogs import catalog, drift, list_objects, models_catalog, run_sql, tables
+from tests.support.catalogs import LIBRARY_TABLES, catalog, drift, list_objects, models_catalog, run_sql, tables
 from tests.support.psql import psql
 
 REVISIONS = (CUSTOMER, MERGE, ORDER)
@@ -43,7 +43,7 @@ def test_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine, options: di
     with empty_engine.connect() as connection:
         assert catalog(connection) == expected
         assert drift(connection) == []
-    assert tables(empty_engine) == {"alembic_version", "customer", "job", "order_"}
+    assert tables(empty_engine) == {"alembic_version", "customer", *LIBRARY_TABLES, "order_"}
     add_jobs(empty_engine, 500)
     chain.downgrade()
     run_sql(empty_engine, "DROP TABLE alembic_version")
@@ -61,7 +61,7 @@ def test_external_transaction_is_respected(tmp_path: Path, empty_engine: Engine)
         chain = Chain(tmp_path / "done", connection, *REVISIONS)
         chain.upgrade()
         chain.downgrade("merge")
-    assert tables(empty_engine) == {"alembic_version", "customer", "job"}
+    assert tables(empty_engine) == {"alembic_version", "customer", *LIBRARY_TABLES}
 
 
 def test_later_failure_rolls_back_table(tmp_path: Path, empty_engine: Engine) -> None:
@@ -124,7 +124,7 @@ def test_stamp_adopts_table_created_by_migrate(tmp_path: Path, empty_engine: Eng
     chain.stamp(NEWEST)
     chain.upgrade()
 
-    assert tables(empty_engine) == {"alembic_version", "brooq_alembic_version", "customer", "job", "order_"}
+    assert tables(empty_engine) == {"alembic_version", "brooq_alembic_version", "customer", *LIBRARY_TABLES, "order_"}
     with empty_engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM job")) == 3
 
@@ -150,7 +150,7 @@ def test_schema_option(tmp_path: Path, empty_engine: Engine) -> None:
     chain.upgrade()
 
     assert tables(empty_engine) == {"alembic_version", "customer", "job", "order_"}
-    assert tables(empty_engine, "queue") == {"job"}
+    assert tables(empty_engine, "queue") == LIBRARY_TABLES
     with empty_engine.connect() as connection:
         connection.exec_driver_sql("SET search_path = queue")
         moved = {part: [tuple(map(in_public, row)) for row in rows] for part, rows in catalog(connection).items()}
@@ -196,7 +196,7 @@ def test_translated_schema(tmp_path: Path, empty_engine: Engine, name: str, vers
     chain.upgrade()
     chain.upgrade()
 
-    assert tables(empty_engine, name) - {"alembic_version"} == {"customer", "job", "order_"}
+    assert tables(empty_engine, name) - {"alembic_version"} == {"customer", *LIBRARY_TABLES, "order_"}
     assert tables(empty_engine) <= {"alembic_version"}
     with translated.connect() as connection:
         check_schema(connection)
@@ -213,12 +213,12 @@ def test_table_later_in_search_path_is_ignored(tmp_path: Path, empty_engine: Eng
     chain = Chain(tmp_path / "chain", create_engine(url, poolclass=NullPool), *REVISIONS)
 
     chain.upgrade()
-    assert tables(empty_engine, "tenant") == {"alembic_version", "customer", "job", "order_"}
+    assert tables(empty_engine, "tenant") == {"alembic_version", "customer", *LIBRARY_TABLES, "order_"}
     run_sql(empty_engine, "DROP TABLE tenant.job")
     with pytest.raises(CommandError, match="there is no table job in the schema 'tenant'"):
         chain.downgrade()
 
-    assert tables(empty_engine) == {"brooq_alembic_version", "job"}
+    assert tables(empty_engine) == {"brooq_alembic_version", *LIBRARY_TABLES}
 
 
 # Offline mode
@@ -249,7 +249,7 @@ def test_offline_sql_respects_schema_option(tmp_path: Path, empty_engine: Engine
 
     psql(empty_engine.url, chain.sql())
 
-    assert tables(empty_engine, "queue") == {"job"}
+    assert tables(empty_engine, "queue") == LIBRARY_TABLES
     with empty_engine.connect() as connection:
         assert drift(connection, "queue") == []
 
@@ -259,7 +259,7 @@ def test_migration_sql_respects_search_path(empty_engine: Engine) -> None:
 
     psql(empty_engine.url, "SET search_path = queue;" + migration_sql())
 
-    assert tables(empty_engine, "queue") == {"brooq_alembic_version", "job"}
+    assert tables(empty_engine, "queue") == {"brooq_alembic_version", *LIBRARY_TABLES}
 
 
 # Restricted roles
@@ -293,7 +293,7 @@ def test_upgrade_without_privileges_on_public(
 
     chain.upgrade()
 
-    assert tables(restricted_engine, "shop") == {"alembic_version", "job"}
+    assert tables(restricted_engine, "shop") == {"alembic_version", *LIBRARY_TABLES}
     with restricted_engine.connect() as connection:
         assert drift(connection, "shop") == []
     chain.downgrade()
@@ -306,5 +306,5 @@ def test_migrate_without_privileges_on_public(restricted_engine: Engine) -> None
     assert migrate(url).changed
     assert not migrate(url).changed
 
-    assert tables(restricted_engine, "shop") == {"brooq_alembic_version", "job"}
+    assert tables(restricted_engine, "shop") == {"brooq_alembic_version", *LIBRARY_TABLES}
     assert migrate(url, to="base").changed

@@ -92,7 +92,7 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     edit(package / "models.py", f'REVISION: Final = "{NEWEST}"', f'REVISION: Final = "{NEXT}"')
     meta = "    meta: Mapped[Any | None] = "
     edit(package / "models.py", meta, f"    note: Mapped[str | None]\n{meta}")
-    edit(package / "db/schema.py", f'"{NEWEST}"', f'"{NEWEST}", "{NEXT}"')
+    edit(package / "db/schema.py", f'"{NEWEST}")', f'"{NEWEST}", "{NEXT}")')
     compileall.compile_dir(directory, quiet=1)
     return directory
 

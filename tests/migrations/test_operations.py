@@ -16,7 +16,7 @@ from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.alembic_chains import CUSTOMER, Chain
 from tests.support.alembic_projects import NEWEST, NEXT
-from tests.support.catalogs import catalog, drift, list_objects, models_catalog, run_sql, tables
+from tests.support.catalogs import LIBRARY_TABLES, catalog, drift, list_objects, models_catalog, run_sql, tables
 
 JOBS_REVISION = f"""
     import sqlalchemy_brooq as brooq
@@ -86,7 +86,7 @@ def test_schema_option(tmp_path: Path, empty_engine: Engine) -> None:
     chain.upgrade()
 
     assert tables(empty_engine) == {"alembic_version", "customer"}
-    assert inspect(empty_engine).get_table_names(schema="queue") == ["job"]
+    assert set(inspect(empty_engine).get_table_names(schema="queue")) == LIBRARY_TABLES
     chain.downgrade()
     assert inspect(empty_engine).get_table_names(schema="queue") == []
 

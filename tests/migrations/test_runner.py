@@ -19,7 +19,7 @@ from sqlalchemy_brooq.db.schema import REVISIONS, check_schema
 from sqlalchemy_brooq.migrations import VERSION_TABLE, MigrationResult, database_url, migrate, migration_sql, stamp
 from sqlalchemy_brooq.models import REVISION
 from tests.support.alembic_chains import add_jobs
-from tests.support.catalogs import list_objects, run_sql
+from tests.support.catalogs import LIBRARY_TABLES, list_objects, run_sql
 from tests.support.commands import environment
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.waiting import WAIT_TIMEOUT
@@ -202,7 +202,7 @@ def test_translated_schema(empty_engine: Engine, name: str) -> None:
     assert migrate(translated).changed
     assert migrate(translated).message.startswith("nothing to do")
 
-    assert sorted(inspect(empty_engine).get_table_names(schema=name)) == sorted([VERSION_TABLE, "job"])
+    assert sorted(inspect(empty_engine).get_table_names(schema=name)) == sorted([VERSION_TABLE, *LIBRARY_TABLES])
     assert inspect(empty_engine).get_table_names() == []
     with translated.connect() as connection:
         check_schema(connection)
@@ -219,9 +219,9 @@ def test_table_is_created_in_first_schema_of_search_path(empty_engine: Engine) -
     assert migrate(empty_engine).changed
     assert migrate(url).message.startswith("nothing to do")
 
-    assert sorted(inspect(empty_engine).get_table_names(schema="tenant")) == sorted([VERSION_TABLE, "job"])
+    assert sorted(inspect(empty_engine).get_table_names(schema="tenant")) == sorted([VERSION_TABLE, *LIBRARY_TABLES])
     assert migrate(url, to="base").changed
-    assert sorted(inspect(empty_engine).get_table_names(schema="public")) == sorted([VERSION_TABLE, "job"])
+    assert sorted(inspect(empty_engine).get_table_names(schema="public")) == sorted([VERSION_TABLE, *LIBRARY_TABLES])
 
 
 def test_hiding_existing_table_requires_explicit_schema(
@@ -310,7 +310,7 @@ def test_stamp_base_drops_only_version_table(empty_engine: Engine) -> None:
     result = stamp(empty_engine, to="base")
 
     assert result.message.startswith(f"dropped {VERSION_TABLE}")
-    assert inspect(empty_engine).get_table_names() == ["job"]
+    assert set(inspect(empty_engine).get_table_names()) == LIBRARY_TABLES
     assert migrate(empty_engine).managed_elsewhere
     assert not stamp(empty_engine, to="base").changed
     with empty_engine.connect() as connection:
@@ -351,4 +351,4 @@ def test_stamp_respects_translated_schema(empty_engine: Engine) -> None:
 
     stamp(translated)
 
-    assert sorted(inspect(empty_engine).get_table_names(schema="tenant")) == [VERSION_TABLE, "job"]
+    assert sorted(inspect(empty_engine).get_table_names(schema="tenant")) == sorted([VERSION_TABLE, *LIBRARY_TABLES])

@@ -8,6 +8,9 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, inspect
 
 from sqlalchemy_brooq import metadata
 from sqlalchemy_brooq.db.schema import schema_state, table_differences
+from sqlalchemy_brooq.models import library_tables
+
+LIBRARY_TABLES: Final = {table.name for table in library_tables()}
 
 #: All objects that a migration might create.
 _CONTENTS: Final = text("""

@@ -21,6 +21,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from sqlalchemy_brooq.web import Role, create_app
 from tests.support.alembic_chains import EMPTY, MERGE, Chain
+from tests.support.catalogs import LIBRARY_TABLES
 from tests.support.commands import invoke
 from tests.support.waiting import eventually
 
@@ -75,7 +76,7 @@ def count(model: Any, bind: sa.Engine = engine) -> int | None:
 
 def check_migrations() -> None:
     brooq.metadata.create_all(engine)
-    assert sa.inspect(engine).get_table_names(SCHEMA) == ["job"]
+    assert set(sa.inspect(engine).get_table_names(SCHEMA)) == LIBRARY_TABLES
     brooq.metadata.drop_all(engine)
     assert brooq.migrations.migrate(engine).changed
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT", no_parameters=True) as connection:
