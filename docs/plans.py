@@ -78,7 +78,12 @@ def plans(connection: Connection) -> Iterator[Plan]:
         text("SELECT topic, idempotency_key FROM job WHERE idempotency_key IS NOT NULL ORDER BY id LIMIT 2")
     ).all()
     for index, purpose, statement, parameters in (
-        ("job_pkey", "settle a batch of outcomes", claim_sql.settle(), settle_parameters(ids, timestamps)),
+        (
+            "job_pkey",
+            "settle a batch of outcomes",
+            claim_sql.settle(only_done=True),
+            settle_parameters(ids, timestamps),
+        ),
         ("job_ready_topic", "claim", claim_sql.claim(), claim_parameters(8)),
         ("job_ready", "find priorities with ready jobs", claim_sql.ready_priorities(), level_parameters()),
         ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), key_parameters(keys)),
@@ -103,8 +108,7 @@ def settle_parameters(ids: tuple[Any, ...], timestamps: tuple[datetime, ...]) ->
         "worker": WORKER,
         "outcome_id": list(ids),
         "outcome_claimed_at": list(timestamps),
-        # A plain success needs no other columns.
-        **{f"outcome_{name}": () for name in ("state", "delay", "refund", "error", "result")},
+        "outcome_result": (),
     }
 
 

@@ -6,6 +6,7 @@ Jobs are claimed by `worker.dispatcher`, with the statements in `db.sql.claim`.
 from __future__ import annotations
 
 import json
+import math
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
@@ -17,7 +18,7 @@ from uuid import UUID
 
 from sqlalchemy_brooq.errors import Interruption, LifecycleError
 from sqlalchemy_brooq.models import Job, read_headers
-from sqlalchemy_brooq.states import Lease
+from sqlalchemy_brooq.states import Lease, Progress
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 _lock: Final = fork_safe_lock()
@@ -123,6 +124,26 @@ class Claim:
         wakeup.wait(seconds)
         self.check()
 
+    def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
+        """Report how far the job has got. This never blocks, so call it as often as you like, also from async code.
+
+        The worker writes the latest values to ``job.progress`` about once a second, and with the attempt's outcome.
+
+        Args:
+            done: The finished amount of work, in any unit.
+            total: The whole amount, if known.
+            message: What the job is doing. The first 4,000 characters are stored.
+
+        Raises:
+            TypeError: *done* or *total* is not a number, or *message* is not a string.
+            ValueError: *done* or *total* is infinite or NaN.
+        """
+        if not (math.isfinite(done) and (total is None or math.isfinite(total))):
+            raise ValueError(f"done and total must be finite, got {done} and {total}")
+        if message is not None and not isinstance(message, str):
+            raise TypeError(f"message must be a string, got {type(message).__name__}")
+        self._state.progress = Progress(done, total, message)
+
     def chain(self, *jobs: Job) -> None:
         """Enqueue *jobs* if this job succeeds, in the transaction that marks it ``done``.
 
@@ -170,6 +191,11 @@ class ClaimState:
     meta: str | None = None
     """The job's ``meta`` column as JSON text."""
     max_attempts: int = 1
+    expires_at: float | None = None
+    """The job's ``expires_at`` as a Unix timestamp."""
+    progress: Progress | None = None
+    duration: float | None = None
+    """Seconds from the start of the handler until the outcome was decided."""
     cause: Interruption | None = None
     wakeup: threading.Event | None = None
     """Created by the first call to `Claim.wait`."""

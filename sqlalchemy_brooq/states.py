@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from types import MappingProxyType
@@ -28,7 +28,7 @@ class JobState(StrEnum):
     DEAD = "dead"
     """The job has failed, and has no attempts left."""
     CANCELED = "canceled"
-    """Canceled by its handler, or with `cancel`."""
+    """Canceled by its handler, with `cancel`, or because it expired."""
 
 
 class Event(StrEnum):
@@ -89,7 +89,11 @@ PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
 """The maximum length of a topic or an idempotency key."""
 MAX_ERROR_LENGTH: Final = 4_000
-"""The maximum length of ``last_error``."""
+"""The maximum length of ``last_error``, a stored traceback or a progress message."""
+MAX_ERRORS: Final = 10
+"""How many failed attempts ``errors`` lists."""
+PAYLOAD_CLEARED: Final = "payload_cleared"
+"""The key in ``meta`` that marks a job whose payload was removed because of ``keep_payload=False``."""
 REPLAY_KEY_PREFIX: Final = "replay:"
 """The prefix of the idempotency key of a replay. The id of the replayed job follows."""
 CHANNEL: Final = "brooq"
@@ -131,6 +135,14 @@ class Lease(NamedTuple):
     """When the lease expires, by the database's clock, unless it is renewed."""
 
 
+class Progress(NamedTuple):
+    """The arguments of `Claim.progress`."""
+
+    done: float
+    total: float | None
+    message: str | None
+
+
 class OutcomeLabel(StrEnum):
     """The values of the ``outcome`` label of `brooq_settle_total`."""
 
@@ -156,6 +168,17 @@ class Outcome:
     """The new ``last_error``; ``None`` keeps the old one."""
     result: str | None = None
     """The handler's return value as JSON text; ``None`` if it is not stored."""
+    traceback: str | None = None
+    """The traceback for ``errors``, if the job becomes ``failed`` or ``dead``."""
+    progress: Progress | None = None
+    """The new ``progress``; ``None`` keeps the old one."""
+    clear_payload: bool = False
+
+    def simplified(self) -> Outcome | None:
+        """Return this outcome without the least important data that the database may reject, if it has any."""
+        if self.traceback or self.progress:
+            return replace(self, traceback=None, progress=None)
+        return None if self.result is None else replace(self, result=None)
 
     @property
     def state(self) -> JobState:
@@ -167,8 +190,10 @@ class Outcome:
         """The value of the label ``outcome`` in the metrics."""
         if self.event is Event.REQUEUED:
             return OutcomeLabel.REQUEUED
-        return OutcomeLabel.PRESERVED if self.refund else OutcomeLabel(self.state.value)
+        return OutcomeLabel.PRESERVED if self.refund and self.event is Event.FAILED else OutcomeLabel(self.state.value)
 
 
 SUCCESS: Final = Outcome(Event.DONE)
 """The outcome of a job that has succeeded, without a result. Most attempts end with this object."""
+JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")
+"""The outcome of a job that reached its ``expires_at`` before the handler started."""

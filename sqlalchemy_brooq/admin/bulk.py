@@ -74,6 +74,8 @@ class BulkResult:
     """Jobs that had already finished (cancel) or been replayed (replay)."""
     unfit: int = 0
     """Jobs skipped because of their state."""
+    cleared: int = 0
+    """Jobs that cannot be replayed because their payload was cleared."""
     held: int = 0
     """Jobs skipped because another transaction kept them locked."""
     missing: list[UUID] = field(default_factory=list)
@@ -82,7 +84,7 @@ class BulkResult:
     @property
     def total(self) -> int:
         """The number of jobs processed so far."""
-        return self.changed + self.already + self.unfit + self.held + len(self.missing)
+        return self.changed + self.already + self.unfit + self.cleared + self.held + len(self.missing)
 
 
 def select_jobs(transactions: Transactions, query: JobQuery, *, for_replay: bool = False) -> Selection:
@@ -168,6 +170,8 @@ def replay_jobs(
     def skip(job: Any) -> bool:
         if job.state not in TERMINAL:
             counts.unfit += 1
+        elif job.is_cleared:
+            counts.cleared += 1
         elif job.replay_id is not None:
             counts.already += 1
             if replays is not None:

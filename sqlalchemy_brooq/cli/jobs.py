@@ -403,6 +403,8 @@ def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[t
     problems = [str(JobNotFound(job_id)) for job_id in result.missing] if by_id else []
     if by_id and result.unfit and action == "replay":
         problems.append("only done, dead and canceled jobs can be replayed")
+    if by_id and result.cleared:
+        problems.append("a job whose payload was cleared (keep_payload=False) cannot be replayed")
     if result.held:
         problems.append(f"skipped {pluralize(result.held, 'job')} locked by other transactions: try again later")
     if problems:
@@ -413,7 +415,7 @@ def _summarize(action: _Action, result: BulkResult) -> str:
     if action == "cancel":
         skipped = {"already finished": result.already, "changed state": result.unfit}
     else:
-        skipped = {"already replayed": result.already, "not finished": result.unfit}
+        skipped = {"already replayed": result.already, "not finished": result.unfit, "payload cleared": result.cleared}
     skipped |= {"locked": result.held, "not found": len(result.missing)}
     details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)
     return f"{action}ed {pluralize(result.changed, 'job')}{details}"

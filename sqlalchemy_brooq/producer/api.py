@@ -164,7 +164,8 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
 def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
-    The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay.
+    The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
+    headers, ``concurrency_key`` and ``scheduled_at``, but not ``expires``, ``debounce_key``, steps, errors or progress.
 
     Args:
         session: As for `enqueue`.
@@ -175,7 +176,7 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
 
     Raises:
         JobNotFound: There is no such job.
-        InvalidJob: The job is not done, dead or canceled, or *job_id* is not a UUID.
+        InvalidJob: The job is not done, dead or canceled, its payload was cleared, or *job_id* is not a UUID.
         BrooqError: The new job could be neither inserted nor found, for example because a trigger skips it.
         TypeError: *session* has the wrong type.
     """

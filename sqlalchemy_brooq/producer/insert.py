@@ -185,6 +185,10 @@ def insert_replay(connection: Connection, job_id: UUID) -> tuple[str, Enqueued]:
             raise JobNotFound(job_id)
         if row.state not in TERMINAL:
             raise InvalidJob(f"job {job_id} is {row.state}: only a job that is done, dead or canceled can be replayed")
+        if row.is_cleared:
+            raise InvalidJob(
+                f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue it anew"
+            )
         if row.id is not None:
             return row.topic, Enqueued(row.id, created=False)
     raise BrooqError(f"could not insert or find the replay of job {job_id} {_CONFLICT_HINT}")

@@ -15,7 +15,7 @@ from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
 from sqlalchemy_brooq.worker.leases import timeout_error
-from sqlalchemy_brooq.worker.store import SETTLE
+from sqlalchemy_brooq.worker.store import SETTLE, SETTLE_DONE
 
 _active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 
@@ -143,4 +143,6 @@ def _activate(name: str, topic: str | None, strike: AttemptHook) -> Iterator[Fau
 
 
 def _before_settle(worker: InlineWorker, action: Callable[[], None]) -> AbstractContextManager[None]:
-    return before_execute(worker.engine, lambda _connection, _sql, statement: action() if statement is SETTLE else None)
+    return before_execute(
+        worker.engine, lambda _connection, _sql, statement: action() if statement in (SETTLE, SETTLE_DONE) else None
+    )

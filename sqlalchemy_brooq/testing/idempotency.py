@@ -31,7 +31,7 @@ from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, work
 from sqlalchemy_brooq.testing.worker import CRASHED, InlineWorker
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.store import SETTLE
+from sqlalchemy_brooq.worker.store import SETTLE, SETTLE_DONE
 
 # A crash before one of these statements would be no different from a crash before the next one.
 _SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout(), transaction_start(), has_written())
@@ -221,7 +221,7 @@ class _CrashTest:
         def on_statement(_connection: Connection, sql: str, statement: Any) -> None:
             if statement in _SKIPPED_STATEMENTS or sql.startswith(_SKIPPED_PREFIXES):
                 return
-            line = "(writing the outcome)" if statement is SETTLE else " ".join(sql.split())
+            line = "(writing the outcome)" if statement in (SETTLE, SETTLE_DONE) else " ".join(sql.split())
             executed.append(_truncate(line, _MAX_STATEMENT_LENGTH))
             if len(executed) - 1 == crash_at:
                 worker.shared.crash()

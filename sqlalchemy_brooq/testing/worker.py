@@ -187,6 +187,7 @@ class InlineWorker:
 
     def _run_attempt(self, attempt: Attempt) -> None:
         depth = self.shared.depth()
+        attempt.start_by = math.inf  # in a test, only advance() makes time pass
         attempt.start()
         with suppress(WorkerCrashed), self._hook(self, attempt):
             if (start := self._executor.run_inline(attempt)) is not None:

@@ -111,6 +111,8 @@ def _apply_to_many(action: Action, body: schemas.BulkRequest) -> schemas.Changes
 
 def _apply_to_one(action: Action, job_id: UUID) -> schemas.Changes:
     changes = current_backend().apply_to_job(action, job_id, current_user())
+    if changes.cleared:
+        raise Conflict("The job cannot be replayed because its payload was cleared.")
     if changes.unfit:
         raise Conflict("Only done, dead or canceled jobs can be replayed.")
     if changes.held:

@@ -146,6 +146,7 @@ class Backend:
             changed=counts.changed,
             already=counts.already,
             unfit=counts.unfit,
+            cleared=counts.cleared,
             held=counts.held,
             missing=counts.missing,
             replays={job_id: Replay(id=replay.id, created=replay.created) for job_id, replay in replays.items()},

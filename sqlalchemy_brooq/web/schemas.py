@@ -357,6 +357,7 @@ class Changes(BaseModel):
     changed: int = Field(description="Canceled or replayed by this request.")
     already: int = Field(description="Already finished or already replayed.")
     unfit: int = Field(description="Skipped because of their state.")
+    cleared: int = Field(description="Not replayed because their payload was cleared.")
     held: int = Field(description="Skipped because another transaction kept them locked.")
     missing: list[UUID]
     replays: dict[UUID, Replay] = Field(description="The replays, by the ID of the original job.")

@@ -34,6 +34,7 @@ _MESSAGES: Final = {
     "finished": "The job had already finished.",
     "replayed": "Job replayed. This is the new job.",
     "already-replayed": "The job was already replayed. This is the existing replay.",
+    "cleared": "The job cannot be replayed because its payload was cleared.",
     "unfinished": "Only finished jobs can be replayed.",
     "locked": "The job is locked by another transaction. Try again.",
 }
@@ -158,6 +159,8 @@ def replay(job_id: UUID) -> ResponseReturnValue:
     changes = current_backend().apply_to_job("replay", job_id, current_user())
     if new_job := changes.replays.get(job_id):
         return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
+    if changes.cleared:
+        return _redirect_to_job(job_id, "cleared")
     return _redirect_to_job(job_id, "locked" if changes.held else "unfinished")
 
 

@@ -7,18 +7,20 @@ The handler, the watchdog and the heartbeat race to decide an attempt's outcome.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
-from sqlalchemy_brooq.states import JobState, Outcome
+from sqlalchemy_brooq.states import Event, JobState, Outcome, Progress
+from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.events import EventReporter
@@ -66,7 +68,10 @@ class Attempt:
     lease_end: float
     """A lower bound: by the database's clock the lease expires slightly later."""
     stage: Stage = Stage.WAITING
+    start_by: float = math.inf
+    """When the job expires. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
+    written_progress: Progress | None = None
     interrupted_at: float | None = None
     hung: bool = False
     given_up: bool = False
@@ -91,15 +96,27 @@ class Attempt:
     _concluded: bool = False
 
     def __post_init__(self) -> None:
-        claim_state(self.claim).max_attempts = self.handler.options.max_attempts
+        state = claim_state(self.claim)
+        state.max_attempts = self.handler.options.max_attempts
+        if state.expires_at is not None:  # the end of the lease is known on both clocks
+            self.start_by = self.lease_end + (state.expires_at - state.locked_until.timestamp())
 
     def start(self) -> bool:
-        """Mark the attempt as running. Return False if it was concluded while waiting for a slot."""
+        """Mark the attempt as running. Return False if it was concluded or expired while waiting for a slot."""
         with _lock:
-            if self._concluded:
+            now = time.monotonic()
+            if self._concluded or now >= self.start_by:
                 return False
             self.stage = Stage.RUNNING
-            self.started_at = time.monotonic()
+            self.started_at = now
+            return True
+
+    def conclude_if_waiting(self) -> bool:
+        """Like `conclude`, but return False if the handler has started."""
+        with _lock:
+            if self.stage is not Stage.WAITING:
+                return False
+            self._concluded, self.stage = True, Stage.SETTLING
             return True
 
     def conclude(self) -> bool:
@@ -110,6 +127,16 @@ class Attempt:
             self._concluded = True
             self.stage = Stage.SETTLING
             return True
+
+    def complete(self, outcome: Outcome) -> Outcome:
+        """Record the duration, and return *outcome* with the latest progress and the effect of ``keep_payload``."""
+        state = claim_state(self.claim)
+        if self.started_at:
+            state.duration = time.monotonic() - self.started_at
+        clear_payload = not self.handler.options.keep_payload and outcome.event is Event.DONE
+        if state.progress or clear_payload:
+            return replace(outcome, progress=state.progress, clear_payload=clear_payload)
+        return outcome
 
     def interrupt(self, cause: Interruption) -> bool:
         """Ask the handler to stop. Return False if the attempt is already concluded."""
@@ -202,13 +229,14 @@ class AttemptTracker:
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:
         """Pass the outcome of a concluded attempt to the dispatcher."""
-        attempt.outcome = outcome
+        attempt.outcome = attempt.complete(outcome)
         self.outcomes.put(attempt)
 
     def fail(self, attempt: Attempt, error: BaseException) -> None:
         """Settle a concluded attempt as failed."""
         claim, options = attempt.claim, attempt.handler.options
-        self.settle(attempt, retry.failure(claim.attempt, claim.requeues, options, error))
+        outcome = retry.failure(claim.attempt, claim.requeues, options, error)
+        self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
 
     def release(self, attempt: Attempt) -> None:
         """Requeue an attempt whose handler has not started, unless it is already concluded."""

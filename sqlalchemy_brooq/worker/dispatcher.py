@@ -10,7 +10,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
 from sqlalchemy_brooq.claim import Claim
@@ -87,7 +86,7 @@ class Dispatcher(Service):
         """Run the statement, process its result and return the new claims."""
         started_at = time.monotonic()
         batch.sort(key=lock_order)
-        batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see settlement_parameters()
+        batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see prepare_settle()
         try:
             settlements = [Settlement(attempt.claim, outcome_of(attempt)) for attempt in batch]
             result = self._store.settle_and_claim(settlements, request)
@@ -302,9 +301,8 @@ def dispatcher_name(number: int) -> str:
 
 
 def _simplify_outcome(attempt: Attempt) -> Outcome:
-    """Return a rejected outcome without its result, or a generic failure if it has no result."""
-    outcome = outcome_of(attempt)
-    if outcome.result is not None:
-        return replace(outcome, result=None)
+    """Return a rejected outcome with less data, or a generic failure if nothing can be left out."""
+    if simpler := outcome_of(attempt).simplified():
+        return simpler
     error = RuntimeError("the database rejected the outcome; see the worker's log")
     return retry.failure(attempt.claim.attempt, attempt.claim.requeues, attempt.handler.options, error)

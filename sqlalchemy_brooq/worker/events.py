@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Final, TypeVar
 
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
-from sqlalchemy_brooq.states import Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
+from sqlalchemy_brooq.states import JOB_EXPIRED, Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
 from sqlalchemy_brooq.telemetry.logs import job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
@@ -60,7 +60,8 @@ class EventReporter:
         else:
             self._metrics.settled.labels(claim.topic, outcome.label).inc()
         if self._is_observed(outcome.event):
-            self._emit(JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error))
+            event = JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error)
+            self._emit(event, claim_state(claim).duration)
 
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
         """Report a batch of written outcomes. Successes are counted per topic, which is faster."""
@@ -72,7 +73,7 @@ class EventReporter:
             if outcome.event is not done:
                 self.settled(claim, outcome)
             elif is_observed:
-                self._emit(JobEvent(done, claim.id, claim.topic, claim.attempt))
+                self._emit(JobEvent(done, claim.id, claim.topic, claim.attempt), claim_state(claim).duration)
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs whose leases had expired."""
@@ -87,6 +88,12 @@ class EventReporter:
             extra = {"event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
             message = "reaper: requeued %d with an expired lease: %s; held by %s"
             log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
+
+    def expired(self, jobs: Sequence[ReapedJob]) -> None:
+        """Report waiting jobs that were canceled because of their ``expires_at``."""
+        for job in jobs:
+            self._metrics.settled.labels(job.topic, OutcomeLabel.CANCELED).inc()
+            self._emit(JobEvent(Event.CANCELED, job.id, job.topic, job.attempts, JOB_EXPIRED.error))
 
     def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs that were requeued because the response to their claim was lost."""
@@ -161,7 +168,7 @@ class EventReporter:
     def _is_observed(self, event: Event) -> bool:
         return event in self._hooks or log.isEnabledFor(LOG_LEVELS[event])
 
-    def _emit(self, event: JobEvent) -> None:
+    def _emit(self, event: JobEvent, duration: float | None = None) -> None:
         name, level = event.event, LOG_LEVELS[event.event]
         if name in self._hooks:
             self._hooks.put(event)
@@ -169,9 +176,12 @@ class EventReporter:
             return
         extra = {"event": name.value, **job_fields(event.job_id, event.topic, event.attempt)}
         suffix = ""
+        if duration is not None:
+            extra["duration"] = round(duration, 6)
+            suffix = f" in {duration:.3f}s"
         if event.error:
             extra["error"] = event.error
-            suffix = ": " + event.error.replace("\r", "\\r").replace("\n", "\\n")  # one line per event
+            suffix += ": " + event.error.replace("\r", "\\r").replace("\n", "\\n")  # one line per event
         log.log(level, "%s: %s %s attempt %d%s", name, event.topic, event.job_id, event.attempt, suffix, extra=extra)
 
 

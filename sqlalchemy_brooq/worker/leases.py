@@ -1,4 +1,4 @@
-"""The services that enforce leases and timeouts: heartbeat, reaper and watchdog."""
+"""The services that look after claimed jobs: heartbeat, progress writer, reaper and watchdog."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Final
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
+from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
@@ -80,8 +81,33 @@ class Heartbeat(Service):
         return any(held)
 
 
+class ProgressWriter(Service):
+    """Writes what handlers have passed to `Claim.progress`: one statement per second, and none if nothing changed."""
+
+    name = "progress"
+    period = 1.0
+
+    def __init__(self, store: JobStore, tracker: AttemptTracker) -> None:
+        super().__init__()
+        self._store = store
+        self._tracker = tracker
+
+    def run_once(self) -> float:
+        """Write the changed values. A job whose row is locked is tried again next time."""
+        running = {attempt.claim: attempt for attempt in self._tracker.all() if attempt.stage is Stage.RUNNING}
+        changed = {
+            claim: progress
+            for claim, attempt in running.items()
+            if (progress := claim_state(claim).progress) and progress != attempt.written_progress
+        }
+        if changed:
+            for claim in self._store.write_progress(changed):
+                running[claim].written_progress = changed[claim]
+        return self.period
+
+
 class Reaper(Service):
-    """Requeues jobs whose lease has expired, whichever worker held them. Every worker runs one; there is no leader."""
+    """Requeues jobs whose lease has expired, and cancels expired jobs. Every worker does this for all topics."""
 
     name = "reaper"
 
@@ -96,11 +122,13 @@ class Reaper(Service):
         self._max_requeues = {topic: limit for topic, limit in limits.items() if limit is not None}
 
     def run_once(self) -> float:
-        """Requeue one batch, and continue immediately if it was full."""
+        """Process one batch of each kind, and continue immediately if either was full."""
         jobs = self._store.reap(self._max_requeues, REAP_BATCH_SIZE)
         if jobs:
             self._reporter.reaped(jobs)
-        return 0.0 if len(jobs) >= REAP_BATCH_SIZE else self.period
+        expired = self._store.cancel_expired(REAP_BATCH_SIZE)
+        self._reporter.expired(expired)
+        return 0.0 if max(len(jobs), len(expired)) >= REAP_BATCH_SIZE else self.period
 
 
 class Watchdog(Service):
@@ -145,6 +173,8 @@ class Watchdog(Service):
         for attempt in self._tracker.all():
             if now >= attempt.lease_end and attempt.stage is not Stage.SETTLING:
                 self._tracker.on_lease_lost(attempt)
+            elif now >= attempt.start_by and attempt.conclude_if_waiting():
+                self._tracker.settle(attempt, JOB_EXPIRED)
         running = self._running()
         delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
         for attempt in running:

@@ -8,6 +8,7 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -185,6 +186,9 @@ class Runner:
             interrupted, deliberate, delay = False, False, None
         expected = deliberate or (interrupted and claim.interrupted)
         trace = None if expected else format_traceback(error, attempt.handler.function)
+        # The cause of an InvalidPayload may quote the payload.
+        if outcome is not None and outcome.error and not isinstance(error, InvalidPayload):
+            outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
 
         concluded = attempt.conclude()
         if concluded:

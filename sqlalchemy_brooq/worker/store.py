@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
@@ -14,10 +15,18 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import Rows
-from sqlalchemy_brooq.db.errors import format_error, is_from_function, is_row_rejected, isolate_rejected_rows
+from sqlalchemy_brooq.db.errors import (
+    format_error,
+    is_from_function,
+    is_row_rejected,
+    isolate_rejected_rows,
+    sanitize_text,
+)
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
-from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, JobState, LogEvent, Outcome
+from sqlalchemy_brooq.db.sql.common import JOB_ID
+from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE, ClaimRequest
 
@@ -27,17 +36,21 @@ QUARANTINE_TIME: Final = 60.0
 """Seconds before a job whose update was rejected is retried individually."""
 
 SETTLE: Final = claim_sql.settle()
+SETTLE_DONE: Final = claim_sql.settle(only_done=True)
 CLAIM: Final = claim_sql.claim()
 SETTLE_AND_CLAIM: Final = claim_sql.settle_and_claim()
+SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
 CANDIDATES: Final = claim_sql.candidates()
 CLAIM_ONE: Final = claim_sql.claim_one(ready=True)
 CLAIM_STATUSES: Final = claim_sql.claim_statuses()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 RELEASE: Final = leases_sql.release()
-REAP: Final = leases_sql.reap()
-EXPIRED: Final = leases_sql.expired()
-REAP_ONE: Final = leases_sql.reap_one()
+WRITE_PROGRESS: Final = leases_sql.write_progress()
+# The statements of `JobStore._sweep`: update a batch, select its IDs, and update one job.
+_ONE_JOB: Final = JOB.c.id == JOB_ID
+REAP: Final = (leases_sql.reap(), leases_sql.expired_leases(), leases_sql.reap(_ONE_JOB))
+CANCEL_EXPIRED: Final = (leases_sql.cancel_expired(), leases_sql.expired_jobs(), leases_sql.cancel_expired(_ONE_JOB))
 
 _VALUE_ERRORS: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
 """Raised when the server or the driver rejects a value in an outcome."""
@@ -75,7 +88,7 @@ class ClaimStatus(NamedTuple):
 
 
 class ReapedJob(NamedTuple):
-    """A job that was requeued or marked dead, with its new state."""
+    """A job that was requeued, marked dead or canceled, with its new state."""
 
     id: UUID
     topic: str
@@ -166,15 +179,18 @@ class JobStore:
 
     def renew(self, claims: Sequence[Claim]) -> list[datetime | None]:
         """Renew the leases of *claims*, which must be sorted by id. Return each new expiry, or ``None`` if skipped."""
-        try:
-            renewed = self._renew(claims)
-        except DBAPIError as error:
-            if not is_row_rejected(error):
-                raise
-            latest = {claim.id: claim for claim in claims}  # only the latest claim of a job can hold it
-            renewed = self._update_each("renew", latest, lambda id_: self._renew([latest[id_]]), len(latest))
-        expiries = dict(renewed)
+        expiries = dict(self._update_claims("renew", claims, self._renew))
         return [expiries.get(claim) for claim in claims]
+
+    def write_progress(self, progress: Mapping[Claim, Progress]) -> Sequence[Claim]:
+        """Write the progress of running jobs, and return the claims that were not skipped."""
+
+        def write(claims: Sequence[Claim]) -> list[Claim]:
+            values = [_encode_progress(progress[claim]) for claim in claims]
+            rows = self._execute(WRITE_PROGRESS, claim_progress=values, **claim_parameters(self._worker, claims))
+            return [claims[n - 1] for (n,) in rows]
+
+        return self._update_claims("write the progress of", list(progress), write)
 
     def still_held(self, claims: Sequence[Claim]) -> list[bool]:
         """Return whether each of *claims* still holds its job, ignoring uncommitted changes."""
@@ -184,25 +200,20 @@ class JobStore:
     def reap(self, max_requeues: Mapping[str, int], limit: int) -> list[ReapedJob]:
         """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead."""
         guards = {"requeue_topic": list(max_requeues), "requeue_limit": list(max_requeues.values())}
-        try:
-            rows = self._execute(REAP, batch=limit, **guards)
-        except DBAPIError as error:
-            if not is_row_rejected(error):
-                raise
-            ids = [row.id for row in self._execute(EXPIRED, batch=limit + len(self._quarantine), **guards)]
-            rows = self._update_each(
-                "requeue", ids, lambda id_: self._execute(REAP_ONE, job_id=id_, batch=limit, **guards), limit
-            )
+        rows = self._sweep("requeue", REAP, limit, **guards)
         return [ReapedJob(id_, topic, attempts, JobState(state), owner) for id_, topic, attempts, state, owner in rows]
+
+    def cancel_expired(self, limit: int) -> list[ReapedJob]:
+        """Cancel up to *limit* waiting jobs whose ``expires_at`` has passed."""
+        rows = self._sweep("cancel", CANCEL_EXPIRED, limit)
+        return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in rows]
 
     def _execute(self, statement: Executable, **parameters: Any) -> Rows:
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
-        statement = SETTLE
-        parameters = settlement_parameters(settlements) if settlements else {}
+        statement, parameters = prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
         if request is not None:
-            statement = SETTLE_AND_CLAIM if settlements else CLAIM
             parameters |= {"lease": self._lease, "want": request.want, **request_parameters(request)}
         rows = self._execute(statement, worker=self._worker, **parameters)
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
@@ -216,7 +227,21 @@ class JobStore:
         claims: list[Claim] = []
         errors: dict[Claim, Exception] = {}
         decode, worker = self._decode, self._worker
-        for id_, topic, text, attempt, requeues, priority, created, available, claimed, until, meta, *_ in rows:
+        for (
+            id_,
+            topic,
+            text,
+            attempt,
+            requeues,
+            priority,
+            created,
+            available,
+            claimed,
+            until,
+            meta,
+            expires,
+            *_,
+        ) in rows:
             payload, error = None, None
             try:
                 payload = decode(text)
@@ -225,6 +250,8 @@ class JobStore:
             claim = Claim(id_, topic, payload, attempt, requeues, priority, created, available, claimed, worker, until)
             if meta is not None:
                 claim_state(claim).meta = meta
+            if expires is not None:
+                claim_state(claim).expires_at = expires
             claims.append(claim)
             if error is not None:
                 errors[claim] = error
@@ -244,6 +271,27 @@ class JobStore:
         ids = dict.fromkeys(row.id for row in candidates)  # branches may overlap
         return self._update_each("claim", ids, claim, request.want)
 
+    def _sweep(self, action: str, statements: Sequence[Executable], limit: int, **parameters: Any) -> Rows:
+        """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
+        update_batch, select_ids, update_one = (partial(self._execute, each, **parameters) for each in statements)
+        try:
+            return update_batch(batch=limit)
+        except DBAPIError as error:
+            if not is_row_rejected(error):
+                raise
+        ids = [row.id for row in select_ids(batch=limit + len(self._quarantine))]
+        return self._update_each(action, ids, lambda id_: update_one(job_id=id_, batch=1), limit)
+
+    def _update_claims(self, action: str, claims: Sequence[Claim], update: Callable[[Sequence[Claim]], Rows]) -> Rows:
+        """Call *update* for all *claims* at once, or individually if one is rejected."""
+        try:
+            return update(claims)
+        except DBAPIError as error:
+            if not is_row_rejected(error):
+                raise
+        latest = {claim.id: claim for claim in claims}  # only the latest claim of a job can hold it
+        return self._update_each(action, latest, lambda id_: update([latest[id_]]), len(latest))
+
     def _update_each(self, action: str, ids: Iterable[UUID], update: Callable[[UUID], Rows], limit: int) -> list[Any]:
         """Call *update* for one job at a time until it has returned *limit* rows, quarantining the rejected jobs."""
         now = time.monotonic()
@@ -259,21 +307,48 @@ class JobStore:
         return rows
 
 
-def settlement_parameters(settlements: Sequence[Settlement]) -> dict[str, Any]:
-    """Return the bind parameters of `SETTLE`. Sort `SUCCESS` outcomes last: most arrays omit trailing ones."""
-    claims = [settlement.claim for settlement in settlements]
+def prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -> tuple[Executable, dict[str, Any]]:
+    """Return the cheapest statement that writes *settlements* and, if *claim*, claims jobs, with its outcome arrays.
+
+    Sort `SUCCESS` outcomes last: most arrays omit trailing ones.
+    """
     outcomes = [settlement.outcome for settlement in settlements]
     while outcomes and outcomes[-1] is SUCCESS:
         outcomes.pop()
-    return {
-        "outcome_id": [claim.id for claim in claims],
-        "outcome_claimed_at": [claim.claimed_at for claim in claims],
+    parameters: dict[str, Any] = {
+        "outcome_id": [settlement.claim.id for settlement in settlements],
+        "outcome_claimed_at": [settlement.claim.claimed_at for settlement in settlements],
+        "outcome_result": [outcome.result for outcome in outcomes],
+    }
+    if all(outcome.event is Event.DONE and not (outcome.progress or outcome.clear_payload) for outcome in outcomes):
+        return SETTLE_DONE_AND_CLAIM if claim else SETTLE_DONE, parameters
+    parameters |= {
         "outcome_state": [outcome.state.value for outcome in outcomes],
         "outcome_delay": [None if outcome.delay is None else outcome.delay.total_seconds() for outcome in outcomes],
         "outcome_refund": [int(outcome.refund) for outcome in outcomes],
         "outcome_error": [outcome.error for outcome in outcomes],
-        "outcome_result": [outcome.result for outcome in outcomes],
+        "outcome_traceback": [_stored_traceback(outcome) for outcome in outcomes],
+        "outcome_progress": [outcome.progress and _encode_progress(outcome.progress) for outcome in outcomes],
+        "outcome_clear_payload": [outcome.clear_payload for outcome in outcomes],
     }
+    return SETTLE_AND_CLAIM if claim else SETTLE, parameters
+
+
+def _stored_traceback(outcome: Outcome) -> str | None:
+    """Return the traceback for ``errors``, or ``None`` unless the attempt failed."""
+    if outcome.event not in (Event.FAILED, Event.DEAD):
+        return None
+    text = outcome.traceback or outcome.error
+    if text and len(text) > MAX_ERROR_LENGTH:
+        # The innermost frames are at the end of a deep stack, but at the start if the message is long.
+        head = text[: MAX_ERROR_LENGTH // 3] + "\n... truncated ...\n"
+        text = head + text[len(head) - MAX_ERROR_LENGTH :]
+    return text and sanitize_text(text)
+
+
+def _encode_progress(progress: Progress) -> str:
+    values = {**progress._asdict(), "message": progress.message and sanitize_text(progress.message)}
+    return json.dumps(values, default=float)  # for Decimal and NumPy numbers
 
 
 def request_parameters(request: ClaimRequest) -> dict[str, Any]:

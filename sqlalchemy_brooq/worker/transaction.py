@@ -27,7 +27,7 @@ from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.session import start_notifying
-from sqlalchemy_brooq.states import SUCCESS, Outcome
+from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.forks import ExitIfForked
@@ -106,8 +106,8 @@ class AttemptTransaction:
                     with self._guarded.guard(), ExitIfForked():
                         _invoke_callback(callback, session)
                 self._flush()
-                if self._conclude(outcome):
-                    while not self._try_commit(outcome):
+                if final := self._conclude(outcome):
+                    while not self._try_commit(final):
                         time.sleep(store.LOCKED_RETRY_DELAY)
             except Exception:
                 self._check_after_error()
@@ -129,8 +129,8 @@ class AttemptTransaction:
                     with self._guarded.guard(), ExitIfForked():
                         await _invoke_callback(callback, session, is_async=True)
                 await _run_shielded(session, self._flush)
-                if self._conclude(outcome):
-                    while not await _run_shielded(session, self._try_commit, outcome):  # noqa: ASYNC110
+                if final := self._conclude(outcome):
+                    while not await _run_shielded(session, self._try_commit, final):  # noqa: ASYNC110
                         await asyncio.sleep(store.LOCKED_RETRY_DELAY)
             except Exception:
                 await _run_shielded(session, self._check_after_error)
@@ -237,11 +237,11 @@ class AttemptTransaction:
                 if sqlstate(error) not in LOCK_ERRORS or self._attempt.stage is not Stage.RUNNING:
                     raise
 
-    def _conclude(self, outcome: Outcome) -> bool:
+    def _conclude(self, outcome: Outcome) -> Outcome | None:
         self._attempt.watch_connection(self._guarded.abort)
         if self._attempt.conclude():
-            self._outcome = outcome
-        return self._outcome is not None
+            self._outcome = self._attempt.complete(outcome)
+        return self._outcome
 
     def _try_commit(self, outcome: Outcome) -> bool:
         """Write *outcome* and commit, unless the lease is lost. Return False to retry a locked row."""
@@ -263,22 +263,21 @@ class AttemptTransaction:
         return False
 
     def _write(self, outcome: Outcome) -> bool:
-        """Update the job's row, dropping a result that the database rejects. Return whether it was updated."""
+        """Update the job's row, dropping progress or a result that is rejected. Return whether it was updated."""
         connection = self._guarded.connection
-        parameters = {
-            "worker": self._tracker.worker,
-            **store.settlement_parameters([store.Settlement(self._claim, outcome)]),
-        }
-        if outcome.result is None:
-            return not connection.execute(store.SETTLE, parameters).scalar_one()
+        statement, parameters = store.prepare_settle([store.Settlement(self._claim, outcome)])
+        parameters["worker"] = self._tracker.worker
+        if (simpler := outcome.simplified()) is None:
+            return not connection.execute(statement, parameters).scalar_one()
         try:
             with connection.begin_nested():
-                return not connection.execute(store.SETTLE, parameters).scalar_one()
+                return not connection.execute(statement, parameters).scalar_one()
         except DBAPIError as error:
             if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise
-            self._tracker.reporter.result_dropped(self._claim, error)
-            return self._write(SUCCESS)
+            if simpler.result != outcome.result:
+                self._tracker.reporter.result_dropped(self._claim, error)
+            return self._write(simpler)
 
     def _close(self) -> None:
         self._attempt.watch_connection(self._guarded.abort)

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup, disp
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, Reaper, Watchdog
+from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
@@ -120,6 +120,7 @@ class Worker:
             Watchdog(tracker, self._executor.running, connections, config, self._handlers),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
+            ProgressWriter(self._store("reaper"), tracker),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             Listener(connections, config, self._dispatchers, self.check_leases),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -228,6 +229,26 @@ def run_twice_concurrently(work: Callable[[], BulkResult]) -> list[BulkResult]:
 
 
 # -- replay
+
+
+def test_single_and_bulk_replay_copy_the_same_columns(engine: Engine) -> None:
+    copied = {"headers": {"tenant": "a"}, "scheduled_at": "2030-01-01T00:00:00+00:00"}
+    meta = json.dumps({**copied, "chained_by": "x", "replays": "y"})
+    dropped: dict[str, Any] = {"expires_at": "now()", "debounce_key": "'d'", "errors": "'[]'", "progress": "'{}'"}
+    ids = insert_jobs(engine, "dead", count=2, meta=f"'{meta}'", concurrency_key="'k'", **dropped)
+    cleared = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
+    with engine.begin() as connection:
+        earlier = brooq.enqueue(connection, brooq.Job("t", concurrency_key="k"))
+        brooq.replay(connection, ids[0])
+    replays: dict[UUID, Enqueued] = {}
+
+    assert replay(engine, ids + cleared, replays=replays) == BulkResult(changed=1, already=1, cleared=1)
+
+    for job_id in ids:
+        row = job_row(engine, replays[job_id].id)
+        assert (row["meta"], row["concurrency_key"]) == ({**copied, "replays": str(job_id)}, "k")
+        assert [row[name] for name in dropped] == [None] * len(dropped)
+        assert row["created_at"] > job_row(engine, earlier.id)["created_at"]
 
 
 def test_replay_copies_each_finished_job(engine: Engine) -> None:

@@ -569,6 +569,15 @@ def test_id_may_be_padded(engine: Engine, database_url: URL) -> None:
     assert invoke("replay", pasted, url=database_url).out.startswith(f"replayed 1 job\n{job_id} replayed as ")
 
 
+def test_replay_counts_cleared_payloads(engine: Engine, database_url: URL) -> None:
+    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
+
+    result = invoke("replay", "--state", "done", "--yes", url=database_url)
+
+    assert (result.code, result.out) == (0, "replayed 0 jobs; 1 payload cleared\n")
+    assert invoke("replay", str(job_id), url=database_url).code == 1
+
+
 def test_replay_of_unfinished_job_fails(engine: Engine, database_url: URL) -> None:
     (pending,), (dead,) = insert_jobs(engine, "pending"), insert_jobs(engine, "dead")
 

@@ -75,16 +75,11 @@ def test_option_is_validated_like_its_setting(name: str, data: st.DataObject) ->
     ("own", "queue", "problem"),
     [
         (
-            {"attempt_timeout": "10m"},
-            {},
-            "attempt_timeout: 10m must not exceed max_execution_timeout, which is 5m (queue setting)",
-        ),
-        (
             {"max_execution_timeout": "2s"},
             {"attempt_timeout": "3s"},
             "attempt_timeout: 3s (queue setting) must not exceed max_execution_timeout, which is 2s",
         ),
-        ({"backoff_base": "2m"}, {}, "backoff_base: 2m must not exceed backoff_max, which is 1m (queue setting)"),
+        ({"backoff_max": "1ms"}, {}, "backoff_base: 1s (queue setting) must not exceed backoff_max, which is 1ms"),
     ],
 )
 def test_conflict_with_queue_setting(own: dict[str, Any], queue: dict[str, Any], problem: str) -> None:
@@ -92,6 +87,12 @@ def test_conflict_with_queue_setting(own: dict[str, Any], queue: dict[str, Any],
         options(**own).resolve(Config(**queue))
 
     assert excinfo.value.problems == (problem,)
+
+
+def test_ceilings_rise_with_their_options() -> None:
+    resolved = options(attempt_timeout="1h", backoff_base="5m").resolve(Config())
+
+    assert (resolved.max_execution_timeout, resolved.backoff_max) == (timedelta(minutes=64), timedelta(minutes=5))
 
 
 def test_conflict_between_options() -> None:

@@ -324,9 +324,9 @@ OUTCOMES: list[tuple[Outcome, set[str]]] = [
     (Outcome(Event.DONE), set()),
     (Outcome(Event.DONE, result="[1]"), {"result"}),
     (Outcome(Event.FAILED, delay=HOUR), {"available_at", *LEASE_COLUMNS}),
-    (Outcome(Event.FAILED, delay=HOUR, error="E: 2"), {"available_at", "last_error", *LEASE_COLUMNS}),
+    (Outcome(Event.FAILED, delay=HOUR, error="E: 2"), {"available_at", "last_error", "errors", *LEASE_COLUMNS}),
     (Outcome(Event.FAILED, delay=HOUR, refund=True), {"available_at", "attempts", *LEASE_COLUMNS}),
-    (Outcome(Event.DEAD, error="E: 2"), {"last_error"}),
+    (Outcome(Event.DEAD, error="E: 2"), {"last_error", "errors"}),
     (Outcome(Event.CANCELED, error="E: 2"), {"last_error"}),
     (Outcome(Event.REQUEUED, refund=True), {"attempts", *LEASE_COLUMNS}),
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -176,7 +177,7 @@ def test_invalid_payload_logs_no_traceback(
     harness.wait_for_state(job_id, "dead")
     harness.queue.close()
 
-    assert f"JobDead: t {job_id} attempt 1: {LAST_ERROR}" in caplog.text
+    assert re.search(rf"JobDead: t {job_id} attempt 1 in [\d.]+s: {re.escape(LAST_ERROR)}", caplog.text)
     assert "Traceback" not in caplog.text
 
 

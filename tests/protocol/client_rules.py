@@ -96,7 +96,7 @@ class ClientRules(Invariants):
         key = f"replay:{row.id}"
         if self.is_changing(row.topic, key):
             return []
-        if row.state not in TERMINAL:
+        if row.state not in TERMINAL or "payload_cleared" in (row.meta or {}):
             with pytest.raises(brooq.InvalidJob):
                 brooq.replay(session, row.id)
             return []
@@ -140,6 +140,13 @@ class ClientRules(Invariants):
         due = "UPDATE job SET available_at = now() WHERE id = ANY(%s) AND available_at > now()"
         self.harness.edit(due, [row.id for row in self.pick(scheduled, CLAIMABLE)])
         self.harness.elapsed += ORPHAN_SEARCH_WINDOW / 4 if advance_clock else 0.0
+        self.expect()
+
+    @rule(pick=PICK)
+    def expire_job(self, pick: int) -> None:
+        """Expire a waiting or running job. Only this rule sets ``expires_at``."""
+        rows = self.pick([pick], frozenset(JobState) - TERMINAL)
+        self.harness.edit("UPDATE job SET expires_at = now() WHERE id = ANY(%s)", [row.id for row in rows])
         self.expect()
 
     def expire_leases(self, leases: Iterable[int]) -> None:

@@ -20,11 +20,11 @@ from tests.protocol.workers import LEASE, MAX_REQUEUES, SteppedWorker
 
 MUTABLE_COLUMNS: Final[Mapping[Event, frozenset[str]]] = {
     Event.CLAIMED: frozenset({"attempts", "claimed_at", "locked_by", "locked_until"}),
-    Event.DONE: frozenset({"result"}),
-    Event.FAILED: frozenset({"attempts", "available_at", "locked_by", "locked_until", "last_error"}),
-    Event.DEAD: frozenset({"last_error"}),
+    Event.DONE: frozenset({"result", "payload", "meta"}),
+    Event.FAILED: frozenset({"attempts", "available_at", "locked_by", "locked_until", "last_error", "errors"}),
+    Event.DEAD: frozenset({"last_error", "errors"}),
     Event.CANCELED: frozenset({"last_error"}),
-    Event.REQUEUED: frozenset({"attempts", "requeues", "available_at", "locked_by", "locked_until"}),
+    Event.REQUEUED: frozenset({"attempts", "requeues", "available_at", "locked_by", "locked_until", "progress"}),
 }
 """The columns that each event may change, in addition to ``state`` and ``updated_at``."""
 
@@ -56,12 +56,17 @@ def check_change(change: Change) -> None:
     sources, _ = TRANSITIONS[change.event]
     assert old.state in sources
     assert change.changed() <= MUTABLE_COLUMNS[change.event] | {"state", "updated_at"}
+    if change.event in (Event.FAILED, Event.DEAD):  # exactly one entry per failure, even if a response is lost
+        *earlier, entry = new.errors
+        assert earlier == (old.errors or [])[-9:]
+        assert (entry["attempt"], entry["worker"], entry["error"]) == (old.attempts, old.locked_by, new.last_error)
 
 
 def check_claim(change: Change) -> None:
     old, new = change.old, change.new
     assert new.attempts == old.attempts + 1
     assert old.available_at <= change.at <= new.claimed_at
+    assert old.expires_at is None or change.at < old.expires_at
     assert old.claimed_at is None or old.claimed_at < new.claimed_at
     assert new.locked_until == change.at + LEASE
 
@@ -72,8 +77,10 @@ def check_outcome(change: Change, outcome: Outcome) -> None:
     assert new.state == outcome.state
     assert new.attempts == max(old.attempts - outcome.refund, 0)
     assert new.requeues == old.requeues
-    fails = outcome.event is Event.FAILED
-    assert new.available_at == (change.at + outcome.delay if fails else old.available_at)
+    assert new.available_at == (old.available_at if outcome.delay is None else change.at + outcome.delay)
+    assert new.progress == (outcome.progress._asdict() if outcome.progress else old.progress)
+    cleared: Any = ({}, {**(old.meta or {}), "payload_cleared": True})
+    assert (new.payload, new.meta) == (cleared if outcome.clear_payload else (old.payload, old.meta))
     assert new.last_error == (outcome.error or old.last_error)
     assert new.result == ({"n": 1} if outcome.result else old.result)
 
@@ -214,6 +221,7 @@ class Invariants(RuleBasedStateMachine):
             for row in self.snapshot.rows.values()
             if row.state in CLAIMABLE
             and row.topic in topics
+            and not row.expires_at
             and row.available_at <= self.snapshot.now
             and self.snapshot.is_unlocked(row.id)
         ]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.states import TERMINAL, JobState, Outcome
+from sqlalchemy_brooq.states import CLAIMABLE, JOB_EXPIRED, TERMINAL, Event, JobState, Outcome
 from sqlalchemy_brooq.worker.store import ClaimStatus, Settlement
 from tests.protocol.changes import ChangeKind, Row, Snapshot
 from tests.protocol.client_rules import ClientRules
@@ -179,8 +179,13 @@ class StoreRules(ClientRules):
     def check_reaped(
         self, result: Mapping[UUID, str] | None, expired: Sequence[Row], guards: Mapping[str, int]
     ) -> None:
-        changes = self.expect(reaps=[row.id for row in expired])
         dead = {row.id for row in expired if row.topic in guards and row.requeues >= guards[row.topic]}
+        rows = self.snapshot.rows
+        waiting = {row.id for row in rows.values() if row.state in CLAIMABLE or row in expired} - dead
+        # A worker's reaper goes on to cancel expired jobs, including those that it has just requeued.
+        canceled = {id_ for id_ in waiting - self.snapshot.locked if rows[id_].expires_at and result is None}
+        ends = dict.fromkeys(canceled, Outcome(Event.CANCELED, error=JOB_EXPIRED.error))
+        changes = self.expect(reaps=[row.id for row in expired], ends=ends)
         found = {change.id: change.new.state for change in changes[ChangeKind.REAP]}
         assert {id_ for id_, state in found.items() if state == JobState.DEAD} == dead
         assert result is None or result == found

@@ -8,7 +8,7 @@ from typing import Final
 
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.states import Event, Outcome
+from sqlalchemy_brooq.states import Event, Outcome, Progress
 from tests.protocol.faults import Fault
 from tests.protocol.workers import (
     GUARDED,
@@ -21,10 +21,12 @@ RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 OUTCOMES: Final = {
     "done": Outcome(Event.DONE),
     "done with a result": Outcome(Event.DONE, result='{"n": 1}'),
-    "failed": Outcome(Event.FAILED, error="E: failed"),
-    "preserved": Outcome(Event.FAILED, error="E: preserved", refund=True),
+    "failed": Outcome(Event.FAILED, timedelta(0), error="E: failed"),
+    "preserved": Outcome(Event.FAILED, timedelta(0), error="E: preserved", refund=True),
     "dead": Outcome(Event.DEAD, error="E: dead"),
     "canceled": Outcome(Event.CANCELED, error="E: canceled"),
+    "done without its payload": Outcome(Event.DONE, clear_payload=True),
+    "snoozed with progress": Outcome(Event.REQUEUED, timedelta(hours=1), refund=True, progress=Progress(1, 2, None)),
     "requeued": RELEASED,
 }
 

@@ -17,6 +17,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from sqlalchemy import URL, ColumnElement, and_
 
 from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import common
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.worker import store
 from tests.protocol.harness import Harness
@@ -62,9 +63,10 @@ def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.Monkey
     def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:  # omits the state
         return and_(JOB.c.id == job_id, JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)
 
-    monkeypatch.setattr(claim_sql, "held", held)
-    monkeypatch.setattr(store, "SETTLE", claim_sql.settle())
-    monkeypatch.setattr(store, "SETTLE_AND_CLAIM", claim_sql.settle_and_claim())
+    monkeypatch.setattr(common, "held", held)
+    for name, only_done in (("SETTLE", False), ("SETTLE_DONE", True)):
+        monkeypatch.setattr(store, name, claim_sql.settle(only_done=only_done))
+        monkeypatch.setattr(store, f"{name}_AND_CLAIM", claim_sql.settle_and_claim(only_done=only_done))
 
     with pytest.raises(AssertionError):
         run_model(harness, phases=[Phase.generate])

@@ -46,7 +46,9 @@ def expected_outcome(action: Action, claim: Claim) -> tuple[Event, bool]:
             return Event.FAILED, True
         case Action.CANCEL:
             return Event.CANCELED, False
-        case Action.RAISE_INTERRUPTION:
+        case Action.FAIL_JOB:
+            return Event.DEAD, False
+        case Action.RAISE_INTERRUPTION | Action.SNOOZE:
             return Event.REQUEUED, True
         case Action.RETURN | Action.CHAIN | Action.UNSTORABLE:
             return Event.DONE, False

@@ -96,6 +96,8 @@ class Action(Enum):
     PRESERVE = auto()
     CANCEL = auto()
     FAIL = auto()
+    FAIL_JOB = auto()
+    SNOOZE = auto()
     RAISE_INTERRUPTION = auto()
     CHAIN = auto()
     """Chain jobs and register a callback that writes a row."""
@@ -109,6 +111,8 @@ EXCEPTIONS: Final[Mapping[Action, Callable[[], Exception]]] = {
     Action.RETRY: lambda: brooq.RetryLater(timedelta(0)),
     Action.PRESERVE: brooq.PreserveAttempt,
     Action.CANCEL: brooq.CancelJob,
+    Action.FAIL_JOB: brooq.FailJob,
+    Action.SNOOZE: lambda: brooq.Snooze(0),
     Action.FAIL: lambda: ValueError("simulated failure"),
 }
 

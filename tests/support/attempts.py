@@ -42,3 +42,12 @@ def run_one(
     assert sum(harness.outcomes("t").values()) == 1
     assert (harness.notes() != []) == (transactional and row["state"] == "done")
     return row
+
+
+def raiser(error: BaseException) -> Callable[[brooq.Claim], None]:
+    """Return a handler that raises *error*."""
+
+    def handle(_claim: brooq.Claim) -> None:
+        raise error
+
+    return handle

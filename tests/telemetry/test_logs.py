@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -150,7 +151,9 @@ def test_text_format_names_job_once(shop: Path, engine: Engine) -> None:
 
     ok = str(jobs["ok"].id)
     assert any(line.endswith(f"INFO    shop: [ok {ok} attempt 1] working") for line in lines)
-    assert any(line.endswith(f"INFO    sqlalchemy_brooq.worker: JobDone: ok {ok} attempt 1") for line in lines)
+    assert any(
+        re.search(rf"INFO    sqlalchemy_brooq.worker: JobDone: ok {ok} attempt 1 in [\d.]+s$", line) for line in lines
+    )
     assert all(line.count(ok) <= 1 for line in lines)
     assert CARD not in "".join(lines)
 

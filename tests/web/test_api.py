@@ -244,6 +244,12 @@ def test_cancel_and_replay_one_job(engine: Engine, api: ApiClient) -> None:
         assert "no job has the id" in api.post(f"jobs/{uuid4()}/{verb}", code=404)["detail"]
 
 
+def test_cleared_payload_is_not_replayed(engine: Engine, api: ApiClient) -> None:
+    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
+
+    assert "payload was cleared" in api.post(f"jobs/{job_id}/replay", code=409)["detail"]
+
+
 def test_bulk_action_by_ids(engine: Engine, api: ApiClient) -> None:
     ids = [str(job_id) for job_id in (*insert_jobs(engine, "pending", count=2), *insert_jobs(engine, "dead"))]
     missing = str(uuid4())

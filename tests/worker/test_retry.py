@@ -84,6 +84,7 @@ def test_preserved_attempt_backoff_ignores_requeues(attempts: int, requeues: int
     outcome = retry.decide(attempts, requeues, options(), brooq.PreserveAttempt("the shop is closed"))
 
     assert outcome is not None
+    assert outcome.delay is not None
     assert timedelta(seconds=full) / 2 <= outcome.delay <= timedelta(seconds=full)
     assert outcome.error == "PreserveAttempt: the shop is closed"
 

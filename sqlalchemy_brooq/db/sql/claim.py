@@ -38,26 +38,37 @@ from sqlalchemy_brooq.db.sql.common import (
     UUID_ARRAY,
     WORKER,
     AnySelect,
+    append_error,
     clamp_timestamp,
     entering,
     held,
     in_array,
+    is_json,
+    json_object,
     leaving,
+    lock_held,
+    not_expired,
     state_literal,
     unnest_params,
+    update_joined,
 )
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import PRIORITIES, Event, JobState
+from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, Event, JobState
+
+DONE_OUTCOME: Final[dict[str, Any]] = {**CLAIM_KEY, "result": Text()}
+"""The columns of an outcome in a batch that has only successes, with nothing but results to write."""
 
 OUTCOME: Final[dict[str, Any]] = {
-    **CLAIM_KEY,
+    **DONE_OUTCOME,
     "state": Text(),
     "delay": Double(),  # seconds, because the day of an interval can have 23 or 25 hours
     "refund": Integer(),
     "error": Text(),
-    "result": Text(),
+    "traceback": Text(),
+    "progress": Text(),
+    "clear_payload": Boolean(),
 }
-"""The columns of an outcome. A NULL ``state`` means ``done`` with nothing else to write."""
+"""The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
 
 BRANCH: Final[dict[str, Any]] = {
     "priority": INTEGER_ARRAY,
@@ -89,17 +100,21 @@ CLAIMED: Final = (
     JOB.c.claimed_at,
     JOB.c.locked_until,
     cast(JOB.c.meta, Text).label("meta"),
+    func.date_part(literal_column("'epoch'"), JOB.c.expires_at).label("expires_at"),  # a float can be infinite
 )
 """The columns that a claim returns. JSON is returned as text, so an undecodable payload only fails its own attempt."""
 
 
-def settle() -> Executable:
+def settle(*, only_done: bool = False) -> Executable:
     """Write a batch of outcomes; returns one array with the 1-based positions of those that were not written.
 
     Parameters: ``worker``, and an array ``outcome_<column>`` per column of `OUTCOME`. Outcomes are sorted by ID, with
     plain successes last, so that these only need entries in the ``id`` and ``claimed_at`` arrays.
+
+    Args:
+        only_done: Take only the columns of `DONE_OUTCOME`. Most batches need no more, and this statement is cheaper.
     """
-    missing, _ = _settle_cte()
+    missing, _ = _settle_cte(only_done=only_done)
     return select(missing)
 
 
@@ -119,17 +134,17 @@ def claim(picked: AnySelect | None = None) -> Executable:
 def claim_one(*, ready: bool) -> Executable:
     """Like `claim`, for the waiting job ``job_id``. If *ready*, a job that is scheduled for later is not claimed."""
     is_due = [JOB.c.available_at <= func.now()] if ready else []
-    conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), *is_due)
+    conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), not_expired(), *is_due)
     return claim(select(JOB.c.id).where(*conditions).with_for_update(skip_locked=True, key_share=True))
 
 
-def settle_and_claim() -> Executable:
+def settle_and_claim(*, only_done: bool = False) -> Executable:
     """Combine `settle` and `claim`, which saves a round trip and a commit.
 
     Each row has the columns of `claim`, followed by the array of `settle`. If no job was claimed, there is one row with
     NULL in the columns of `claim`.
     """
-    missing, settled = _settle_cte()
+    missing, settled = _settle_cte(only_done=only_done)
     claimed = _claim_cte(candidates())
     summary = select(missing).subquery("summary")
     return (
@@ -170,6 +185,7 @@ def candidates() -> AnySelect:
             JOB.c.topic == branch.c.topic,
             JOB.c.priority == branch.c.priority,
             JOB.c.available_at <= func.now(),
+            not_expired(),
             tuple_(JOB.c.available_at, JOB.c.id) >= after,
         )
         .order_by(JOB.c.available_at, JOB.c.id)
@@ -210,40 +226,39 @@ def ready_priorities() -> AnySelect:
     )
 
 
-def _settle_cte() -> tuple[ColumnElement[Any], CTE]:
+def _settle_cte(*, only_done: bool) -> tuple[ColumnElement[Any], CTE]:
     """Return the numbers of the outcomes that were not written, and the CTE that writes the others."""
-    outcome = select(unnest_params("outcome", OUTCOME, numbered=True)).cte("outcome")
-    row = (
-        select(JOB.c.id.label("row_id"))
-        .where(held(outcome.c.id, WORKER, outcome.c.claimed_at))
-        .with_for_update(skip_locked=True, key_share=True)
-        .lateral("row")
-    )
-    locked = select(outcome, row.c.row_id).join(row, true()).cte("locked").prefix_with("MATERIALIZED")
-    settled = (
-        update(JOB)
-        .where(JOB.c.id == locked.c.row_id, in_array(JOB.c.id, select(locked.c.row_id)))
-        .values(_settle_values(locked.c))
-        .returning(locked.c.n)
-        .cte("settled")
-    )
+    outcome = select(unnest_params("outcome", DONE_OUTCOME if only_done else OUTCOME, numbered=True)).cte("outcome")
+    locked = lock_held(outcome)
+    values = _done_values(locked.c) if only_done else _settle_values(locked.c)
+    settled = update_joined(locked).values(values).returning(locked.c.n).cte("settled")
     unwritten = select(outcome.c.n).where(~exists().where(settled.c.n == outcome.c.n))
     return func.array(unwritten.scalar_subquery()).label("missing"), settled
+
+
+def _done_values(outcome: Any) -> dict[str, Any]:
+    result = func.coalesce(cast(outcome["result"], JSONB), JOB.c.result)
+    return {"state": entering(Event.DONE), "result": result, "updated_at": func.now()}
 
 
 def _settle_values(outcome: Any) -> dict[str, Any]:
     """Return the values to write. A job that will run again loses its lease; a finished job keeps it as a record."""
     fails = outcome["state"] == state_literal(JobState.FAILED)
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
-    return {
+    errors = append_error(outcome["error"], outcome["traceback"])
+    meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
+    cleared = json_object(**{PAYLOAD_CLEARED: true()})
+    return _done_values(outcome) | {
         "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
         "available_at": func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at),
         "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
         "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),
-        "result": func.coalesce(cast(outcome["result"], JSONB), JOB.c.result),
-        "updated_at": func.now(),
+        "errors": case((outcome["traceback"].is_(None), JOB.c.errors), else_=errors),
+        "progress": func.coalesce(cast(outcome["progress"], JSONB), JOB.c.progress),
+        "payload": case((outcome["clear_payload"], json_object()), else_=JOB.c.payload),
+        "meta": case((outcome["clear_payload"], meta.concat(cleared)), else_=JOB.c.meta),
     }
 
 

@@ -5,17 +5,34 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
+from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
-from sqlalchemy import and_, any_, bindparam, case, cast, column, exists, func, literal_column, null, select, table
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy import (
+    Update,
+    and_,
+    any_,
+    bindparam,
+    case,
+    cast,
+    column,
+    exists,
+    func,
+    literal_column,
+    null,
+    select,
+    table,
+    true,
+    update,
+)
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.engine import Dialect
-from sqlalchemy.sql.expression import ColumnClause, ColumnElement, Executable, Select, TableValuedAlias
+from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
 from sqlalchemy.types import DateTime, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import MAX_ERRORS, TERMINAL, TRANSITIONS, Event, JobState
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
@@ -68,6 +85,40 @@ def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
     first claim must not affect the second. Each argument is a value, a bound parameter or a column.
     """
     return and_(JOB.c.id == job_id, processing(), JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)
+
+
+def lock_held(claims: FromClause, *conditions: ColumnElement[bool]) -> CTE:
+    """Return the rows of *claims* whose jobs ``worker`` holds, and lock those jobs. Locked jobs are skipped."""
+    row = (
+        select(JOB.c.id)
+        .where(held(claims.c.id, WORKER, claims.c.claimed_at), *conditions)
+        .with_for_update(skip_locked=True, key_share=True)
+        .lateral("row")
+    )
+    return select(claims).join(row, true()).cte("locked").prefix_with("MATERIALIZED")
+
+
+def update_joined(rows: CTE) -> Update:
+    """Update the jobs in ``rows.id``. The new values can refer to the other columns of *rows*."""
+    return update(JOB).where(JOB.c.id == rows.c.id, in_array(JOB.c.id, select(rows.c.id)))
+
+
+def append_error(error: ColumnElement[str], traceback: ColumnElement[str]) -> ColumnElement[Any]:
+    """Return the ``errors`` of a running job with an entry for its current attempt, keeping the last `MAX_ERRORS`."""
+    entry = json_object(attempt=JOB.c.attempts, at=func.now(), worker=JOB.c.locked_by, error=error, traceback=traceback)
+    entries = case((is_json(JOB.c.errors, "array"), JOB.c.errors), else_=func.jsonb_build_array()).concat(entry)
+    return func.jsonb_path_query_array(entries, literal_column(f"'$[last - {MAX_ERRORS - 1} to last]'"))
+
+
+def json_object(**fields: ColumnElement[Any]) -> ColumnElement[Any]:
+    """Return a ``jsonb`` object."""
+    pairs: Any = ((literal_column(f"'{name}'"), value) for name, value in fields.items())
+    return func.jsonb_build_object(*chain.from_iterable(pairs), type_=JSONB)
+
+
+def is_json(value: ColumnElement[Any], kind: str) -> ColumnElement[bool]:
+    """Match if *value* is a JSON ``array`` or ``object``. Plain SQL can write any JSON to a column."""
+    return func.jsonb_typeof(value) == literal_column(f"'{kind}'")
 
 
 def processing() -> ColumnElement[bool]:

@@ -18,7 +18,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB, Insert, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
 from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving
-from sqlalchemy_brooq.db.sql.jobs import cancel_where, insert_replays
+from sqlalchemy_brooq.db.sql.jobs import IS_CLEARED, cancel_where, insert_replays
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
 from sqlalchemy_brooq.states import CHANNEL, Event
 
@@ -167,15 +167,14 @@ def replay_job() -> Executable:
 
 @cache
 def find_replay() -> Executable:
-    """Select (topic, state, id) of a job: ``id`` is that of its replay, or NULL.
+    """Select (topic, state, id, is_cleared) of a job: ``id`` is that of its replay, or NULL.
 
     Parameters: ``job_id`` and ``key``, the idempotency key of the replay.
     """
     replay = JOB.alias("replay")
     same = (replay.c.topic == JOB.c.topic) & (replay.c.idempotency_key == bind("key", type_=Text))
-    return (
-        select(JOB.c.topic, JOB.c.state, replay.c.id).select_from(JOB.outerjoin(replay, same)).where(JOB.c.id == JOB_ID)
-    )
+    statement = select(JOB.c.topic, JOB.c.state, replay.c.id, IS_CLEARED.label("is_cleared"))
+    return statement.outerjoin_from(JOB, replay, same).where(JOB.c.id == JOB_ID)
 
 
 @cache

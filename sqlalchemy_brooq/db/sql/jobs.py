@@ -8,8 +8,8 @@ from functools import cache
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, cast, exists, false, func, literal_column, or_, select, tuple_, update
-from sqlalchemy.dialects.postgresql import Insert, insert
+from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, tuple_, update
+from sqlalchemy.dialects.postgresql import JSONB, Insert, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, Update
 from sqlalchemy.types import Interval, Text, Uuid
 
@@ -20,11 +20,21 @@ from sqlalchemy_brooq.db.sql.common import (
     entering,
     in_array,
     in_states,
+    json_object,
     leased,
     unnest_params,
 )
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, REPLAY_KEY_PREFIX, TERMINAL, TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import (
+    CLAIMABLE,
+    HELD,
+    PAYLOAD_CLEARED,
+    REPLAY_KEY_PREFIX,
+    TERMINAL,
+    TRANSITIONS,
+    Event,
+    JobState,
+)
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 TimeBound: TypeAlias = datetime | timedelta
@@ -39,6 +49,11 @@ PRIVATE_FIELDS: Final[Mapping[str, str]] = {
 """Fields that may hold application data and are only selected on request, mapped to their column names."""
 JSON_FIELDS: Final = ("payload", "result")
 
+IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(None)
+"""Matches jobs that cannot be replayed, because their payload was removed."""
+
+_COPIED_COLUMNS: Final = ("topic", "priority", "payload", "concurrency_key")
+_COPIED_META: Final = ("headers", "scheduled_at")
 _REPLAY: Final = JOB.alias("replay")
 _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
 _IS_REPLAY: Final = and_(_REPLAY.c.topic == JOB.c.topic, _REPLAY.c.idempotency_key == _REPLAY_KEY)
@@ -151,10 +166,16 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
 def insert_replays(originals: AnySelect, **values: ColumnElement[Any]) -> Insert:
     """Insert a copy of each finished job in *originals*, unless its key exists. *values* sets the other columns.
 
-    The payload is copied on the server, because decoding it in Python could change a number.
+    Jobs whose payload was cleared are skipped. The payload is copied on the server, because decoding it in Python could
+    change a number.
     """
-    values.update(topic=JOB.c.topic, priority=JOB.c.priority, payload=JOB.c.payload)
-    rows = originals.with_only_columns(*values.values()).where(in_states(TERMINAL))
+    values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
+    inherited = json_object(**{key: JOB.c.meta[key] for key in _COPIED_META})
+    values["meta"] = func.jsonb_strip_nulls(inherited, type_=JSONB).concat(values["meta"])
+    # With fifo, the copy must follow the jobs that this transaction has already enqueued.
+    created_at = case((JOB.c.concurrency_key.is_(None), func.now()), else_=func.statement_timestamp())
+    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")}
+    rows = originals.with_only_columns(*values.values()).where(in_states(TERMINAL), ~IS_CLEARED)
     return insert(JOB).from_select(list(values), rows, include_defaults=False).on_conflict_do_nothing()
 
 
@@ -170,8 +191,8 @@ def replay_batch() -> Executable:
 
 @cache
 def job_statuses() -> AnySelect:
-    """Select (id, state, replay_id) of the jobs in the array ``job_id``. ``replay_id`` is NULL without a replay."""
-    statement = select(JOB.c.id, JOB.c.state, _REPLAY.c.id.label("replay_id"))
+    """Select (id, state, replay_id, is_cleared) of the jobs in the array ``job_id``. ``replay_id`` may be NULL."""
+    statement = select(JOB.c.id, JOB.c.state, _REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"))
     return statement.outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(_IN_BATCH)
 
 

@@ -1,10 +1,11 @@
-"""Statements for the heartbeat, which renews leases, and the reaper, which requeues jobs whose lease has expired."""
+"""Statements that renew leases, write progress, requeue jobs with an expired lease, and cancel expired jobs."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from sqlalchemy import bindparam, case, cast, exists, func, null, select, true, update
+from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import BigInteger, Integer, Text
 
@@ -12,21 +13,24 @@ from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.claim import claim_statuses
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
-    JOB_ID,
     LEASE,
     WORKER,
     AnySelect,
+    append_error,
     entering,
-    held,
     in_array,
     leased,
+    leaving,
+    lock_held,
     unnest_params,
+    update_joined,
 )
+from sqlalchemy_brooq.db.sql.jobs import cancel_where
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.states import JOB_EXPIRED, Event
 
 REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.state)
-"""The columns returned for a requeued job."""
+"""The columns returned for a requeued or expired job."""
 
 
 def renew() -> Executable:
@@ -35,20 +39,20 @@ def renew() -> Executable:
     Rows locked by another transaction are skipped. Parameters: ``worker``, ``lease``, and the arrays ``claim_id`` and
     ``claim_claimed_at``, sorted by ID.
     """
-    claim = unnest_params("claim", CLAIM_KEY, numbered=True)
-    row = (
-        select(JOB.c.id.label("row_id"))
-        .where(held(claim.c.id, WORKER, claim.c.claimed_at), _unexpired())
-        .with_for_update(skip_locked=True, key_share=True)
-        .lateral("row")
-    )
-    locked = select(claim.c.n, row.c.row_id).select_from(claim.join(row, true())).cte("locked")
-    return (
-        update(JOB)
-        .where(JOB.c.id == locked.c.row_id, in_array(JOB.c.id, select(locked.c.row_id)))
-        .values(locked_until=func.now() + LEASE, updated_at=func.now())
-        .returning(locked.c.n, JOB.c.locked_until)
-    )
+    locked = lock_held(unnest_params("claim", CLAIM_KEY, numbered=True), _unexpired())
+    renewal = update_joined(locked).values(locked_until=func.now() + LEASE, updated_at=func.now())
+    return renewal.returning(locked.c.n, JOB.c.locked_until)
+
+
+def write_progress() -> Executable:
+    """Write the progress of running jobs; returns the 1-based position of each claim that was not skipped.
+
+    Parameters: ``worker``, the arrays of `renew`, and ``claim_progress``, an array of JSON text.
+    """
+    locked = lock_held(unnest_params("claim", {**CLAIM_KEY, "progress": Text()}, numbered=True))
+    # updated_at is indexed. If it stays the same, PostgreSQL can update the row without touching any index.
+    values = {"progress": cast(locked.c.progress, JSONB), "updated_at": JOB.c.updated_at}
+    return update_joined(locked).values(values).returning(locked.c.n)
 
 
 def still_held() -> AnySelect:
@@ -97,21 +101,11 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
     The arrays ``requeue_topic`` and ``requeue_limit`` hold the ``max_requeues`` of each topic. A job that has reached
     its limit becomes dead instead, with the error "lease expired N times".
     """
-    jobs = expired(*conditions).cte("expired")
-    return (
-        update(JOB)
-        .where(JOB.c.id == jobs.c.id, in_array(JOB.c.id, select(jobs.c.id)))
-        .values(_reap_values(jobs.c.poisoned))
-        .returning(*REAPED, jobs.c.held_by)
-    )
+    jobs = expired_leases(*conditions).cte("expired")
+    return update_joined(jobs).values(_reap_values(jobs.c.poisoned)).returning(*REAPED, jobs.c.held_by)
 
 
-def reap_one() -> Executable:
-    """Like `reap`, for the job ``job_id``."""
-    return reap(JOB.c.id == JOB_ID)
-
-
-def expired(*conditions: ColumnElement[bool]) -> AnySelect:
+def expired_leases(*conditions: ColumnElement[bool]) -> AnySelect:
     """Select and lock the jobs to reap: (id, poisoned, held_by). A poisoned job has reached its ``max_requeues``."""
     limits = unnest_params("requeue", {"topic": Text(), "limit": Integer()})
     limit = select(func.min(limits.c.limit)).where(limits.c.topic == JOB.c.topic).scalar_subquery()
@@ -122,6 +116,24 @@ def expired(*conditions: ColumnElement[bool]) -> AnySelect:
         .limit(bindparam("batch", type_=Integer))
         .with_for_update(skip_locked=True, key_share=True)
     )
+
+
+def expired_jobs(*conditions: ColumnElement[bool]) -> AnySelect:
+    """Select and lock the IDs of up to ``batch`` waiting jobs that are past ``expires_at`` and meet *conditions*."""
+    return (
+        select(JOB.c.id)
+        .where(leaving(Event.CLAIMED), JOB.c.expires_at <= func.now(), *conditions)
+        .order_by(JOB.c.expires_at)
+        .limit(bindparam("batch", type_=Integer))
+        .with_for_update(skip_locked=True, key_share=True)
+    )
+
+
+def cancel_expired(*conditions: ColumnElement[bool]) -> Executable:
+    """Cancel the `expired_jobs`; returns the `REAPED` columns."""
+    jobs = expired_jobs(*conditions).cte("expired")
+    cancel = cancel_where(in_array(JOB.c.id, select(jobs.c.id)))
+    return cancel.values(last_error=JOB_EXPIRED.error).returning(*REAPED)
 
 
 def _unexpired() -> ColumnElement[bool]:
@@ -139,5 +151,6 @@ def _reap_values(poisoned: ColumnElement[bool]) -> dict[str, Any]:
         "locked_by": case((poisoned, JOB.c.locked_by), else_=null()),
         "locked_until": case((poisoned, JOB.c.locked_until), else_=null()),
         "last_error": case((poisoned, error), else_=JOB.c.last_error),
+        "errors": case((poisoned, append_error(error, error)), else_=JOB.c.errors),
         "updated_at": func.now(),
     }

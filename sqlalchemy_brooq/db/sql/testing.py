@@ -33,7 +33,7 @@ def advance_time() -> Executable:
     """
     by = bindparam("by", type_=Interval)
     unlocked = select(JOB.c.id).with_for_update(skip_locked=True, key_share=True).cte("unlocked")
-    timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at")}
+    timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
     return (
         update(JOB)
         .where(JOB.c.id == unlocked.c.id)

@@ -1,0 +1,193 @@
+"""``retry_on``, ``backoff``, `FailJob`, `Snooze` and ``keep_payload``, as an application sees them."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
+from tests.support.attempts import SINGLE_ATTEMPT, raiser
+from tests.support.queues import MakeQueue
+from tests.support.sync_async import MakeHarness, write_effect
+from tests.support.waiting import WAIT_TIMEOUT
+
+SECOND = timedelta(seconds=1)
+Run = Callable[..., brooq.Job]
+
+
+@pytest.fixture
+def run(engine: Engine, session: Session, make_queue: MakeQueue) -> Run:
+    """A function that runs some attempts of a new job whose handler raises *error*."""
+
+    def run(error: BaseException, attempts: int = 1, **options: Any) -> brooq.Job:
+        queue, job = make_queue(engine, backoff_max="1m"), brooq.Job("t", {"n": 1})
+        queue.handler("t", **options)(raiser(error))
+        for _ in range(attempts):
+            testing.run_job(session, queue, job)
+        return job
+
+    return run
+
+
+def delay_of(job: brooq.Job) -> timedelta:
+    return job.available_at - job.updated_at
+
+
+def test_retry_on(run: Run) -> None:
+    expected = {
+        ConnectionError(): "failed",
+        KeyError(): "failed",
+        ValueError(): "dead",
+        SystemExit(): "dead",
+        ExceptionGroup("tasks", [ValueError(), OSError()]): "failed",
+        ExceptionGroup("tasks", [ValueError()]): "dead",
+        brooq.InvalidPayload("n: missing"): "failed",
+        brooq.RetryLater("1s"): "failed",
+        brooq.PreserveAttempt(): "failed",
+        brooq.Snooze("1s"): "pending",
+        brooq.CancelJob(): "canceled",
+    }
+
+    assert {error: run(error, retry_on=(OSError, KeyError)).state for error in expected} == expected
+
+
+def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarness) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
+    with harness.engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD CHECK (topic <> 'rejected')"))
+        connection.execute(text("CREATE TABLE child (n int REFERENCES note INITIALLY DEFERRED)"))
+    orphan = text("INSERT INTO child VALUES (7)")
+    harness.ordinary("timeout", lambda claim: claim.wait(WAIT_TIMEOUT), retry_on=(), attempt_timeout="20ms")
+    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("rejected")), retry_on=())
+    harness.transactional("flush", lambda claim, _: claim.chain(brooq.Job("rejected")), retry_on=())
+    harness.transactional("commit", lambda _, session: session.execute(orphan), retry_on=())
+    harness.transactional("own", lambda _, session: session.execute(text("SELECT 1 / 0")), retry_on=())
+    ids = harness.add(*map(brooq.Job, ["timeout", "chain", "flush", "commit", "own"]))
+
+    harness.start()
+
+    rows = [harness.wait_for_state(job_id, "failed", "dead") for job_id in ids]
+    assert [row["state"] for row in rows] == ["failed"] * 4 + ["dead"]
+    for row in rows:
+        (entry,) = row["errors"]
+        assert entry["error"] == row["last_error"]
+        assert "Traceback" in entry["traceback"]
+
+
+def test_backoff_list_is_exact_and_repeats(run: Run) -> None:
+    delays = [delay_of(run(OSError(), n, backoff=["10s", timedelta(hours=2)], max_attempts=9)) for n in (1, 2, 3)]
+
+    assert delays == [10 * SECOND, 7200 * SECOND, 7200 * SECOND]
+    assert run(OSError(), 3, backoff=["1s"] * 9).state == "dead"
+    assert delay_of(run(brooq.PreserveAttempt(), backoff=["90s"])) == 90 * SECOND
+    assert delay_of(run(brooq.RetryLater("1s"), backoff=["90s"])) == SECOND
+
+
+def test_backoff_function(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    assert delay_of(run(OSError("h"), 2, backoff=lambda attempt, error: f"{attempt}{error}")) == 7200 * SECOND
+
+    for broken in (lambda *_: 1 / 0, lambda *_: 30, lambda *_: timedelta.max):
+        caplog.clear()
+        job = run(OSError("own"), backoff=broken, backoff_base="8s")
+        assert 4 * SECOND <= delay_of(job) <= 8 * SECOND
+        assert job.last_error == "OSError: own"
+        assert "the backoff function failed" in caplog.text
+
+
+def test_invalid_values() -> None:
+    invalid: dict[str, list[Any]] = {
+        "retry_on": [OSError(), [OSError], (OSError, int), "OSError"],
+        "backoff": [[], "10s", [10], ["-1s"], 5, lambda _: "1s"],
+        "keep_payload": [0, None],
+    }
+    for name, values in invalid.items():
+        for value in values:
+            with pytest.raises(brooq.ConfigError, match=name):
+                brooq.HandlerOptions(**{name: value})
+    for delay in ("30", "-1s", timedelta.max):
+        with pytest.raises(ValueError, match=r"no unit|negative|too long"):
+            brooq.Snooze(delay)
+
+
+def test_fail_job(run: Run) -> None:
+    job = run(brooq.FailJob("bad address"), retry_on=Exception, keep_payload=False)
+
+    assert (job.state, job.attempts, job.last_error, job.payload) == ("dead", 1, "FailJob: bad address", {"n": 1})
+
+
+def test_snooze(run: Run, session: Session, caplog: pytest.LogCaptureFixture) -> None:
+    job = run(brooq.Snooze("2h"), 3, max_attempts=1)
+
+    assert (job.state, job.attempts, job.last_error, job.errors, job.locked_by) == ("pending", 0, None, None, None)
+    assert delay_of(job) == 7200 * SECOND
+    assert not [record for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
+    session.execute(text("SET LOCAL timezone = 'Europe/Berlin'"))
+    for days in (120, 240):  # one of them ends at another UTC offset
+        job = run(brooq.Snooze(f"{days}d"))
+        assert round(job.available_at.timestamp() - job.updated_at.timestamp()) == days * 86_400
+
+
+def test_snooze_rolls_back_a_transactional_handler(make_harness: MakeHarness) -> None:
+    harness, attempts = make_harness(), []
+
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        attempts.append(claim.attempt)
+        write_effect(session, len(attempts))
+        if len(attempts) == 1:
+            raise brooq.Snooze("1ms")
+
+    harness.transactional("t", handle)
+    harness.start()
+    harness.wait_for_state(harness.add(brooq.Job("t"))[0], "done")
+
+    assert (attempts, harness.notes()) == ([1, 1], [2])
+    assert harness.registry.get_sample_value("brooq_requeued_total", {"topic": "t", "reason": "snoozed"}) == 1
+
+
+def test_retry_later_states_the_delay_used(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    assert run(brooq.RetryLater("5m")).last_error == "RetryLater: retry in 0:01:00 (backoff_max is 1m)"
+    assert "Snooze" in caplog.text
+    assert run(brooq.RetryLater("5m", "busy")).last_error == "RetryLater: busy; retry in 0:01:00 (backoff_max is 1m)"
+    assert run(brooq.RetryLater("5m"), max_attempts=1).last_error == "RetryLater: no attempts left"
+    assert run(brooq.RetryLater("5m"), backoff_base="5m").last_error == "RetryLater: retry in 0:05:00"
+
+
+def test_last_attempt_ignores_expired_leases(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue, seen = make_queue(engine), []
+
+    @queue.handler("t", max_attempts=2, backoff=[0])
+    def handle(claim: brooq.Claim) -> None:
+        seen.append((claim.attempt, copy.deepcopy(claim).max_attempts, claim.is_last_attempt))
+        raise OSError
+
+    session.execute(text("INSERT INTO job (topic, attempts, requeues) VALUES ('t', 4, 4)"))
+    testing.drain(session, queue)
+
+    assert seen == [(5, 2, False), (6, 2, True)]
+
+
+def test_payload_is_cleared_when_done(make_harness: MakeHarness, session: Session) -> None:
+    harness = make_harness()
+    harness.ordinary("plain", lambda _: 1, keep_payload=False, keep_result=True)
+    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("next")), keep_payload=False)
+    harness.transactional("atomic", lambda *_: None, keep_payload=False)
+    harness.ordinary("kept", lambda _: None)
+    topics = ("plain", "chain", "atomic", "kept")
+    *ids, kept = harness.add(*(brooq.Job(topic, "secret", headers={"a": "b"}) for topic in topics))
+
+    harness.start()
+
+    assert harness.wait_for_state(kept, "done")["payload"] == "secret"
+    assert harness.wait_for_state(ids[0], "done")["result"] == 1
+    for job_id in ids:
+        row = harness.wait_for_state(job_id, "done")
+        assert (row["payload"], row["meta"]) == ({}, {"headers": {"a": "b"}, "payload_cleared": True})
+        with pytest.raises(brooq.InvalidJob, match="keep_payload"):
+            brooq.replay(session, job_id)
