@@ -162,7 +162,7 @@ def _items(value: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _iter_leaves(payload: Any, what: str) -> Iterator[Any]:
-    """Yield the keys of *payload* that are stored as text, and the values that are not containers."""
+    """Yield the keys of *payload*, and the values that are not containers."""
     stack = [(payload, 0)]
     while stack:
         value, depth = stack.pop()
@@ -172,7 +172,7 @@ def _iter_leaves(payload: Any, what: str) -> Iterator[Any]:
             yield value
         for key, item in _items(value):
             stack.append((item, depth + 1))
-            if isinstance(key, (str, *_CONVERTED)):
+            if isinstance(value, dict) and not _is_model(type(key)):  # a model is not converted as a key
                 yield key
 
 

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
@@ -140,6 +140,15 @@ class Queue:
     def is_bound(self) -> bool:
         """Whether the queue has an engine."""
         return self._database is not None
+
+    def needs_async_engine(self) -> bool:
+        """Return whether the handlers or the session factory require an ``AsyncEngine``.
+
+        :meta private:
+        """
+        return isinstance(self._session_factory, async_sessionmaker) or any(
+            handler.is_async and handler.options.transactional for handler in self.handler_registry.handlers.values()
+        )
 
     @property
     def database(self) -> Database:

@@ -6,7 +6,7 @@ import functools
 import inspect
 import re
 import string
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
@@ -19,7 +19,7 @@ from sqlalchemy_brooq import handlers
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import OPTIONS, CallKeywords, HandlerOptions, find_unknown
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, RegistrationError
-from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.models import Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.payload import ArgumentCodec
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike
@@ -55,6 +55,8 @@ class TaskKeywords(CallKeywords, JobDefaults, total=False):
 
 
 _KEYS: Final = ("idempotency_key", "concurrency_key", "debounce_key")
+_CHECKED_LATER: Final = ("debounce_key", "max_delay", "depends_on", "after")
+"""The keywords whose validity depends on others, which a further call of ``using()`` may change."""
 _FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__defaults__", "__kwdefaults__")
 """With these, ``inspect.iscoroutinefunction``, on which frameworks and mocks rely, recognizes an async task."""
 
@@ -96,15 +98,19 @@ class JobFactory(Generic[P]):
 
         Raises:
             TypeError: `Job` has no such keyword.
+            InvalidJob: A value is invalid. Dependencies and debouncing are checked by `job`.
         """
         if problems := find_unknown(keywords, JobKeywords.__optional_keys__, "keyword of using()"):
             raise TypeError("; ".join(problems))
+        # A second job would find an iterator of parents empty.
+        given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
+        _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
         inherited = dict(self.keywords)
         if keywords.get("available_at") is not None or keywords.get("delay") is not None:
             inherited.update(available_at=None, delay=None)  # two ways to say when the job starts
         if not keywords.get("debounce_key", True):
             inherited.pop("max_delay", None)
-        return JobFactory(self.topic, self.parameters, {**inherited, **keywords})
+        return JobFactory(self.topic, self.parameters, inherited | given)
 
 
 class Task(JobFactory[P], Generic[P, R]):
@@ -136,11 +142,24 @@ class Task(JobFactory[P], Generic[P, R]):
         return self.__qualname__  # by reference, like a function
 
 
+TopicLike = str | JobFactory[...]
+
+
+def topic_of(topic: TopicLike) -> str:
+    """Return *topic*, or the topic of a task."""
+    return topic.topic if isinstance(topic, JobFactory) else topic
+
+
 def _default_topic(function: Callable[..., Any]) -> str:
     try:
         return validate_topic(getattr(function, "__name__", "").lstrip("_").lower())
     except InvalidJob:
         raise RegistrationError(f'the name of {function!r} is not a valid topic: use @queue.task("topic")') from None
+
+
+def _validate(keywords: Mapping[str, Any]) -> None:
+    with without_enqueue_hooks():
+        Job("task", **keywords)
 
 
 def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[str, Any]]:
@@ -151,10 +170,10 @@ def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[s
     defaults = {name: given.pop(name) for name in keywords if name in JobDefaults.__optional_keys__}
     options = HandlerOptions(**given)
     try:
-        Job("task", **defaults)
+        _validate(defaults)
     except InvalidJob as error:
         raise ConfigError([str(error)]) from None
-    if defaults.get("concurrency_key") and not (given.get("key_concurrency") or given.get("fifo")):
+    if defaults.get("concurrency_key") and not (options.key_concurrency or options.fifo):
         raise ConfigError(["concurrency_key: has no effect without key_concurrency=N or fifo=True"])
     return options, defaults
 

@@ -167,7 +167,7 @@ def check_command(
 
 @contextmanager
 def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
-    if queues and url is None:
+    if queues and queues[0].is_bound and url is None:
         with closing(queues[0]) as queue:
             yield with_schema(queue.worker_engine(), schema)
     else:

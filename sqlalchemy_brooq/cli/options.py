@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import click
 from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
@@ -326,6 +327,20 @@ def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) 
         yield with_schema(engine, schema)
     finally:
         engine.dispose()
+
+
+def ensure_bound(queue: Queue) -> None:
+    """Bind *queue* to ``DATABASE_URL``, unless the application has bound it. Its settings must be final."""
+    if queue.is_bound:
+        return
+    if secret_origin(URL_VARIABLE) is None:
+        raise UsageError(
+            f"the queue has no database: set {URL_VARIABLE}, or call queue.bind(engine) in the application"
+        )
+    create = create_async_engine if queue.needs_async_engine() else create_engine
+    # Polling suggests a pooler in transaction mode, which cannot keep prepared statements.
+    arguments = {"prepare_threshold": None} if queue.config.wakeup == "poll" else {}
+    queue.bind(create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True))
 
 
 def resolve_url(option: str | None) -> URL:

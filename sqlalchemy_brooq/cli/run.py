@@ -21,6 +21,7 @@ from sqlalchemy_brooq.cli.options import (
     URL_VARIABLE,
     app_dir_option,
     apply_settings,
+    ensure_bound,
     json_option,
     load_dotenv,
     load_queue,
@@ -84,6 +85,7 @@ def run_command(
         require_native_threads(UsageError)
     log_to_stderr(log_level, log_format)
     config = apply_settings(queue, **settings)
+    ensure_bound(queue)
     if not queue.topics:
         raise UsageError(f"{target} has no handlers: import the modules that register them")
 

@@ -20,6 +20,7 @@ from sqlalchemy_brooq.cli.options import (
     apply_settings,
     database_engine,
     database_options,
+    ensure_bound,
     load_dotenv,
     load_queue,
     log_options,
@@ -112,6 +113,7 @@ def web_command(
     app_options.update(token=config.api_token, anonymous=anonymous and Role(anonymous))
     with ExitStack() as stack:
         if queue is not None and url is None:
+            ensure_bound(queue)
             stack.callback(queue.close)
             require_postgresql(queue.database.engine.dialect)
             app = create_app(queue, schema=schema, **app_options)

@@ -4,28 +4,31 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 from unittest.mock import ANY
 
 from sqlalchemy import Connection, select
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
+from sqlalchemy_brooq.tasks import JobFactory, TopicLike, topic_of
 from sqlalchemy_brooq.util import pluralize
 
 _MAX_LISTED: Final = 20
 _MAX_VALUE_LENGTH: Final = 200
 
 
-def enqueued(session: SessionLike, topic: str | None = None) -> list[Job]:
+def enqueued(session: SessionLike, topic: TopicLike | None = None) -> list[Job]:
     """Return the jobs that the transaction of *session* sees, in any state, oldest first.
 
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``. A session is flushed first.
-        topic: Return only the jobs of this topic.
+        topic: Return only the jobs of this topic or task.
     """
     target = api.resolve_session("enqueued", session)
     if isinstance(target, Connection):
@@ -34,17 +37,17 @@ def enqueued(session: SessionLike, topic: str | None = None) -> list[Job]:
     target.flush()
     query = select(Job).order_by(Job.created_at, Job.id)
     if topic is not None:
-        query = query.where(Job.topic == topic)
+        query = query.where(Job.topic == topic_of(topic))
     return list(target.scalars(query, execution_options={"populate_existing": True}))
 
 
-async def aenqueued(session: AsyncSessionLike, topic: str | None = None) -> list[Job]:
+async def aenqueued(session: AsyncSessionLike, topic: TopicLike | None = None) -> list[Job]:
     """Like `enqueued`, for an async session."""
     return await api.run_sync("aenqueued", session, lambda target: enqueued(target, topic))
 
 
 def assert_enqueued(
-    session: SessionLike, topic: str, payload: Any = ANY, key: str | None = ANY, *, count: int | None = None
+    session: SessionLike, topic: TopicLike, payload: Any = ANY, key: str | None = ANY, *, count: int | None = None
 ) -> Job:
     """Check that a job was enqueued, and return the first one that matches.
 
@@ -52,8 +55,9 @@ def assert_enqueued(
 
     Args:
         session: As for `enqueued`.
-        topic: The job's topic.
-        payload: The job's payload. ``unittest.mock.ANY`` matches any value, also inside the payload.
+        topic: The job's topic, or its task.
+        payload: The job's payload; for a task, the given arguments by name.
+            ``unittest.mock.ANY`` matches any value, also inside the payload.
         key: The job's idempotency key; ``None`` if it must not have one.
         count: The exact number of such jobs. By default, at least one.
 
@@ -66,28 +70,28 @@ def assert_enqueued(
 
 
 async def aassert_enqueued(
-    session: AsyncSessionLike, topic: str, payload: Any = ANY, key: str | None = ANY, *, count: int | None = None
+    session: AsyncSessionLike, topic: TopicLike, payload: Any = ANY, key: str | None = ANY, *, count: int | None = None
 ) -> Job:
     """Like `assert_enqueued`, for an async session."""
     __tracebackhide__ = True
     return _assert_present(await aenqueued(session), topic, payload, key, count)
 
 
-def assert_not_enqueued(session: SessionLike, topic: str, payload: Any = ANY, key: str | None = ANY) -> None:
+def assert_not_enqueued(session: SessionLike, topic: TopicLike, payload: Any = ANY, key: str | None = ANY) -> None:
     """Check that no such job was enqueued. The arguments are as for `assert_enqueued`."""
     __tracebackhide__ = True
     _assert_absent(enqueued(session), topic, payload, key)
 
 
 async def aassert_not_enqueued(
-    session: AsyncSessionLike, topic: str, payload: Any = ANY, key: str | None = ANY
+    session: AsyncSessionLike, topic: TopicLike, payload: Any = ANY, key: str | None = ANY
 ) -> None:
     """Like `assert_not_enqueued`, for an async session."""
     __tracebackhide__ = True
     _assert_absent(await aenqueued(session), topic, payload, key)
 
 
-def _assert_present(jobs: list[Job], topic: str, payload: Any, key: str | None, count: int | None) -> Job:
+def _assert_present(jobs: list[Job], topic: TopicLike, payload: Any, key: str | None, count: int | None) -> Job:
     __tracebackhide__ = True
     if count is not None and count < 1:
         raise ValueError(f"count must be at least 1, got {count}: use assert_not_enqueued() to check for none")
@@ -97,24 +101,29 @@ def _assert_present(jobs: list[Job], topic: str, payload: Any, key: str | None, 
     expected = pluralize(count, "job") if count else "a job"
     lines = [f"expected {expected} with {_describe(topic, payload, key)}, found {len(matches)}"]
     lines.append("enqueued jobs:" if jobs else "no jobs were enqueued")
-    lines += _format_jobs(sorted(jobs, key=lambda job: job.topic != topic))
+    lines += _format_jobs(sorted(jobs, key=lambda job: job.topic != topic_of(topic)))
     raise AssertionError("\n".join(lines))
 
 
-def _assert_absent(jobs: list[Job], topic: str, payload: Any, key: str | None) -> None:
+def _assert_absent(jobs: list[Job], topic: TopicLike, payload: Any, key: str | None) -> None:
     __tracebackhide__ = True
     if matches := _find_matches(jobs, topic, payload, key):
         heading = f"expected no job with {_describe(topic, payload, key)}, found {len(matches)}"
         raise AssertionError("\n".join([heading, *_format_jobs(matches)]))
 
 
-def _find_matches(jobs: list[Job], topic: str, payload: Any, key: str | None) -> list[Job]:
+def _find_matches(jobs: list[Job], topic: TopicLike, payload: Any, key: str | None) -> list[Job]:
+    if isinstance(topic, JobFactory) and isinstance(payload, dict):
+        payload = dict(payload)
+        for name, value in payload.items():
+            with suppress(PayloadError, InvalidPayload):  # it is ANY, or in its stored form already
+                payload |= topic.parameters.dump({name: value})
     payload = copy_payload(payload)  # compare it in its stored form
-    return [job for job in jobs if (topic, payload, key) == (job.topic, job.payload, job.idempotency_key)]
+    return [job for job in jobs if (topic_of(topic), payload, key) == (job.topic, job.payload, job.idempotency_key)]
 
 
-def _describe(topic: str, payload: Any, key: str | None) -> str:
-    criteria = {"topic": topic, "payload": payload, "key": key}
+def _describe(topic: TopicLike, payload: Any, key: str | None) -> str:
+    criteria = {"topic": topic_of(topic), "payload": payload, "key": key}
     return ", ".join(f"{name} {value!r}" for name, value in criteria.items() if value is not ANY)
 
 

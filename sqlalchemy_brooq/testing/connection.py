@@ -49,6 +49,7 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
 
     Until then, every connection from the queue's engine takes part in that transaction, whether it is used by a
     request, a fixture or a handler. These connections see each other's commits, which stay invisible to others.
+    The session has the class of the queue's sessions, such as SQLModel's ``Session``.
 
     Args:
         queue: The application's queue. If it has an ``AsyncEngine`` with a driver other than psycopg, use
@@ -57,13 +58,15 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
     """
     engine = get_engine(queue)
     source = engine if isinstance(engine, Engine) else queue.worker_engine()
+    session_class = queue.database.session_class()
+    session_class = getattr(session_class, "sync_session_class", session_class)
     with source.connect() as connection:
         connection.execution_options(isolation_level="READ COMMITTED")
         if isinstance(engine, AsyncEngine):
             connection.detach()  # it would otherwise stay open in a pool that nobody disposes of
         shared, routes = route_engines([engine, *engines], connection)
         # Discard the writes before the session closes, so that its rollback has nothing to warn about.
-        with routes, Session(sync_engine(engine)) as session, shared.discard_writes():
+        with routes, session_class(sync_engine(engine)) as session, shared.discard_writes():
             yield session
 
 
@@ -77,7 +80,7 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
         await connection.execution_options(isolation_level="READ COMMITTED")
         shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
         with routes:
-            async with AsyncSession(engine, expire_on_commit=False) as session:
+            async with queue.database.session_class()(engine, expire_on_commit=False) as session:
                 savepoint = await connection.run_sync(lambda _: shared.savepoint())
                 try:
                     yield session

@@ -10,6 +10,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import AttemptTimeout, Interruption, Shutdown
+from sqlalchemy_brooq.tasks import TopicLike, topic_of
 from sqlalchemy_brooq.testing.connection import before_execute
 from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
 from sqlalchemy_brooq.worker.attempt import Attempt
@@ -23,9 +24,9 @@ _active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing
 class Fault:
     """A fault that affects the first attempt of each job."""
 
-    def __init__(self, name: str, topic: str | None, strike: AttemptHook) -> None:
+    def __init__(self, name: str, topic: TopicLike | None, strike: AttemptHook) -> None:
         self.name = name
-        self.topic = topic
+        self.topic = None if topic is None else topic_of(topic)
         """The only topic whose jobs are affected; ``None`` means all."""
         self.struck: set[UUID] = set()
         """The IDs of the jobs that were affected."""
@@ -40,14 +41,14 @@ class Fault:
         return self._strike(worker, attempt)
 
 
-def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractContextManager[Fault]:
+def lose_lease(topic: TopicLike | None = None, *, told: bool = False) -> AbstractContextManager[Fault]:
     """Let the lease expire while the handler runs, so that the job becomes available again.
 
     The handler runs to completion, as it would if it blocked its worker's heartbeat, but its outcome is not written.
     `drain` then makes the next attempt.
 
     Args:
-        topic: The only topic whose jobs are affected; all by default.
+        topic: The only topic or task whose jobs are affected; all by default.
         told: Whether the handler is informed: ``claim.cause`` is then a `LeaseLost` from the beginning.
     """
 
@@ -61,25 +62,25 @@ def lose_lease(topic: str | None = None, *, told: bool = False) -> AbstractConte
     return _activate("lose_lease", topic, strike)
 
 
-def crash_before_settle(topic: str | None = None) -> AbstractContextManager[Fault]:
+def crash_before_settle(topic: TopicLike | None = None) -> AbstractContextManager[Fault]:
     """Simulate a crash of the worker after the handler has finished, but before its outcome is written.
 
     What the handler has committed remains; a transaction that was to be committed together with the outcome doesn't.
     The job keeps its lease. To run it again, `advance` the time by more than ``queue.config.lease``, and call `drain`.
 
     Args:
-        topic: The only topic whose jobs are affected; all by default.
+        topic: The only topic or task whose jobs are affected; all by default.
     """
     return _activate("crash_before_settle", topic, lambda worker, _: _before_settle(worker, worker.shared.crash))
 
 
-def crash_after_commit(topic: str | None = None) -> AbstractContextManager[Fault]:
+def crash_after_commit(topic: TopicLike | None = None) -> AbstractContextManager[Fault]:
     """Simulate a worker crash after the outcome is committed, but before the server's response arrives.
 
     The outcome and all that the handler wrote are stored, and the job isn't run again.
 
     Args:
-        topic: The only topic whose jobs are affected; all by default.
+        topic: The only topic or task whose jobs are affected; all by default.
     """
 
     @contextlib.contextmanager
@@ -96,14 +97,14 @@ def crash_after_commit(topic: str | None = None) -> AbstractContextManager[Fault
     return _activate("crash_after_commit", topic, strike)
 
 
-def interrupt(cause: type[Interruption], topic: str | None = None) -> AbstractContextManager[Fault]:
+def interrupt(cause: type[Interruption], topic: TopicLike | None = None) -> AbstractContextManager[Fault]:
     """Interrupt the handler as soon as it starts.
 
     A sync handler finds the cause in its claim; an async handler is canceled.
 
     Args:
         cause: `AttemptTimeout` or `Shutdown`. For a lost lease, use `lose_lease`.
-        topic: The only topic whose jobs are affected; all by default.
+        topic: The only topic or task whose jobs are affected; all by default.
 
     Raises:
         TypeError: *cause* is something else.
@@ -129,7 +130,7 @@ def apply_faults(worker: InlineWorker, attempt: Attempt) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _activate(name: str, topic: str | None, strike: AttemptHook) -> Iterator[Fault]:
+def _activate(name: str, topic: TopicLike | None, strike: AttemptHook) -> Iterator[Fault]:
     """Activate a fault within the ``with`` block. If it affected no job, fail: the test would have proved nothing."""
     fault = Fault(name, topic, strike)
     token = _active_faults.set((*_active_faults.get(), fault))
@@ -138,7 +139,7 @@ def _activate(name: str, topic: str | None, strike: AttemptHook) -> Iterator[Fau
     finally:
         _active_faults.reset(token)
     if not fault.struck:
-        scope = "" if topic is None else f" with topic {topic!r}"
+        scope = "" if topic is None else f" with topic {fault.topic!r}"
         raise AssertionError(f"{name}() had no effect: no job{scope} ran inside its block")
 
 

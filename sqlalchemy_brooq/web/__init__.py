@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import timedelta
+from functools import lru_cache
 from typing import Final
 
 from sqlalchemy import Engine
@@ -20,6 +21,7 @@ except ImportError as error:
         f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
+from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.models import is_postgresql
@@ -53,7 +55,8 @@ def create_app(
     Every request returns 404 unless *token*, *read_token*, *authorize* or *anonymous* is set.
 
     Args:
-        source: An ``Engine``, an ``AsyncEngine`` or a `Queue`.
+        source: An ``Engine``, an ``AsyncEngine`` or a `Queue`. The application follows `Queue.bind`, and returns 503
+            while the queue is not bound.
         token: The token for read and write access. Defaults to the queue's ``api_token``.
         read_token: The token for read-only access.
         authorize: Called with the WSGI environment of requests without a valid token. Returns a `Grant`, or ``None``
@@ -65,25 +68,51 @@ def create_app(
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         budget: The timeout of each SQL statement. Values whose query times out are shown as unknown.
     """
-    ttls = None
-    if isinstance(source, Queue):
-        token = token or source.config.api_token
-        ttls = {state: getattr(source.config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
-
     app = Flask("sqlalchemy_brooq.web")
     app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
     app.jinja_env.globals["title"] = title
-    auth = Auth(token=token, read_token=read_token, authorize=authorize, anonymous=anonymous, read_only=read_only)
+    auth = Auth(authorize=authorize, anonymous=anonymous, read_only=read_only)
+    queue, masks = source if isinstance(source, Queue) else None, tuple(masks)
+
+    @lru_cache(maxsize=1)
+    def configure(engine: Engine | AsyncEngine | None, config: Config | None) -> None:
+        auth.set_tokens(token or (config.api_token if config else None), read_token)
+        if engine is not None and is_postgresql(engine.dialect):
+            app.extensions["brooq.backend"] = Backend(
+                with_schema(_get_engine(source), schema), budget, masks, _get_ttls(config)
+            )
+
+    @app.before_request
+    def follow_source() -> None:
+        configure(_application_engine(source), queue.config if queue else None)
+
+    follow_source()
     auth.init_app(app)
-    dialect = (source.database.engine if isinstance(source, Queue) else source).dialect
-    if is_postgresql(dialect):
-        app.extensions["brooq.backend"] = Backend(with_schema(_get_engine(source), schema), budget, masks, ttls)
-    else:  # the application that mounts the dashboard must still start
-        app.before_request(lambda: abort(503, f"The dashboard requires PostgreSQL, not {dialect.name}."))
+    # Not an error here, because the application that mounts the dashboard must still start.
+    app.before_request(lambda: _require_database(_application_engine(source)))
     app.register_blueprint(api.api)
     app.register_blueprint(views.views)
     app.register_error_handler(Exception, handle_error)
     return app
+
+
+def _application_engine(source: Engine | AsyncEngine | Queue) -> Engine | AsyncEngine | None:
+    if isinstance(source, Queue):
+        return source.database.engine if source.is_bound else None
+    return source
+
+
+def _require_database(engine: Engine | AsyncEngine | None) -> None:
+    if engine is None:
+        abort(503, "The queue has no database. Call queue.bind(engine).")
+    if not is_postgresql(engine.dialect):
+        abort(503, f"The dashboard requires PostgreSQL, not {engine.dialect.name}.")
+
+
+def _get_ttls(config: Config | None) -> dict[JobState, timedelta] | None:
+    if config is None:
+        return None
+    return {state: getattr(config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
 
 
 def _get_engine(source: Engine | AsyncEngine | Queue) -> Engine:

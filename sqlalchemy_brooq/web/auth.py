@@ -88,18 +88,20 @@ class Auth:
     def __init__(
         self,
         *,
-        token: str | None,
-        read_token: str | None,
         authorize: Authorize | None,
         anonymous: Role | None,
         read_only: bool,
     ) -> None:
-        grants = ((token, Grant(Role.WRITE, "token")), (read_token, Grant(Role.READ, "read token")))
-        self._tokens = [_Token(_encode(secret), grant) for secret, grant in grants if secret]
+        self._tokens: list[_Token] = []
         self._authorize = authorize
         self._anonymous = anonymous
         self._read_only = read_only
         self._throttle = LoginThrottle()
+
+    def set_tokens(self, token: str | None, read_token: str | None) -> None:
+        """Accept these tokens from now on."""
+        grants = ((token, Grant(Role.WRITE, "token")), (read_token, Grant(Role.READ, "read token")))
+        self._tokens = [_Token(_encode(secret), grant) for secret, grant in grants if secret]
 
     def init_app(self, app: Flask) -> None:
         """Protect every route of *app*."""

@@ -1,0 +1,117 @@
+"""Creating and running the jobs of a task."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
+from tests.support.waiting import eventually
+
+
+@dataclass
+class Receipt:
+    day: date
+
+
+def report(day: date, region: str = "eu") -> Receipt:
+    return Receipt(day)
+
+
+DAY = date(2030, 5, 17)
+
+
+def test_worker_runs_all_kinds_of_tasks(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    create_probe_table(engine)
+    queue = make_queue(engine)
+    kept, discarded = queue.task(report), queue.task("discarded", keep_result=False)(report)
+
+    @queue.task
+    async def count() -> int:
+        brooq.current_claim().chain(kept.job(DAY), discarded.job(DAY))
+        return 0
+
+    @queue.task(transactional=True)
+    def post(session: Session, n: int) -> None:
+        session.execute(text("INSERT INTO probe (n) VALUES (:n)"), {"n": n})
+        assert brooq.current_claim().attempt > 1
+
+    add_jobs(engine, count.job(), post.job(7))
+    queue.start()
+    eventually(all_settled(engine))
+
+    results = session.execute(text("SELECT topic, result::text FROM job WHERE state = 'done' ORDER BY topic"))
+    assert list(map(tuple, results)) == [
+        ("count", "0"),
+        ("discarded", None),
+        ("post", None),
+        ("report", '{"day": "2030-05-17"}'),
+    ]
+    assert count_rows(engine) == 1
+
+
+def test_using_overrides_defaults(session: Session) -> None:
+    task = brooq.Queue().task(priority=1, delay="1m", idempotency_key="{region}:{day.year}")(report)
+    start = datetime(2040, 1, 1, tzinfo=UTC)
+
+    scheduled = task.using(available_at=start).using(idempotency_key="{day}", priority=-1).job(DAY)
+    immediate = task.using(delay=None, idempotency_key=None, headers={"tenant": "a"}).job(DAY)
+    session.add_all([scheduled, immediate, default := task.job(DAY)])
+    session.commit()
+
+    assert (default.priority, default.idempotency_key, default.payload) == (1, "eu:2030", {"day": "2030-05-17"})
+    assert default.available_at - default.created_at == timedelta(minutes=1)
+    assert (scheduled.priority, scheduled.idempotency_key, scheduled.available_at) == (-1, "{day}", start)
+    assert (immediate.idempotency_key, immediate.available_at) == (None, immediate.created_at)
+    assert immediate.headers == {"tenant": "a"}
+
+
+def test_using_accepts_exactly_the_keywords_of_job() -> None:
+    task: Any = brooq.Queue().task(report)
+    parameters = inspect.signature(brooq.Job.__init__).parameters.values()
+    keywords = {each.name: each.default for each in parameters if each.kind is each.KEYWORD_ONLY}
+
+    assert "priority" in keywords
+    assert task.using(**keywords).job(DAY).topic == "report"
+    with pytest.raises(TypeError, match="did you mean delay"):
+        task.using(countdown=5)
+    with pytest.raises(brooq.InvalidJob, match="priority"):
+        task.using(priority=9)
+
+
+def test_template_that_does_not_fit_arguments() -> None:
+    with pytest.raises(brooq.InvalidJob, match=r"idempotency_key: '\{day.id\}'"):
+        brooq.Queue().task(idempotency_key="{day.id}")(report).job(DAY)
+
+
+def test_register_takes_options_as_keywords(engine: Engine, session: Session) -> None:
+    queue = brooq.Queue(engine)
+    options = brooq.HandlerOptions(keep_result=True, max_attempts=2, backoff=["1s"], rate_limit="5/s", retry_on=OSError)
+    queue.register("t", lambda claim: claim.max_attempts, options, max_attempts=9)
+
+    testing.run_job(session, queue, job := brooq.Job("t"))
+
+    assert job.result == 9
+
+
+def test_helpers_accept_task_as_topic(engine: Engine, session: Session) -> None:
+    queue = brooq.Queue(engine)
+    task, other = queue.task(report), queue.task("other")(report)
+    brooq.enqueue_many(session, [task.job(DAY), other.job(DAY, "us")])
+
+    assert testing.enqueued(session, task) == [testing.assert_enqueued(session, task, {"day": "2030-05-17"})]
+    testing.assert_not_enqueued(session, other, {"day": DAY})
+    with pytest.raises(AssertionError, match="topic 'report'"):
+        testing.assert_not_enqueued(session, task)
+    with testing.lose_lease(task):
+        records = testing.drain(session, queue)
+    assert [record.topic for record in records if record.outcome == "lost"] == ["report"]
+    assert testing.crash_everywhere(task, session, queue, task.job(DAY)).is_idempotent

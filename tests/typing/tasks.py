@@ -1,0 +1,53 @@
+"""The static types of tasks. Both mypy and pyright report an ignore comment that is not needed."""
+
+from __future__ import annotations
+
+from typing import assert_type
+from uuid import UUID
+
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.testing import assert_enqueued
+
+queue = brooq.Queue()
+
+
+@queue.task
+def send(order_id: UUID, resend: bool = False) -> str:
+    return ""
+
+
+@queue.task(max_attempts=3, priority=1, idempotency_key="{url}")
+async def fetch(url: str) -> int:
+    return 0
+
+
+@queue.task("ledger.post", transactional=True)
+def post(session: Session, amount: int) -> None: ...
+
+
+@queue.task(transactional=True)
+async def apost(db: AsyncSession, *, amount: int) -> int:
+    return amount
+
+
+async def accepted(order_id: UUID, session: Session, async_session: AsyncSession) -> None:
+    assert_type(send(order_id), str)
+    assert_type(await fetch("a"), int)
+    assert_type(post(session, 1), None)
+    assert_type(await apost(async_session, amount=1), int)
+    assert_type(send.using(delay="5m").using(depends_on=[post.job(1)]).job(order_id, resend=True), brooq.Job)
+    assert_enqueued(session, post)
+
+
+def rejected(order_id: UUID, session: Session) -> None:
+    send.job("1")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    send.job()  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    send.job(order_id, again=True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    fetch.using(priority=1).job(1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    fetch.using(priority="high")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    post.job(session)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    post(1, 1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    queue.task(max_retries=3)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue]
