@@ -1,4 +1,4 @@
-"""The public functions that enqueue, cancel and replay jobs.
+"""The public functions that enqueue, cancel and replay jobs, and that pause and resume topics.
 
 They run in the transaction of the application's session or connection. Arguments are validated before any SQL is sent,
 so invalid input never aborts that transaction. The async functions call the sync ones through ``run_sync()``.
@@ -20,8 +20,9 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job
+from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import Job, require_postgresql
+from sqlalchemy_brooq.models import Job, require_postgresql, use_tables, validate_topic
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import PendingChanges
@@ -188,6 +189,42 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     return result
 
 
+def pause(session: SessionLike, topic: str) -> bool:
+    """Stop all workers from claiming jobs of *topic*, once the transaction of *session* commits.
+
+    Jobs that are already claimed still run, and enqueuing continues. The pause lasts until `resume`.
+
+    Args:
+        session: As for `enqueue`.
+        topic: Any valid topic, even one without jobs or a handler.
+
+    Returns:
+        Whether this call paused the topic; False if it was paused already.
+
+    Raises:
+        InvalidJob: *topic* is not a valid topic.
+        TypeError: *session* has the wrong type.
+    """
+    target, topic = resolve_session("pause", session), validate_topic(topic)
+    connection = orm.get_connection(target)
+    use_tables(connection.dialect)
+    return connection.scalar(pause_topic(topic)) is not None
+
+
+def resume(session: SessionLike, topic: str) -> bool:
+    """End the `pause` of *topic* in the transaction of *session*. Arguments and errors are as for `pause`.
+
+    Returns:
+        Whether this call resumed the topic; False if it was not paused.
+    """
+    target, topic = resolve_session("resume", session), validate_topic(topic)
+    connection = orm.get_connection(target)
+    was_paused = connection.scalar(resume_topic(topic)) is not None
+    if was_paused:
+        _record(target, connection, PendingChanges({(topic, True): 0}))  # wakes the workers, but counts no job
+    return was_paused
+
+
 async def aenqueue(session: AsyncSessionLike, job: Job) -> Enqueued:
     """`enqueue` in the transaction of an async session."""
     return await run_sync("aenqueue", session, lambda target: enqueue(target, job))
@@ -206,6 +243,16 @@ async def acancel(session: AsyncSessionLike, job_id: UUID | str) -> bool:
 async def areplay(session: AsyncSessionLike, job_id: UUID | str) -> Enqueued:
     """`replay` in the transaction of an async session."""
     return await run_sync("areplay", session, lambda target: replay(target, job_id))
+
+
+async def apause(session: AsyncSessionLike, topic: str) -> bool:
+    """`pause` in the transaction of an async session."""
+    return await run_sync("apause", session, lambda target: pause(target, topic))
+
+
+async def aresume(session: AsyncSessionLike, topic: str) -> bool:
+    """`resume` in the transaction of an async session."""
+    return await run_sync("aresume", session, lambda target: resume(target, topic))
 
 
 def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:

@@ -48,6 +48,7 @@ from sqlalchemy_brooq.db.sql.common import (
     leaving,
     lock_held,
     not_expired,
+    not_paused,
     state_literal,
     unnest_params,
     update_joined,
@@ -132,8 +133,8 @@ def claim(picked: AnySelect | None = None) -> Executable:
 
 
 def claim_one(*, ready: bool) -> Executable:
-    """Like `claim`, for the waiting job ``job_id``. If *ready*, a job that is scheduled for later is not claimed."""
-    is_due = [JOB.c.available_at <= func.now()] if ready else []
+    """Like `claim`, for the waiting job ``job_id``. If *ready*, a job that is scheduled or paused is not claimed."""
+    is_due = [JOB.c.available_at <= func.now(), not_paused(JOB.c.topic)] if ready else []
     conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), not_expired(), *is_due)
     return claim(select(JOB.c.id).where(*conditions).with_for_update(skip_locked=True, key_share=True))
 
@@ -197,7 +198,7 @@ def candidates() -> AnySelect:
     return (
         select(candidate.c.id)
         .select_from(branch.join(candidate, true()))
-        .where(in_array(branch.c.priority, ready_priorities()))
+        .where(in_array(branch.c.priority, ready_priorities()), not_paused(branch.c.topic))
         .limit(bindparam("want", type_=Integer))
     )
 

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from sqlalchemy import (
     Update,
+    all_,
     and_,
     any_,
     bindparam,
@@ -31,7 +32,7 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
 from sqlalchemy.types import DateTime, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
-from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import MAX_ERRORS, TERMINAL, TRANSITIONS, Event, JobState
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
@@ -119,6 +120,12 @@ def json_object(**fields: ColumnElement[Any]) -> ColumnElement[Any]:
 def is_json(value: ColumnElement[Any], kind: str) -> ColumnElement[bool]:
     """Match if *value* is a JSON ``array`` or ``object``. Plain SQL can write any JSON to a column."""
     return func.jsonb_typeof(value) == literal_column(f"'{kind}'")
+
+
+def not_paused(topic: ColumnElement[str]) -> ColumnElement[bool]:
+    """Match if *topic* is not paused. The paused topics are read once per statement."""
+    # Not ~in_array(), which SQLAlchemy 2.0 renders as "!= ANY".
+    return topic != all_(func.array(select(PAUSE.c.topic).scalar_subquery()))
 
 
 def processing() -> ColumnElement[bool]:
