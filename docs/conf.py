@@ -44,6 +44,7 @@ nitpick_ignore_regex = [
     ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function|worker\.health\.\w+)"),
     ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.Outside)"),
     ("py:class", r"sqlalchemy_brooq\.worker\.signals\.StopSignals"),
+    ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
     # Applications use strings for events.
     ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
     ("py:class", r"dataclasses\.InitVar"),

@@ -173,7 +173,8 @@ class Job(Base):
         topic: The kind of work, which selects the handler: 1 to 255 characters of ``a-z 0-9 . - _``, beginning with a
             letter or digit.
         payload: Any JSON value; ``None`` is JSON's ``null``. Objects of dataclasses, msgspec Structs and pydantic
-            models are written as JSON, also within lists and dicts.
+            models are written as JSON, also within lists and dicts. A ``UUID``, ``datetime``, ``date`` or ``Decimal``
+            becomes a string, and an ``Enum`` its value.
         idempotency_key: No two jobs of a topic can have the same key, as long as their rows exist. ``""`` means none.
         available_at: The job does not run before this time: a ``datetime`` with a time zone.
         delay: The job does not run before this time has passed since the transaction began, by the database's clock: a

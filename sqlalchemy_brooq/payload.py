@@ -466,10 +466,18 @@ class ArgumentCodec:
         self._adapter = _make_adapter(
             annotation, name, ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
         )
-        self.load = self._adapter.load
+        # Shortcuts for the most common arguments.
+        self._unchanged_type = annotation if annotation in (int, str, bool) else None
+        self._scalar_type = annotation if annotation in (int, str, bool, UUID) else None
+
+    def load(self, value: Any) -> Any:
+        """Return the argument for a JSON value, or raise `InvalidPayload`."""
+        return value if type(value) is self._unchanged_type else self._adapter.load(value)
 
     def dump(self, value: Any) -> Any:
         """Return *value* as JSON, or raise `PayloadError` if a worker could not restore it."""
+        if type(value) is self._scalar_type:
+            return _dump_scalar(value)
         objects = self._find_objects(value)
         if any(map(_is_mapped, objects)):
             raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")

@@ -201,10 +201,12 @@ class Parameters:
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the given arguments by name, or raise `TypeError` as a call would."""
         try:
-            self._signature.bind_partial(*args, **kwargs)  # reports a misspelled name, rather than the missing one
-            arguments = self._signature.bind(*args, **kwargs).arguments
+            # bind() would report a misspelled argument as a missing one.
+            arguments = self._signature.bind_partial(*args, **kwargs).arguments
         except TypeError as error:
             raise TypeError(f"{handlers.qualified_name(self._function)}.job(): {error}") from None
+        if missing := self.required - arguments.keys():
+            raise TypeError(f"{handlers.qualified_name(self._function)}.job(): missing the argument {min(missing)!r}")
         extra = arguments.pop(self._kwargs, {})
         return dict(**arguments, **extra)
 

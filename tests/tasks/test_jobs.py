@@ -115,3 +115,15 @@ def test_helpers_accept_task_as_topic(engine: Engine, session: Session) -> None:
         records = testing.drain(session, queue)
     assert [record.topic for record in records if record.outcome == "lost"] == ["report"]
     assert testing.crash_everywhere(task, session, queue, task.job(DAY)).is_idempotent
+
+
+def test_flow_control_defaults(session: Session) -> None:
+    task = brooq.Queue().task(
+        debounce_key="{region}", delay="1m", max_delay="5m", concurrency_key="c:{region}", fifo=True, expires="1h"
+    )(report)
+
+    jobs = [task.job(DAY), task.job(DAY, "eu"), task.using(debounce_key=None).job(DAY)]
+
+    assert [brooq.enqueue(session, job).created for job in jobs] == [True, False, True]
+    for job in testing.enqueued(session):
+        assert (job.concurrency_key, job.expires_at) == ("c:eu", job.updated_at + timedelta(hours=1))

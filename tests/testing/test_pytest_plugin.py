@@ -135,3 +135,32 @@ sys.exit(pytest.main(["-q", "-W", "error", "-p", "no:cacheprovider"]))
 """
 
     assert project.python("-c", run).endswith("exit code 0")
+
+
+def test_embedded_database_fixtures(project: Project) -> None:
+    project.write(
+        test_it="""
+import pytest
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.testing import run_job
+
+brooq.set_schema("queue")
+queue = brooq.Queue()
+
+@queue.task
+def greet(name: str): ...
+
+@pytest.fixture
+def brooq_queue(brooq_engine):
+    queue.bind(brooq_engine)
+    return queue
+
+def test_it(brooq_session, brooq_database_url):
+    assert "%" not in brooq_database_url
+    assert run_job(brooq_session, queue, greet.job("Ada")).outcome == "done"
+"""
+    )
+
+    output = project.pytest("-q")
+
+    assert output.endswith("exit code 0"), output
