@@ -36,6 +36,7 @@ from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.eventloop import resolve_future, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
+from sqlalchemy_brooq.worker.lifetime import RunOptions
 from sqlalchemy_brooq.worker.runner import Around
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
@@ -86,6 +87,7 @@ class Queue:
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
         self.metrics.count_enqueued(notify.subscribe)
+        self.run_options = RunOptions()  # internal: set by ``brooq-worker run``
         self._lock = threading.Lock()
         self._worker: Worker | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -504,7 +506,14 @@ class Queue:
                     check_startup(connection)
             handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
             worker = Worker(
-                self.database, self.config, handlers, self.metrics, loop=loop, around=self.around, callbacks=callbacks
+                self.database,
+                self.config,
+                handlers,
+                self.metrics,
+                loop=loop,
+                around=self.around,
+                callbacks=callbacks,
+                options=self.run_options,
             )
             worker.start()
             self._worker, self._loop = worker, loop

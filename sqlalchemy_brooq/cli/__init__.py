@@ -10,8 +10,16 @@ import click
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.cli.database import check_command, migrate_command
+from sqlalchemy_brooq.cli.dev import dev_command
 from sqlalchemy_brooq.cli.errors import translate_errors
-from sqlalchemy_brooq.cli.jobs import cancel_command, jobs_command, replay_command, show_command, stats_command
+from sqlalchemy_brooq.cli.jobs import (
+    cancel_command,
+    enqueue_command,
+    jobs_command,
+    replay_command,
+    show_command,
+    stats_command,
+)
 from sqlalchemy_brooq.cli.run import config_command, demo_command, run_command
 from sqlalchemy_brooq.cli.web import web_command
 
@@ -39,6 +47,8 @@ def main() -> None:
 
 
 main.add_command(run_command)
+main.add_command(dev_command)
+main.add_command(enqueue_command)
 main.add_command(config_command)
 main.add_command(demo_command)
 main.add_command(migrate_command)

@@ -47,6 +47,10 @@ class UsageError(CommandError):
     exit_code: ClassVar[int] = EXIT_USAGE
 
 
+class ApplicationError(UsageError):
+    """The application raised an exception while it was loading."""
+
+
 @contextmanager
 def translate_errors() -> Iterator[None]:
     """Convert library and database exceptions to `CommandError` or `UsageError`."""

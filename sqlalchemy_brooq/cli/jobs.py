@@ -1,8 +1,9 @@
-"""The commands that inspect and change jobs: ``jobs``, ``show``, ``stats``, ``cancel`` and ``replay``."""
+"""The commands that inspect and change jobs: ``jobs``, ``show``, ``stats``, ``enqueue``, ``cancel`` and ``replay``."""
 
 from __future__ import annotations
 
 import io
+import json
 import select
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -33,7 +34,9 @@ from sqlalchemy_brooq.cli.options import (
 from sqlalchemy_brooq.db.connection import Transactions, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
-from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
+from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.producer.api import enqueue
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
 
@@ -292,6 +295,30 @@ def _stats_row(stats: TopicStats) -> list[str]:
 
 
 # Changing jobs
+
+
+@click.command("enqueue", short_help="Add a job.")
+@click.argument("topic")
+@click.argument("payload", metavar="[JSON]", default="{}")
+@duration_option("--delay", help="Do not start the job before this time has passed.")
+@click.option("--priority", type=int, default=0, metavar="N", help="From -2 to 2; higher runs first.")
+@click.option("--idempotency-key", metavar="KEY", help="If the topic has a job with this key, print its ID instead.")
+@click.option("--concurrency-key", metavar="KEY", help="Key for the topic's key_concurrency or fifo option.")
+@database_options
+def enqueue_command(topic: str, payload: str, url: str | None, schema: str | None, **options: Any) -> None:
+    """Add a job to TOPIC and print its ID.
+
+    JSON is the payload: for a task, an object of its arguments by name. It defaults to {}, and "-" reads it from stdin.
+    """
+    try:
+        job = Job(topic, json.loads(sys.stdin.read() if payload == "-" else payload), **options)
+        with _connect(url, schema) as transactions, transactions() as connection:
+            enqueued = enqueue(connection, job)
+    except json.JSONDecodeError as error:
+        raise UsageError(f"the payload is not valid JSON: {error}") from None
+    except (InvalidJob, PayloadError) as error:
+        raise UsageError(str(error)) from None
+    click.echo(enqueued.id)
 
 
 @click.command("cancel", short_help="Cancel jobs.")

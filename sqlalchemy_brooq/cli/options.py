@@ -21,7 +21,7 @@ import click
 from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from sqlalchemy_brooq.cli.errors import CommandError, UsageError, first_line, mask_secrets
+from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session
 from sqlalchemy_brooq.db.schema import with_schema
@@ -149,7 +149,7 @@ def load_queue(target: str, app_dir: Path, *, show_traceback: bool | None = None
         if isinstance(error, ConfigError):
             raise
         hint = "; use --log-level debug to see the traceback" if show_traceback is False else ""
-        error_class = CommandError if _is_connection_error(error) else UsageError
+        error_class = CommandError if _is_connection_error(error) else ApplicationError
         raise error_class(f"cannot load {target}: {_describe_error(error, app_dir)}{hint}") from None
 
 

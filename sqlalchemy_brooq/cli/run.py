@@ -5,20 +5,26 @@ from __future__ import annotations
 import gc
 import json
 import os
+import re
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 import click
 
+from sqlalchemy_brooq.cli.dev import DEV_URL_VARIABLE, prepare_dev_queue
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, mask_secrets, requires_extra
 from sqlalchemy_brooq.cli.logs import log_to_stderr, print_banner
 from sqlalchemy_brooq.cli.options import (
     SETTING_FLAGS,
     URL_VARIABLE,
+    Parsed,
     app_dir_option,
     apply_settings,
     ensure_bound,
@@ -39,24 +45,47 @@ from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.health import service_app
+from sqlalchemy_brooq.worker.lifetime import RunOptions
+from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
+
+
+def _parse_size(text: str) -> int:
+    from pydantic import ByteSize, TypeAdapter
+
+    # Other queues read a bare number as kilobytes or megabytes, and pydantic ignores trailing text.
+    if re.fullmatch(r"(?i)\d+(\.\d+)? ?([kmgt]i?b|[kmgt]|b)", text) and (
+        size := TypeAdapter(ByteSize).validate_python(text)
+    ):
+        return size
+    raise ValueError(f"expected a positive size with a unit, such as 300MB or 2GiB, got {text!r}")
 
 
 @click.command("run", short_help="Run a worker.")
 @click.argument("target", metavar="MODULE:QUEUE")
 @app_dir_option
 @log_options
-@click.option(
-    "--processes",
-    metavar="N",
-    type=click.IntRange(min=1),
-    default=1,
-    show_default=True,
-    help="Number of worker processes. More than one run under a supervisor that restarts them.",
-)
+@click.option("--topic", "include", metavar="GLOB", multiple=True, help="Serve only matching topics. Repeatable.")
+@click.option("--exclude-topic", "exclude", metavar="GLOB", multiple=True, help="Skip matching topics. Repeatable.")
+@click.option("--burst", is_flag=True, help="Exit when no job is ready or running.")
+@click.option("--reload", is_flag=True, help="Restart when code in --app-dir changes.")
+@click.option("--processes", metavar="N", type=click.IntRange(min=1), help="Number of supervised worker processes.")
+@click.option("--max-jobs", metavar="N", type=click.IntRange(min=1), help="Replace a process after this many jobs.")
+@click.option("--max-memory", type=Parsed("size", _parse_size), help="Replace a process above this, such as 500MB.")
 @setting_options
 def run_command(
-    target: str, app_dir: Path, log_level: str | None, log_format: str | None, processes: int, **settings: str | None
+    target: str,
+    app_dir: Path,
+    log_level: str | None,
+    log_format: str | None,
+    include: Sequence[str],
+    exclude: Sequence[str],
+    burst: bool,
+    reload: bool,
+    processes: int | None,
+    max_jobs: int | None,
+    max_memory: int | None,
+    **settings: str | None,
 ) -> None:
     """Run a worker until it receives SIGINT or SIGTERM.
 
@@ -69,15 +98,37 @@ def run_command(
     signal ends the grace period. Exits with code 1 if a handler did not stop, an outcome could not be written, or hung
     handlers occupied all slots.
 
-    With --processes, signals are forwarded to every process, and SIGHUP triggers a rolling restart.
+    --processes, --max-jobs, --max-memory and --reload start a supervisor. It forwards signals, restarts processes that
+    exit, and kills those whose handlers do not stop. SIGHUP triggers a rolling restart.
     """
-    run_worker = _run_standalone
+    if burst and reload:
+        raise UsageError("--burst cannot be combined with --reload")
+    supervised = None
+    flags = {"--processes": processes, "--max-jobs": max_jobs, "--max-memory": max_memory, "--reload": reload}
     if link := os.environ.pop(SUPERVISOR_VARIABLE, None):  # the subprocesses of handlers must not inherit it
-        supervisor_pid, fd = map(int, link.split(":"))
-        run_worker = SupervisedWorker(supervisor_pid, fd).run
-    elif processes > 1:
-        _exec_supervisor(processes=processes, log_level=log_level, log_format=log_format)
+        supervised = SupervisedWorker(*map(int, link.split(":")))
+    elif flag := next(filter(flags.get, flags), None):
+        watch = str(app_dir) if reload else None
+        _exec_supervisor(flag, processes=processes or 1, watch=watch, log_level=log_level, log_format=log_format)
 
+    with supervised.loading() if supervised else nullcontext():
+        queue = _load_application(target, app_dir, log_level, log_format, settings)
+    excluded = _excluded_topics(queue.topics, include, exclude)
+    queue.run_options = RunOptions(excluded, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+
+    # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
+    gc.collect()
+    gc.freeze()
+
+    report = supervised.run(queue) if supervised else _run_standalone(queue)
+    if not report.clean:
+        raise CommandError(*_shutdown_problems(report))
+
+
+def _load_application(
+    target: str, app_dir: Path, log_level: str | None, log_format: str | None, settings: Mapping[str, str | None]
+) -> Queue:
+    dev_url = os.environ.pop(DEV_URL_VARIABLE, None)
     load_dotenv(app_dir)
     try:
         queue = load_queue(target, app_dir, show_traceback=log_level == "debug")
@@ -93,22 +144,33 @@ def run_command(
     # server connections between transactions.
     if config.wakeup == "listen":
         os.environ.setdefault("PGAPPNAME", f"{socket.gethostname()}:{os.getpid()}")
-
-    # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
-    gc.collect()
-    gc.freeze()
-
-    report = run_worker(queue)
-    if not report.clean:
-        raise CommandError(*_shutdown_problems(report))
+    if dev_url:
+        prepare_dev_queue(queue, dev_url)
+    return queue
 
 
-def _exec_supervisor(**arguments: object) -> NoReturn:
+def _excluded_topics(topics: frozenset[str], include: Sequence[str], exclude: Sequence[str]) -> frozenset[str]:
+    def matching(flag: str, patterns: Sequence[str]) -> Iterator[str]:
+        for pattern in patterns:
+            if not (matches := [topic for topic in topics if fnmatchcase(topic, pattern)]):
+                raise UsageError(f"{flag} {pattern!r} matches none of the topics: {', '.join(sorted(topics))}")
+            yield from matches
+
+    served = set(matching("--topic", include or ["*"])) - set(matching("--exclude-topic", exclude))
+    if not served:
+        raise UsageError("--exclude-topic leaves no topic to serve")
+    return topics - served
+
+
+def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
     """Replace this process, keeping its ID, with a supervisor that runs the current command line for each worker."""
     if not IS_POSIX:
-        raise UsageError("--processes needs a POSIX system: on Windows, start several workers instead")
-    if not any(argument.startswith("--processes") for argument in sys.argv):
-        raise UsageError("--processes works only on the command line, not when the command is called from Python")
+        raise UsageError(f"{flag} needs a POSIX system: on Windows, start several workers without it, or use WSL")
+    if not any(argument.startswith(flag) for argument in sys.argv):
+        raise UsageError(f"{flag} works only on the command line, not when the command is called from Python")
+    if arguments["watch"]:
+        with requires_extra("reload"):
+            import_module("watchfiles")
     arguments["command"] = [sys.executable, *sys.orig_argv[1:]]
     script = Path(__file__).parent / "supervisor" / "__main__.py"
     os.execv(sys.executable, [sys.executable, "-P", str(script), json.dumps(arguments)])  # noqa: S606
@@ -123,11 +185,13 @@ def _run_standalone(queue: Queue) -> StopReport:
 
     def announce() -> None:
         if (health := queue.health()) is not None:
-            topics = ", ".join(sorted(queue.topics))
+            topics = ", ".join(sorted(queue.topics - queue.run_options.excluded_topics))
             print_banner(f"worker {health.worker} serves {topics} in {pluralize(health.slots, 'slot')}", server)
 
+    signals = StopSignals()
+    queue.run_options = replace(queue.run_options, request_stop=lambda _: signals.stop())
     with server or nullcontext(), closing(queue):
-        return queue.run(ready=announce)
+        return queue.run(ready=announce, signals=signals)
 
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:

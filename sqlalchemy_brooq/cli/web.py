@@ -31,6 +31,8 @@ from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql
 
+DEFAULT_ADDRESS: Final = "127.0.0.1:8091"
+
 _THREADS: Final = 8
 _MIN_PUBLIC_TOKEN_LENGTH: Final = 16
 _PROXY_HEADERS: Final = frozenset({"x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"})
@@ -53,7 +55,7 @@ _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
 @click.option(
     "--listen",
     type=Parsed("host:port", host_and_port),
-    default="127.0.0.1:8091",
+    default=DEFAULT_ADDRESS,
     show_default=True,
     help="Address to listen on; port 0 picks a free port.",
 )
@@ -105,7 +107,7 @@ def web_command(
     load_dotenv(app_dir)
     queue = None if target is None else load_queue(target, app_dir)
     config = apply_settings(queue)
-    _check_access(listen[0], config, app_options["read_token"], anonymous, trust_proxy)
+    check_access(listen[0], config, app_options["read_token"], anonymous, trust_proxy)
     log_to_stderr(log_level, log_format)
     with requires_extra("web"):
         from sqlalchemy_brooq.web import Role, create_app
@@ -122,10 +124,12 @@ def web_command(
             with short_transaction(engine) as connection:
                 check_schema(connection)
             app = create_app(engine, **app_options)
-        _serve(app, *listen, prefix, trust_proxy)
+        _serve(bind_server(app, *listen, prefix, trust_proxy))
 
 
-def _check_access(host: str, config: Config, read_token: str | None, anonymous: str | None, proxy: str | None) -> None:
+def check_access(
+    host: str, config: Config, read_token: str | None = None, anonymous: str | None = None, proxy: str | None = None
+) -> None:
     """Raise `UsageError` unless the authentication is strong enough for *host*."""
     tokens = [token for token in (config.api_token, read_token) if token]
     public = not is_loopback(host)
@@ -142,7 +146,8 @@ def _check_access(host: str, config: Config, read_token: str | None, anonymous: 
         )
 
 
-def _serve(app: WSGIApplication, host: str, port: int, prefix: str, proxy: str | None) -> None:
+def bind_server(app: WSGIApplication, host: str, port: int, prefix: str = "", proxy: str | None = None) -> Any:
+    """Return a waitress server for *app*, or raise `UsageError` if the address is unavailable."""
     with requires_extra("web"):
         from waitress.server import create_server
 
@@ -150,15 +155,23 @@ def _serve(app: WSGIApplication, host: str, port: int, prefix: str, proxy: str |
     if proxy:
         options.update(trusted_proxy=proxy, trusted_proxy_headers=_PROXY_HEADERS)
     try:
-        server: Any = create_server(app, host=host, port=port, url_prefix=prefix, **options)
+        return create_server(app, host=host, port=port, url_prefix=prefix, **options)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise UsageError(f"cannot listen on {host}:{port}: {reason}; choose another address with --listen") from None
+
+
+def dashboard_banner(server: Any) -> str:
+    """Return the line that announces the URL of a waitress server."""
+    addresses = getattr(server, "effective_listen", None) or [(server.effective_host, server.effective_port)]
+    host, port = addresses[0]
+    netloc = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"the dashboard is at http://{netloc}{server.adj.url_prefix}/"
+
+
+def _serve(server: Any) -> None:
     with closing(server):
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, lambda *_: sys.exit(0))  # waitress then finishes the running requests
-        addresses = getattr(server, "effective_listen", None) or [(server.effective_host, server.effective_port)]
-        host, port = addresses[0]
-        netloc = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        click.echo(f"the dashboard is at http://{netloc}{server.adj.url_prefix}/")
+        click.echo(dashboard_banner(server))
         server.run()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from pathlib import Path
 from typing import Final
 
 from sqlalchemy_brooq.errors import LifecycleError
@@ -16,6 +17,15 @@ IS_POSIX: Final = hasattr(os, "register_at_fork")
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop that psycopg supports, which the default one on Windows is not."""
     return asyncio.new_event_loop() if IS_POSIX else asyncio.SelectorEventLoop()
+
+
+def resident_memory() -> int:
+    """Return the resident memory of this process in bytes. On POSIX systems other than Linux, return its peak."""
+    import resource
+
+    if sys.platform == "linux":  # where the peak is inherited from the parent
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 def require_native_threads(error_class: type[Exception] = LifecycleError) -> None:

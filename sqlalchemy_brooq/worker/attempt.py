@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
@@ -232,10 +233,12 @@ class AttemptTracker:
         attempt.outcome = attempt.complete(outcome)
         self.outcomes.put(attempt)
 
-    def fail(self, attempt: Attempt, error: BaseException) -> None:
-        """Settle a concluded attempt as failed."""
+    def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
+        """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
         outcome = retry.failure(claim.attempt, claim.requeues, options, error)
+        if min_delay and outcome.delay is not None:
+            outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
 
     def release(self, attempt: Attempt) -> None:

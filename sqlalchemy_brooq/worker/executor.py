@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import sys
 import threading
 import time
 from collections import deque
@@ -56,6 +57,12 @@ class Executor:
         self._admitting = True
         self._forced = False
         self._loop_failed = False
+        self.quota = sys.maxsize
+        """How many more attempts may be submitted in total."""
+        self.after_attempt: Callable[[], None] | None = None
+        """Called when a handler has returned, before its slot is used again."""
+        self.waits_for_given_up = True
+        """Whether `drain` also waits for handlers whose outcome was decided without them."""
 
     def start(self) -> None:
         """Start the event loop. Threads are started on demand."""
@@ -69,7 +76,8 @@ class Executor:
     def free(self) -> int:
         """Return how many more attempts can be submitted."""
         with self._condition:
-            return self._capacity - len(self._running) - len(self._waiting) if self.healthy else 0
+            free = min(self._capacity - len(self._running) - len(self._waiting), self.quota)
+            return free if self._admitting and self.healthy else 0
 
     def running(self) -> list[Attempt]:
         """Return the attempts whose handlers are running, including those that were given up."""
@@ -79,6 +87,7 @@ class Executor:
     def submit(self, attempts: Sequence[Attempt]) -> None:
         """Run newly claimed attempts as soon as slots are free."""
         with self._condition:
+            self.quota -= len(attempts)
             self._waiting.extend(attempts)
             admitted = self._admit()
         self._launch(admitted)
@@ -95,16 +104,17 @@ class Executor:
         return None
 
     def stop_admitting(self) -> None:
-        """Start no more attempts. They keep waiting until `drop_waiting` is called."""
+        """Start no more attempts. They keep waiting until `requeue_waiting` is called."""
         with self._condition:
             self._admitting = False
 
-    def drop_waiting(self) -> list[Attempt]:
-        """Remove and return the attempts that are waiting for a slot."""
+    def requeue_waiting(self) -> None:
+        """Requeue the attempts that are waiting for a slot."""
         with self._condition:
             waiting = list(self._waiting)
             self._waiting.clear()
-        return waiting
+        for attempt in waiting:
+            self._tracker.release(attempt)
 
     def interrupt(self) -> None:
         """Interrupt all running handlers with `Shutdown`."""
@@ -118,11 +128,11 @@ class Executor:
         """
         try:
             with self._condition:
-                self._condition.wait_for(lambda: self._forced or not self._running, grace)
+                self._condition.wait_for(lambda: self._forced or self._is_drained(), grace)
         finally:
             self.interrupt()
             with self._condition:
-                self._condition.wait_for(lambda: not self._running, timeout)
+                self._condition.wait_for(self._is_drained, timeout)
 
     def force_stop(self) -> None:
         """Cut the grace period of `drain` short."""
@@ -134,6 +144,9 @@ class Executor:
         """Stop the threads and the event loop, waiting up to *timeout* seconds for each."""
         self._threads.close(timeout)
         self._loop.close(timeout)
+
+    def _is_drained(self) -> bool:
+        return all(attempt.given_up and not self.waits_for_given_up for attempt in self._running)
 
     def _admit(self) -> list[Attempt]:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
@@ -185,11 +198,13 @@ class Executor:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
             attempt.conclude()
             self._tracker.fail(attempt, RuntimeError("internal error while recording the outcome; see the log"))
+        if self.after_attempt is not None:
+            self.after_attempt()
         with self._condition:
             self._running.pop(attempt, None)
             admitted = self._admit() if self._waiting else []
             idle = not self._running
-            if idle:
+            if idle or not self._admitting:
                 self._condition.notify_all()
         if idle or attempt.stage is Stage.FINISHED:  # otherwise its outcome has woken the dispatcher
             self._tracker.outcomes.wake()

@@ -15,6 +15,7 @@ from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.lifetime import Lifetime
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
@@ -27,6 +28,8 @@ WATCHDOG_BUSY_INTERVAL: Final = 0.05
 """The longest time between two checks while handlers are running, in seconds."""
 WATCHDOG_MIN_INTERVAL: Final = 0.005
 """The shortest time between two checks, in seconds. A timeout may fire this much late."""
+REACTION_TIME: Final = 0.5
+"""Seconds that an interrupted handler has to stop before its process is killed, even if both timeouts are equal."""
 
 
 class Heartbeat(Service):
@@ -142,6 +145,7 @@ class Watchdog(Service):
         connections: The worker's private connections.
         config: The queue's settings.
         handlers: The handlers by topic.
+        lifetime: Kills the process, if time limits are hard.
     """
 
     name = "watchdog"
@@ -154,8 +158,10 @@ class Watchdog(Service):
         connections: WorkerConnections,
         config: Config,
         handlers: Mapping[str, Handler],
+        lifetime: Lifetime,
     ) -> None:
         super().__init__()
+        self._lifetime = lifetime
         self._tracker = tracker
         self._running = running
         self._connections = connections
@@ -197,10 +203,15 @@ class Watchdog(Service):
                 self._tracker.reporter.timed_out(attempt.claim, timeout)
         if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
             return remaining
+        ignored_for = -remaining if attempt.interrupted_at is None else time.monotonic() - attempt.interrupted_at
+        if self._lifetime.hard_limits and ignored_for < REACTION_TIME:
+            return self.period
         limit = format_duration(options.max_execution_timeout)
         cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-        if attempt.give_up(cause):
-            self._tracker.fail(attempt, cause)
+        gave_up = attempt.give_up(cause)
+        self._lifetime.kill(attempt)
+        if gave_up:
+            self._tracker.fail(attempt, cause, self._lifetime.time_to_kill())
         return self.period
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
@@ -210,6 +221,9 @@ class Watchdog(Service):
         if not (attempt.given_up and attempt.disconnect()) and not attempt.hung:
             attempt.hung = True
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at)
+        # A lease that ran out during an outage is not a cancel: that handler has until its max_execution_timeout.
+        if attempt.hung and attempt.given_up and attempt.interrupted_at < attempt.lease_end:
+            self._lifetime.kill(attempt)
 
 
 def timeout_error(options: ResolvedOptions) -> AttemptTimeout:

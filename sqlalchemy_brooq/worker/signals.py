@@ -57,6 +57,10 @@ class StopSignals:
             self._sockets[0].recv(64)
         return self.count > 0
 
+    def stop(self) -> None:
+        """Act as if a first signal had been received. May be called from any thread."""
+        self._set_count(1)
+
     def force_stop(self) -> None:
         """Act as if a second signal had been received. May be called from any thread."""
         self._set_count(2)

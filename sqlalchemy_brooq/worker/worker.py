@@ -13,18 +13,21 @@ from typing import Final
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.engines import Database
+from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup, dispatcher_name
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
+from sqlalchemy_brooq.worker.lifetime import Lifetime, RunOptions
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
@@ -46,16 +49,6 @@ JOIN_TIMEOUT: Final = 3.0
 """Seconds to wait at shutdown for the services to exit."""
 ABANDONED_JOIN_TIMEOUT: Final = 0.1
 """Seconds to wait for the threads of handlers that ignored the shutdown."""
-
-
-@dataclass(frozen=True, slots=True)
-class RunOptions:
-    """The options of ``brooq-worker run`` that are not settings of the queue."""
-
-    excluded_topics: frozenset[str] = frozenset()
-    """Topics that have a handler, but whose jobs this worker leaves to others."""
-    burst: bool = False
-    """Fire due schedules only once, and stop when no work is left. See `Service.has_work`."""
 
 
 class Worker:
@@ -110,6 +103,9 @@ class Worker:
         self._dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
         self._tracker.outcomes.wake = self._dispatchers.wake
 
+        self._lifetime = Lifetime(
+            options, self._executor, self._tracker, config.shutdown_grace, self._services_busy, self._jobs_left
+        )
         self._services = {service.name: service for service in self._create_services() if service.enabled}
 
     def _create_services(self) -> list[Service]:
@@ -117,13 +113,14 @@ class Worker:
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
         return [
-            Watchdog(tracker, self._executor.running, connections, config, self._handlers),
+            Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._lifetime),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
             ProgressWriter(self._store("reaper"), tracker),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             Listener(connections, config, self._dispatchers, self.check_leases),
+            self._lifetime,
             # Last, so that no job has been claimed if another service fails to start.
             *(Dispatcher(n, self._store(dispatcher_name(n)), self._dispatchers) for n in range(self._dispatcher_count)),
         ]
@@ -155,7 +152,7 @@ class Worker:
         try:
             self._executor.stop_admitting()
             self._dispatchers.stop_claiming()
-            self._requeue_waiting()
+            self._executor.requeue_waiting()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
             running = self._executor.running()
@@ -195,9 +192,20 @@ class Worker:
         for connection in self._connections:
             connection.detach_after_fork()
 
-    def _requeue_waiting(self) -> None:
-        for attempt in self._executor.drop_waiting():
-            self._tracker.release(attempt)
+    def _services_busy(self) -> bool:
+        return any(service.has_work() for service in self._services.values())
+
+    def _jobs_left(self) -> bool:
+        """Return whether a burst has jobs to wait for. If so, look for them now rather than at the next poll."""
+        fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
+        parameters = {"topics": list(self._handlers), "fifo_topics": fifo}
+        (left,) = self._connections.get(Reaper.name).fetch_all(jobs_left(), parameters, timeout=MAX_STATEMENT_TIMEOUT)
+        if left.overdue:
+            self._services[Reaper.name].wake()
+        if left.ready:
+            self._dispatchers.planner.claim_now()
+            self._dispatchers.wake()
+        return any(left)
 
     def _fail_hung(self, hung: Iterable[Attempt]) -> None:
         """Fail the hung attempts that are still running.
@@ -207,12 +215,16 @@ class Worker:
         cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
         for attempt in hung:
             if attempt.give_up(cause):
-                self._tracker.fail(attempt, cause)
+                self._tracker.fail(attempt, cause, self._lifetime.time_to_kill())
 
     def _abandon(self) -> None:
-        """Stop renewing the leases of handlers that ignore the shutdown."""
+        """Stop renewing the leases of handlers that ignore the shutdown, or requeue their jobs if a kill follows."""
         cause = Shutdown("the worker stopped without waiting for this handler")
         abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
+        if (delay := self._lifetime.time_to_kill()) is not None:
+            for attempt in abandoned:
+                self._tracker.settle(attempt, retry.snooze(delay))
+            return
         self._dispatchers.abandon(abandoned)
         for attempt in abandoned:
             self._tracker.reporter.abandoned(attempt.claim)
@@ -222,7 +234,7 @@ class Worker:
         deadline = time.monotonic() + FLUSH_TIMEOUT
         self._dispatchers.members[0].wake()
         while not self._dispatchers.is_finished() and time.monotonic() < deadline:
-            self._requeue_waiting()  # the last claim may return late
+            self._executor.requeue_waiting()  # the last claim may return late
             time.sleep(FLUSH_POLL_INTERVAL)
         return len(self._tracker)
 

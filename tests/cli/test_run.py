@@ -368,11 +368,11 @@ def test_connection_retries_hide_password(shop: Path) -> None:
     assert "S3cr" not in worker.err
 
 
-@pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.slow)])
-def test_sigterm_while_connecting(shop: Path, processes: str) -> None:
+@pytest.mark.parametrize("options", [(), pytest.param(("--processes", "2"), marks=pytest.mark.slow)])
+def test_sigterm_while_connecting(shop: Path, options: tuple[str, ...]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"postgresql+psycopg://shop@127.0.0.1:{silent.getsockname()[1]}/shop"
-        with RunningWorker("shop:queue", "--processes", processes, cwd=shop, SHOP_URL=url) as worker:
+        with RunningWorker("shop:queue", *options, cwd=shop, SHOP_URL=url) as worker:
             silent.settimeout(20)
             with silent.accept()[0]:
                 assert worker.end(signal.SIGTERM) == 0

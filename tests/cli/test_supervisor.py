@@ -387,3 +387,31 @@ def test_closed_terminal_stops_supervisor(tmp_path: Path) -> None:
         eventually(lambda: all_exited(supervisor_pid, *pids))
     assert sorted(supervisor.events("stopped")) == sorted(map(str, pids))
     assert "rolling" not in supervisor.err
+
+
+# -- recycling and hard time limits
+
+
+def test_recycling_is_healthy(tmp_path: Path) -> None:
+    code = """
+    settings(listen=["127.0.0.1", 0])["first"] or time.sleep(600)
+    ready()
+    send("retiring", reason="recycled")
+    """
+    with RunningSupervisor(tmp_path, code, 1) as supervisor:
+        supervisor.pids("started", 2)
+
+        assert http_get(supervisor.url("/healthz"))[0] == 200
+        assert supervisor.end() == 0
+
+
+def test_kill_deadline_is_enforced(tmp_path: Path) -> None:
+    code = """
+    if settings()["first"]:
+        ready()
+        send("kill", at=time.monotonic())
+    serve()
+    """
+    with RunningSupervisor(tmp_path, code, 1) as supervisor:
+        assert not is_alive(supervisor.pids("started", 2)[0])
+        assert supervisor.end() == 0

@@ -241,7 +241,7 @@ class RunningWorker:
     def _announced(self) -> list[str]:
         # A handler may print first, and the last line may be incomplete.
         complete, _, _ = self.out.rpartition("\n")
-        pattern = r"(worker \S+ serves|\d+ processes serve|the dashboard is at) "
+        pattern = r"(worker \S+ serves|1 process serves|\d+ processes serve|the dashboard is at) "
         return [line for line in complete.splitlines() if re.match(pattern, line)]
 
     def url(self, path: str) -> str:

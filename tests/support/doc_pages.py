@@ -189,7 +189,7 @@ class PageRunner:
                     options = make_url(given.partition("=")[2]).query  # the rest is the reader's own server
                     self._database = self._database.update_query_dict(options)
                     self._url = render_url(self._database)
-                case ["brooq-worker", "run", *arguments] if "--help" not in arguments:
+                case ["brooq-worker", "run", *arguments] if not {"--help", "--burst"} & set(arguments):
                     self._start_worker(arguments)
                 case [server, *arguments] if server in SERVERS:
                     self._start_server(server, arguments)

@@ -103,12 +103,12 @@ def test_green_threads_support_all_but_worker(database_url: URL, tmp_path: Path,
     assert [library in error for error in errors] == [True, True]
 
 
-@pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.slow)])
-def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path, processes: str) -> None:
+@pytest.mark.parametrize("options", [(), pytest.param(("--processes", "2"), marks=pytest.mark.slow)])
+def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path, options: tuple[str, ...]) -> None:
     (tmp_path / "app.py").write_text(GEVENT + APPLICATION)
 
     url = render_url(database_url)
-    result = brooq_worker("run", "app:queue", "--processes", processes, cwd=tmp_path, DATABASE_URL=url)
+    result = brooq_worker("run", "app:queue", *options, cwd=tmp_path, DATABASE_URL=url)
 
     assert result.code == 2
     assert "Error: gevent" in result.err

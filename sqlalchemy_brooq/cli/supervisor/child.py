@@ -10,13 +10,15 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from typing import Any, Final
 
+from sqlalchemy_brooq.cli.errors import ApplicationError
 from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
-from sqlalchemy_brooq.errors import SchemaMismatch
+from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.worker.health import health_report
 from sqlalchemy_brooq.worker.signals import StopSignals
@@ -27,6 +29,7 @@ log = logging.getLogger("sqlalchemy_brooq.worker")
 _METRICS_INTERVAL: Final = 1.0
 _MAX_METRICS_LOAD: Final = 0.02
 """Fraction of time that pushing metrics may take. With very many series, the interval grows accordingly."""
+_ALIVE_MESSAGES_PER_LEASE: Final = 10
 _REPARENT_TIMEOUT: Final = 2.0
 """Seconds to wait for the parent process ID to change, which happens shortly after the channel closes."""
 _PR_SET_PDEATHSIG: Final = 1
@@ -49,12 +52,23 @@ class SupervisedWorker:
         self._shutdown_grace = 0.0
         self._collectors: dict[str, Callable[[], Any]] = {}
         self._signals = StopSignals(once=True)
+        self._is_first = True
+        self._must_die = False
         self._may_start = threading.Event()
         self._stopped = threading.Event()
         # Held from collecting to sending, so that older metrics never arrive after newer ones.
         self._lock = threading.Lock()
         _set_parent_death_signal()
         threading.Thread(target=self._listen, name="brooq-supervised", daemon=True).start()
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Tell the supervisor if the block fails in a way that editing the application can fix."""
+        try:
+            yield
+        except (ApplicationError, ConfigError):
+            self._channel.send("broken")
+            raise
 
     def run(self, queue: Queue) -> StopReport:
         """Wait for the supervisor's permission to start, run *queue* until it is stopped, and close it."""
@@ -65,11 +79,19 @@ class SupervisedWorker:
             "metrics": lambda: serialize_metrics(queue.metrics.collect_local()),
             "table_metrics": lambda: serialize_metrics(queue.metrics.collect_sampled()),
         }
-        self._channel.send("settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace)
+        lease = config.lease.total_seconds()
+        self._channel.send(
+            "settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace, lease=lease
+        )
+        threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
+        options = queue.run_options
+        queue.run_options = replace(
+            options, schedules=self._is_first or not options.burst, request_stop=self._retire, request_kill=self._kill
+        )
 
         def report_ready() -> None:
-            self._channel.send("ready", topics=sorted(queue.topics), slots=config.workers)
+            self._channel.send("ready", topics=sorted(queue.topics - options.excluded_topics), slots=config.workers)
 
         pusher = threading.Thread(target=self._push_metrics, name="brooq-metrics", daemon=True)
         pusher.start()
@@ -82,11 +104,31 @@ class SupervisedWorker:
         finally:
             self._stopped.set()
             pusher.join()
+            if self._must_die:  # there is no reason to wait for the deadline
+                with suppress(OSError):
+                    sys.stdout.flush()
+                os.killpg(os.getpid(), signal.SIGKILL)
+
+    def _retire(self, reason: str) -> None:
+        self._channel.send("retiring", reason=reason)
+        self._signals.stop()
+
+    def _kill(self, deadline: float) -> None:
+        self._must_die = True
+        self._signals.stop()
+        self._channel.send("kill", at=deadline)
+
+    def _send_alive(self, lease: float) -> None:
+        """Show that threads still get the GIL. This must depend on neither the database nor the application."""
+        while True:
+            time.sleep(min(1.0, lease / _ALIVE_MESSAGES_PER_LEASE))
+            self._channel.send("alive")
 
     def _listen(self) -> None:
         for message in self._channel.receive(block=True):
             match message:
                 case {"type": "start"}:
+                    self._is_first = message.get("first", True)
                     self._may_start.set()
                 case {"type": "force_stop"}:
                     self._signals.force_stop()

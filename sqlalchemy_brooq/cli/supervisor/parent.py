@@ -7,6 +7,7 @@ exits.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import random
 import selectors
@@ -21,8 +22,10 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import Message, Replica, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
+from sqlalchemy_brooq.util import pluralize
 
 log = logging.getLogger("sqlalchemy_brooq.supervisor")
 
@@ -30,23 +33,32 @@ STABLE_UPTIME: Final = 10.0
 """A process that ran for at least this many seconds is restarted without a delay."""
 MIN_RESTART_DELAY: Final = 1.0
 MAX_RESTART_DELAY: Final = 60.0
+RECYCLE_TIMEOUT: Final = 60.0
+"""Seconds that replacing a recycled process may take before the health check fails."""
 
-_IDLE_TIMEOUT: Final = 60.0
+_TICK: Final = 0.25
+"""The longest wait of the main loop, in seconds."""
 # As in `cli.errors`, which imports SQLAlchemy.
 _EXIT_FAILURE: Final = 1
 _EXIT_USAGE: Final = 2
 
 
-def main(command: Sequence[str], processes: int, log_level: str | None, log_format: str | None) -> int:
+def main(
+    command: Sequence[str], processes: int, log_level: str | None, log_format: str | None, watch: str | None = None
+) -> int:
     """Configure logging, run a supervisor, and return its exit code."""
     configure_root_logger(log_level, log_format)
-    return Supervisor(command, processes).run()
+    return Supervisor(command, processes, watch).run()
 
 
 class Supervisor:
-    """Keeps *processes* copies of the worker *command* running, and serves their health and metrics."""
+    """Keeps *processes* copies of the worker *command* running, and serves their health and metrics.
 
-    def __init__(self, command: Sequence[str], processes: int) -> None:
+    If *watch* names a directory, the workers are restarted whenever source code in it changes.
+    """
+
+    def __init__(self, command: Sequence[str], processes: int, watch: str | None = None) -> None:
+        self._watcher = SourceWatcher(watch) if watch else None
         self._command = command
         self._replicas = [Replica(index) for index in range(processes)]
         self._processes: dict[int, WorkerProcess] = {}
@@ -68,32 +80,43 @@ class Supervisor:
         self._selector.register(self._signals.socket, selectors.EVENT_READ)
 
     def run(self) -> int:
-        """Run until a signal or a fatal error has stopped all workers, and return the exit code."""
+        """Run until all workers have stopped after a signal, a fatal error or a burst, and return the exit code."""
         try:
             while self._processes or not self._stopping:
                 self._run_due_actions()
-                for key, _ in self._selector.select(self._next_timeout()):
-                    if key.data is not None:
-                        self._receive(key.data)
+                self._wait_for_messages()
                 for signum in self._signals.read():
                     self._on_signal(signum)
                 self._reap()
+                if self._watcher and not self._stopping and (changed := self._watcher.poll()):
+                    self._reload(changed[0])
         finally:
             if self._server is not None:
                 self._server.close()
         return self._exit_code
 
-    def _next_timeout(self) -> float:
-        deadlines = [process.kill_at for process in self._processes.values() if process.kill_at is not None]
+    def _wait_for_messages(self) -> None:
+        deadlines = [process.kill_at for process in self._processes.values()]
         deadlines += [replica.start_at for replica in self._vacant_replicas()]
-        return max(min(deadlines) - time.monotonic(), 0.0) if deadlines else _IDLE_TIMEOUT
+        start = time.monotonic()
+        events = self._selector.select(min([start + _TICK, *deadlines]) - start)
+        for process in self._processes.values():
+            # Capped, because the time that the supervisor or its container was suspended says nothing about a worker.
+            process.silence += min(time.monotonic() - start, _TICK)
+        for key, _ in events:
+            if key.data is not None:
+                self._receive(key.data)
 
     def _run_due_actions(self) -> None:
         now = time.monotonic()
         for process in self._processes.values():
-            if process.kill_at is not None and process.kill_at <= now:
+            if process.kill_at <= now:
                 log.error("%r did not stop in time; killing it, its leases will expire", process)
-                process.kill(retry_at=now + _IDLE_TIMEOUT)
+                process.kill()
+            elif process.silence > process.max_silence:
+                log.error("%r has been silent for a whole lease; killing it", process)
+                process.retiring = "killed"
+                process.kill()
         for replica in self._vacant_replicas():
             if replica.start_at <= now:
                 replica.process = self._spawn(replica)
@@ -106,7 +129,7 @@ class Supervisor:
     def _vacant_replicas(self) -> list[Replica]:
         # The first worker starts alone, so that a broken application, setting or database is reported only once.
         replicas = self._replicas if self._started else self._replicas[:1]
-        return [] if self._stopping else [replica for replica in replicas if replica.process is None]
+        return [] if self._stopping else [replica for replica in replicas if not (replica.process or replica.finished)]
 
     def _ready_processes(self) -> list[WorkerProcess]:
         return [replica.process for replica in self._replicas if replica.process and replica.process.ready]
@@ -135,6 +158,16 @@ class Supervisor:
         self._restart_queue.clear()
         for process in self._processes.values():
             if force or not process.stopping:
+                process.stop()
+
+    def _reload(self, path: str) -> None:
+        """Restart all workers. Unlike in a rolling restart, the old code takes no more jobs, even if the new fails."""
+        log.info("%s has changed; reloading", path)
+        self._announced = False
+        for replica in self._replicas:
+            replica.failures, replica.start_at = 0, 0.0
+        for process in self._processes.values():
+            if not process.stopping:
                 process.stop()
 
     # Rolling restart
@@ -175,25 +208,42 @@ class Supervisor:
 
     def _receive(self, process: WorkerProcess) -> None:
         for message in process.channel.receive(block=False):
+            process.silence = 0.0
             match message["type"]:
                 case "settings":
                     self._on_settings(process, message)
                 case "ready":
                     self._on_ready(process, message)
-                case "fatal":
-                    process.fatal = True
                 case "metrics":
                     self._metrics.update(process.pid, process.index, message["value"])
                 case "response":
                     if message["name"] == "metrics":
                         self._metrics.update(process.pid, process.index, message["value"])
                     process.resolve(message["name"], message["value"])
+                case _:
+                    self._on_notice(process, message)
         if process.channel.at_eof:
             self._selector.unregister(process.channel.socket)
+
+    def _on_notice(self, process: WorkerProcess, message: Message) -> None:
+        """Record why a worker is about to exit."""
+        match message["type"]:
+            case "fatal":
+                process.fatal = True
+            case "broken":
+                process.broken = True
+            case "retiring" if not process.retiring and not process.stopping:
+                process.retiring = message["reason"]
+                process.kill_at = time.monotonic() + process.shutdown_grace + EXIT_TIMEOUT
+                self._replicas[process.index].excused_until = time.monotonic() + RECYCLE_TIMEOUT
+            case "kill":
+                process.retiring = "killed"
+                process.kill_at = min(process.kill_at, message["at"])
 
     def _on_settings(self, process: WorkerProcess, message: Message) -> None:
         """Let the worker start once the health server is listening, so that no job is claimed if its port is busy."""
         process.shutdown_grace = message["grace"]
+        process.max_silence = message.get("lease", math.inf)
         if not self._started and self._server is None and message["listen"] is not None:
             app = create_health_app(self._replicas, self._metrics, message["token"])
             try:
@@ -204,18 +254,21 @@ class Supervisor:
                 self._stop_all()
                 return
             self._server.start()
-        process.channel.send("start")
+        process.channel.send("start", first=not self._started)
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
         process.slots = message["slots"]
+        if not process.retiring:
+            self._replicas[process.index].excused_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
         ready = self._ready_processes()
         if len(ready) == len(self._replicas) and not self._announced:
             self._announced = True
-            slots = sum(worker.slots for worker in ready)
-            print_banner(f"{len(ready)} processes serve {', '.join(message['topics'])} in {slots} slots", self._server)
+            subject = "1 process serves" if len(ready) == 1 else f"{len(ready)} processes serve"
+            slots = pluralize(sum(worker.slots for worker in ready), "slot")
+            print_banner(f"{subject} {', '.join(message['topics'])} in {slots}", self._server)
 
     # Exited workers
 
@@ -257,15 +310,33 @@ class Supervisor:
             replica.process, self._replacement = self._replacement, None
             replica.restarts += 1
             log.error("%r %s; its replacement takes over", process, _describe_exit(code))
+        elif process.retiring:
+            self._on_retired(process, replica, code)
         else:
             self._on_crash(process, replica, code)
+
+    def _on_retired(self, process: WorkerProcess, replica: Replica, code: int) -> None:
+        """Replace the process without a delay, unless its burst has ended."""
+        replica.process, replica.failures, replica.start_at = None, 0, 0.0
+        if process.retiring == "finished":
+            replica.finished = True
+            self._exit_code = _EXIT_FAILURE if code else self._exit_code
+            if all(other.finished for other in self._replicas):
+                self._stop_all()
+        else:
+            replica.restarts += bool(code)
+            log.log(logging.ERROR if code else logging.INFO, "%r %s; replacing it", process, _describe_exit(code))
 
     def _on_crash(self, process: WorkerProcess, replica: Replica, code: int) -> None:
         """Schedule a restart, or shut down if the error is fatal and no other worker is running.
 
         A fatal error never stops running workers: after a broken deployment, they still run the previous code.
         """
-        replica.process = None
+        replica.process, replica.excused_until = None, 0.0
+        if self._watcher and code == _EXIT_USAGE and (process.broken or self._started):
+            log.error("%r could not start; waiting for the code to change", process)
+            replica.start_at = math.inf
+            return
         fatal = code == _EXIT_USAGE or process.fatal or (code == _EXIT_FAILURE and not self._started)
         if fatal and all(other.stopping for other in self._ready_processes()):
             if self._started:  # otherwise the worker's own error message is enough

@@ -3,14 +3,19 @@
 The channel is a socket pair that carries one JSON message per line::
 
     worker → supervisor
-      settings    {listen, token, grace}   the application is loaded; the worker waits for "start"
+      settings    {listen, token, grace,   the application is loaded; the worker waits for "start"
+                   lease}
+      broken      {}                       the application raised an exception while loading
+      alive       {}                       sent several times per lease
+      retiring    {reason}                 exiting on purpose: "recycled", or "finished" after a burst
+      kill        {at}                     a handler does not stop: kill the process by this monotonic time
       ready       {topics, slots}          the worker is running
       response    {name, value}            reply to a request
       metrics     {value}                  sent periodically, and before exiting
       fatal       {}                       the worker is exiting, and a new one would fail in the same way
 
     supervisor → worker
-      start       {}                       the health server is listening
+      start       {first}                  the health server is listening; whether no worker ran before
       request     {name}                   "health", "metrics" or "table_metrics"
       force_stop  {}                       equivalent to a second signal
 
@@ -21,6 +26,7 @@ added, but not changed.
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import socket
@@ -60,7 +66,13 @@ class WorkerProcess:
         self.slots = 0
         self.ready = False
         self.fatal = False
-        self.kill_at: float | None = None
+        self.broken = False
+        self.stopping = False
+        self.retiring: str | None = None
+        self.kill_at = math.inf
+        self.silence = 0.0
+        """Seconds since the last message."""
+        self.max_silence = math.inf
         self.pending_requests: dict[str, Future[Any]] = {}
         self._lock = threading.Lock()
 
@@ -80,24 +92,22 @@ class WorkerProcess:
     def __repr__(self) -> str:
         return f"process {self.index} (pid {self.pid})"
 
-    @property
-    def stopping(self) -> bool:
-        """Whether `stop` has been called."""
-        return self.kill_at is not None
-
     def stop(self) -> None:
         """Begin a graceful shutdown. A second call ends the grace period."""
-        if self.kill_at is None:
-            self.kill_at = time.monotonic() + self.shutdown_grace + EXIT_TIMEOUT
+        if not self.stopping:
+            self.stopping = True
+            self.kill_at = min(self.kill_at, time.monotonic() + self.shutdown_grace + EXIT_TIMEOUT)
             self._send_signal(signal.SIGTERM)
         else:
             # Supervised workers ignore a second signal, because an init system may signal them as well.
             self.kill_at = min(self.kill_at, time.monotonic() + EXIT_TIMEOUT)
             self.channel.send("force_stop")
 
-    def kill(self, retry_at: float) -> None:
-        """Send SIGKILL, and schedule another one for the monotonic time *retry_at*."""
-        self.kill_at = retry_at
+    def kill(self) -> None:
+        """Send SIGKILL to the process, and to the subprocesses of its handlers."""
+        self.kill_at = self.max_silence = math.inf
+        with suppress(OSError):
+            os.killpg(self.pid, signal.SIGKILL)
         self._send_signal(signal.SIGKILL)
 
     def request(self, name: str) -> Future[Any]:
@@ -138,6 +148,10 @@ class Replica:
     """Number of processes that exited unexpectedly."""
     start_at: float = 0.0
     """Monotonic time at which to spawn a process, if there is none."""
+    finished: bool = False
+    """Whether its burst has ended."""
+    excused_until: float = 0.0
+    """Monotonic time until which it is healthy without a worker, because the last one exited on purpose."""
 
 
 class Channel:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import pwd
@@ -13,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Literal, Self
@@ -43,16 +44,23 @@ class EmbeddedPostgres:
     workers can finish their jobs. If this process runs as root, the server runs as ``postgres`` or ``nobody``.
 
     Args:
-        settings: Server settings, such as ``{"max_connections": "200"}``. Clients connect as a superuser without a
-            password, so setting ``listen_addresses`` gives every local user full access.
+        settings: Server settings, such as ``{"max_connections": "200"}``. Clients connect as a superuser, so setting
+            ``listen_addresses`` without a *password* gives every local user full access.
         port: The port, which is also part of the socket name. Servers that don't use TCP can share a port.
         data_directory: A new or existing data directory, which `close` keeps. The default is a temporary one.
+        password: The password for TCP connections. It is set when the data directory is initialized.
     """
 
     def __init__(
-        self, *, settings: Mapping[str, str] | None = None, port: int = 5432, data_directory: Path | None = None
+        self,
+        *,
+        settings: Mapping[str, str] | None = None,
+        port: int = 5432,
+        data_directory: Path | None = None,
+        password: str | None = None,
     ) -> None:
         self.port = port
+        self._password = password
         self._settings = {"listen_addresses": "", **(settings or {}), "port": str(port)}
         self._persistent_data = data_directory and data_directory.absolute()
         self._owner_pid = os.getpid()
@@ -101,8 +109,9 @@ class EmbeddedPostgres:
             if first_start:
                 self._bin_directory = _find_binaries(copy_to=self._create_temp_directory(_TEMP_ROOT))
                 self._data_directory = self._create_data_directory()
-            stale_pid_file = self._read_pid_file()
-            self._start_monitor()
+            with self._lock_data_directory() as descriptor:
+                stale_pid_file = self._read_pid_file()
+                self._start_monitor(descriptor)
             self._wait_until_ready(stale_pid_file)
         except BaseException:
             self.stop("immediate")
@@ -144,20 +153,45 @@ class EmbeddedPostgres:
             chown_to_server_user(directory)
         return directory
 
+    @contextmanager
+    def _lock_data_directory(self) -> Iterator[int]:
+        """Yield a descriptor of the data directory. The server inherits it, and so holds the lock until it exits.
+
+        After ``kill -9``, the previous owner's server takes a moment to shut down.
+        """
+        descriptor = os.open(self._data_directory, os.O_RDONLY)
+        deadline = time.monotonic() + START_TIMEOUT
+        try:
+            while time.monotonic() < deadline:  # after that, PostgreSQL reports the conflict
+                with suppress(BlockingIOError):
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(0.05)
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
     def _init_command(self) -> list[str]:
         command = [f"{self._bin_directory}/initdb", "-U", "postgres", "-E", "UTF8", "--locale=C", "-A", "trust"]
+        if self._password:
+            (path := self.directory / "password").write_text(self._password)
+            chown_to_server_user(path)
+            command += ["--auth-host=scram-sha-256", f"--pwfile={path}"]
         return command if self._persistent_data else [*command, "--no-sync"]
 
-    def _start_monitor(self) -> None:
+    def _start_monitor(self, descriptor: int) -> None:
+        data_directory = self._data_directory
+        if self._persistent_data and server_user() and sys.platform == "linux":
+            data_directory = Path(f"/proc/self/fd/{descriptor}")  # the server's user cannot pass through /root
         options = [f"--{name}={value}" for name, value in self._settings.items()]
         commands = [[f"{self._bin_directory}/postgres", "-k", str(self.directory), *options]]
         if not (self._data_directory / "PG_VERSION").exists():
             commands.insert(0, self._init_command())
         arguments = {
             "parent_pid": os.getpid(),
-            "commands": [[*command, "-D", self._data_directory] for command in commands],
+            "commands": [[*command, "-D", data_directory] for command in commands],
             "directories": self._temp_directories,
-            "run_as": server_user(),
+            "options": {**server_user(), "pass_fds": [descriptor]},
         }
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("PG", "LC_"))}
         with self.log.open("ab") as log:
@@ -168,6 +202,7 @@ class EmbeddedPostgres:
                 stderr=log,
                 cwd=self.directory,
                 env={**environment, "LC_ALL": "C"},
+                pass_fds=[descriptor],
                 start_new_session=True,
             )
 

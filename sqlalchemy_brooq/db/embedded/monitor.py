@@ -30,13 +30,13 @@ class Monitor:
         parent_pid: The process whose exit shuts the server down.
         commands: The commands to run. The last one is the server.
         directories: Directories to remove if the parent has exited.
-        run_as: The `subprocess` arguments that select the user.
+        options: The `subprocess` arguments that select the user and the inherited descriptors.
     """
 
     parent_pid: int
     commands: list[list[str]]
     directories: list[str]
-    run_as: dict[str, Any]
+    options: dict[str, Any]
     _child: subprocess.Popen[bytes] | None = None
     _stop_signal: int | None = None
     _orphaned_at: float | None = None
@@ -46,7 +46,7 @@ class Monitor:
         self._install_signal_handlers()
         for command in self.commands:
             # preexec_fn runs after the change of user, which would clear the parent-death signal.
-            self._child = subprocess.Popen(command, preexec_fn=_exit_with_monitor, **self.run_as)  # noqa: S603, PLW1509
+            self._child = subprocess.Popen(command, preexec_fn=_exit_with_monitor, **self.options)  # noqa: S603, PLW1509
             if self._stop_signal:
                 self._forward(self._stop_signal)
             if self._child.wait() or self._stop_signal:

@@ -1,0 +1,37 @@
+"""The query that decides when ``run --burst`` ends."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from sqlalchemy import bindparam, exists, func, select
+from sqlalchemy.sql.expression import ColumnElement, Executable
+
+from sqlalchemy_brooq.db.sql.common import leased, leaving
+from sqlalchemy_brooq.models import JOB, PAUSE
+from sqlalchemy_brooq.states import Event
+
+
+@cache
+def jobs_left() -> Executable:
+    """Select one flag for each kind of job that a burst waits for. ``overdue`` jobs are those for the reaper.
+
+    It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics`` and
+    ``fifo_topics``, which is a subset.
+    """
+    served = _in_topics("topics") & JOB.c.topic.not_in(select(PAUSE.c.topic))
+    waiting, is_due, is_fifo = leaving(Event.CLAIMED), JOB.c.available_at <= func.now(), _in_topics("fifo_topics")
+    key = JOB.c.topic, func.coalesce(JOB.c.concurrency_key, "")
+    head_is_due = func.first_value(is_due).over(partition_by=key, order_by=(JOB.c.created_at, JOB.c.id))
+    queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")
+    ready = exists().where(served, waiting, ~is_fifo, is_due) | exists().where(queued.c.can_start)
+    expired = exists().where(waiting, JOB.c.expires_at <= func.now())
+    return select(
+        ready.label("ready"),
+        exists().where(served, leased()).label("running"),
+        (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
+    )
+
+
+def _in_topics(parameter: str) -> ColumnElement[bool]:
+    return JOB.c.topic.in_(bindparam(parameter, expanding=True))

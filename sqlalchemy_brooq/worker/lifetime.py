@@ -1,0 +1,129 @@
+"""When a worker stops by itself: at the end of a burst, at a limit on jobs or memory, or to kill a handler."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final, Literal
+
+from sqlalchemy_brooq.states import LogEvent
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.platforms import resident_memory
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.events import claim_fields
+from sqlalchemy_brooq.worker.executor import Executor
+from sqlalchemy_brooq.worker.service import Service
+
+KILL_MARGIN: Final = 5.0
+"""Seconds between the grace period and the kill deadline, for interrupting handlers and writing their outcomes."""
+
+StopReason = Literal["finished", "recycled"]
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """The options of ``brooq-worker run`` that are not settings of the queue."""
+
+    excluded_topics: frozenset[str] = frozenset()
+    """Topics that have a handler, but whose jobs this worker leaves to others."""
+    burst: bool = False
+    """Fire due schedules only once, and stop when no work is left."""
+    schedules: bool = True
+    """Whether to fire schedules. In a burst with several processes, only the first one does."""
+    max_jobs: int | None = None
+    max_memory: int | None = None
+    """Resident memory of the process, in bytes."""
+    request_stop: Callable[[StopReason], None] = lambda _: None
+    """Asks the worker's owner to stop it. No job is running by then."""
+    request_kill: Callable[[float], None] | None = None
+    """Asks for a stop, and for the process to be killed by a monotonic deadline. Without it, time limits are soft."""
+
+
+class Lifetime(Service):
+    """Decides that the worker takes no more jobs, and asks for it to be stopped.
+
+    Args:
+        options: The limits, and whom to ask.
+        executor: The worker's executor.
+        tracker: The worker's attempts.
+        grace: The queue's ``shutdown_grace``.
+        services_busy: Returns whether a burst must wait for another service.
+        jobs_left: Returns whether a burst must wait for jobs in the database.
+    """
+
+    name = "lifetime"
+    period = 0.1
+
+    def __init__(
+        self,
+        options: RunOptions,
+        executor: Executor,
+        tracker: AttemptTracker,
+        grace: timedelta,
+        services_busy: Callable[[], bool],
+        jobs_left: Callable[[], bool],
+    ) -> None:
+        super().__init__()
+        self.enabled = bool(options.burst or options.max_jobs or options.max_memory)
+        self.hard_limits = options.request_kill is not None
+        self._options = options
+        self._executor = executor
+        self._tracker = tracker
+        self._grace = grace.total_seconds()
+        self._services_busy = services_busy
+        self._jobs_left = jobs_left
+        self._reason: StopReason | None = None
+        self._kill_at: float | None = None
+        executor.quota = options.max_jobs or executor.quota
+        if options.max_memory:
+            # A timer would miss a quick succession of jobs, and would replace processes that have run none.
+            executor.after_attempt = self._check_memory
+
+    def run_once(self) -> float:
+        """Request the stop only once all outcomes are written, so that ``shutdown_grace`` interrupts no job."""
+        # Read before the tracker: a job is tracked before it uses up the quota or starts.
+        options, reason, quota = self._options, self._reason, self._executor.quota
+        if reason:
+            self._executor.requeue_waiting()
+        if len(self._tracker) or (options.burst and self._services_busy()):
+            return self.period
+        if reason:
+            options.request_stop(reason)
+        elif quota <= 0:
+            self._retire("recycled", f"it has reached --max-jobs {options.max_jobs}")
+        elif options.burst and not self._jobs_left():
+            self._retire("finished", "no job is ready or running")
+        return self.period
+
+    def kill(self, attempt: Attempt) -> None:
+        """Have the process killed because the handler of *attempt* does not stop, if time limits are hard."""
+        if self._options.request_kill is None or self._kill_at is not None:
+            return
+        self._kill_at = time.monotonic() + self._grace + KILL_MARGIN
+        self._executor.stop_admitting()
+        self._executor.waits_for_given_up = False
+        self._options.request_kill(self._kill_at)
+        claim = attempt.claim
+        extra = {"event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
+        log.error("%s %s does not stop; killing the process after its other jobs", claim.topic, claim.id, extra=extra)
+
+    def time_to_kill(self) -> timedelta | None:
+        """Return how long handlers can still run in this process, or ``None`` if it is not going to be killed."""
+        return None if self._kill_at is None else timedelta(seconds=max(0.0, self._kill_at - time.monotonic()))
+
+    def _check_memory(self) -> None:
+        with suppress(OSError):  # a handler may have used up the file descriptors
+            if (used := resident_memory()) > (self._options.max_memory or math.inf):
+                self._retire("recycled", f"it uses {used / 1e6:.0f} MB of memory")
+
+    def _retire(self, reason: StopReason, explanation: str) -> None:
+        if self._reason is None:
+            self._executor.stop_admitting()
+            self._reason = reason
+            self.wake()
+            extra = {"event": LogEvent.WORKER_RETIRING.value, "worker": self._tracker.worker}
+            log.info("worker %s takes no more jobs: %s", self._tracker.worker, explanation, extra=extra)

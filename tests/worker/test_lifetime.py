@@ -1,0 +1,265 @@
+"""``run --topic``, ``--burst``, ``--max-jobs`` and ``--max-memory``, and hard time limits."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Engine, NullPool, create_engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.migrations import migrate
+from tests.support.commands import CommandResult, RunningWorker, invoke, render_url
+from tests.support.local_postgres import LocalPostgres
+from tests.support.processes import is_alive
+from tests.support.queues import count_by_state
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+APP = """
+import asyncio, ctypes, os, pathlib, subprocess, time
+import sqlalchemy as sa
+import sqlalchemy_brooq as brooq
+
+queue = brooq.Queue(sa.create_engine(os.environ["DATABASE_URL"], poolclass=sa.NullPool))
+leaked = []
+
+def work(seconds=0):
+    time.sleep(seconds)
+    return os.getpid()
+
+queue.task("mail.send")(work)
+queue.task("mail.bulk")(work)
+queue.task("limited", rate_limit="5/s")(work)
+queue.task("ordered", fifo=True)(work)
+
+@queue.task
+def leak():
+    leaked.append(b"x" * 50_000_000)
+    return os.getpid()
+
+@queue.task
+def wait(name):
+    pathlib.Path(f"{name}.started").touch()
+    while not os.path.exists(name):
+        time.sleep(0.02)
+    return os.getpid()
+
+@queue.task(attempt_timeout="1s", max_execution_timeout="1s", backoff=["1ms"])
+def overrun():
+    if brooq.current_claim().attempt == 1:
+        child = subprocess.Popen(["sleep", "600"])
+        pathlib.Path("child").write_text(str(child.pid))
+        child.wait()
+
+@queue.task(attempt_timeout="100ms", max_execution_timeout="100ms", max_attempts=1)
+async def cancelable():
+    await asyncio.sleep(600)
+
+@queue.task(max_requeues=1)
+def freeze():
+    ctypes.PyDLL(None).sleep(600)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(APP)
+
+
+def add(engine: Engine, *jobs: Job) -> list[UUID]:
+    with Session(engine) as session, session.begin():
+        session.add_all(jobs)
+        return [job.id for job in jobs]
+
+
+def execute(engine: Engine, statement: str) -> list[Any]:
+    with engine.begin() as connection:
+        result = connection.execute(text(statement))
+        return list(result.scalars()) if result.returns_rows else []
+
+
+def burst(engine: Engine, *options: str) -> CommandResult:
+    return invoke("run", "shop:queue", "--burst", "--listen=off", *options, url=engine.url, cwd=Path.cwd())
+
+
+def start(engine: Engine, *options: str, **variables: Any) -> RunningWorker:
+    return RunningWorker("shop:queue", *options, cwd=Path.cwd(), DATABASE_URL=render_url(engine.url), **variables)
+
+
+def states(engine: Engine, ids: list[UUID]) -> list[str]:
+    return [job_row(engine, job_id)["state"] for job_id in ids]
+
+
+def wait_for(engine: Engine, job_id: UUID, state: str) -> Any:
+    return eventually(lambda: (row := job_row(engine, job_id))["state"] == state and row, message=f"not {state}")
+
+
+def start_waiting(engine: Engine, name: str) -> tuple[UUID, int]:
+    """Start a job that runs until the file *name* exists, and return its ID and the ID of its process."""
+    (job_id,) = add(engine, Job("wait", {"name": name}))
+    eventually(Path(f"{name}.started").exists)
+    return job_id, int(job_row(engine, job_id)["locked_by"].split(":")[1])
+
+
+def serving_pid(engine: Engine) -> int:
+    return int(wait_for(engine, add(engine, Job("mail.send"))[0], "done")["result"])
+
+
+def add_due_schedule(engine: Engine, seconds: float) -> None:
+    with Session(engine) as session, session.begin():
+        session.add(brooq.Schedule("tick", "mail.bulk", {"seconds": seconds}, every="1s"))
+    execute(engine, "UPDATE brooq_schedule SET done_until = now() - interval '1h', next_at = now() - interval '1h'")
+
+
+# -- pools and bursts
+
+
+def test_pool_serves_only_its_topics(engine: Engine) -> None:
+    ids = add(engine, Job("mail.send"), Job("limited"), Job("mail.bulk"), Job("ordered"))
+    result = burst(engine, "--topic=mail.*", "--topic=limited", "--exclude-topic=*.bulk")
+
+    assert result.code == 0
+    assert " serves limited, mail.send in " in result.out
+    assert states(engine, ids) == ["done", "done", "pending", "pending"]
+
+
+def test_pool_applies_max_requeues_of_other_topics(engine: Engine) -> None:
+    add(engine, Job("freeze"))
+    lease = "locked_by = 'gone', claimed_at = now(), locked_until = now()"
+    execute(engine, f"UPDATE job SET state = 'processing', attempts = 2, requeues = 1, {lease}")
+
+    assert burst(engine, "--topic=mail.*").code == 0
+    assert count_by_state(engine) == {"dead": 1}
+
+
+def test_invalid_options(engine: Engine) -> None:
+    for options, message in [
+        ("--topic=mail.* --topic=emial", "'emial' matches none"),
+        ("--exclude-topic=emial", "'emial' matches none"),
+        ("--exclude-topic=*", "no topic"),
+        ("--reload", "--reload"),
+        *((f"--max-memory={size}", f"got '{size}'") for size in ("300", "0MB", "1,5GB", "much")),
+        *((f"--max-memory={size}", "only on the command line") for size in ("300M", "1.5GiB", "9kb")),
+    ]:
+        result = burst(engine, *options.split())
+        assert (result.code, message in result.error) == (2, True), result
+
+
+def test_burst_waits_for_a_locked_fifo_job(engine: Engine, session: Session) -> None:
+    add(engine, Job("ordered", concurrency_key="a", delay="1h"), Job("ordered", concurrency_key="b"))
+    session.execute(text("SELECT FROM job FOR UPDATE"))
+    unlock = threading.Timer(0.8, session.rollback)
+    unlock.start()
+    result = burst(engine)
+    unlock.join()
+
+    assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})
+
+
+def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
+    add(engine, Job("mail.send"))
+    lease = "locked_by = 'gone', claimed_at = now(), locked_until = now() + interval '0.8s'"
+    execute(engine, f"UPDATE job SET state = 'processing', attempts = 1, {lease}")
+
+    assert burst(engine).code == 0
+    assert count_by_state(engine) == {"done": 1}
+
+
+def test_burst_fires_schedules_once(engine: Engine) -> None:
+    add_due_schedule(engine, seconds=1.2)
+
+    assert burst(engine).code == 0
+    assert count_by_state(engine) == {"done": 1}
+
+
+# -- recycling
+
+
+@pytest.mark.slow
+def test_max_jobs_in_a_burst_of_two_processes(engine: Engine) -> None:
+    add_due_schedule(engine, seconds=3)  # longer than a stopping worker would wait
+    add(engine, *(Job("mail.send", priority=-1) for _ in range(6)), Job("limited"))
+    with start(engine, "--burst", "--processes=2", "--max-jobs=3", "--prefetch=9", "--shutdown-grace=0s") as worker:
+        assert worker.process.wait(WAIT_TIMEOUT) == 0, worker.err
+
+    assert execute(engine, "SELECT state || attempts FROM job") == ["done1"] * 8
+    assert max(Counter(execute(engine, "SELECT result FROM job")).values()) == 3
+    assert "ERROR" not in worker.err
+
+
+@pytest.mark.slow
+def test_leaking_handler_finishes_every_job_in_one_attempt(engine: Engine) -> None:
+    add(engine, *(Job("leak") for _ in range(100)))
+    with start(engine, "--burst", "--max-memory=300MB", "--prefetch=10", "--workers=4") as worker:
+        assert worker.process.wait(4 * WAIT_TIMEOUT) == 0, worker.err
+
+    assert execute(engine, "SELECT state || attempts FROM job") == ["done1"] * 100
+    assert max(Counter(execute(engine, "SELECT result FROM job")).values()) <= 300 // 50 + 4
+
+
+# -- hard time limits
+
+
+@pytest.mark.slow
+def test_overrunning_handler_is_killed_before_its_retry(engine: Engine) -> None:
+    with start(engine, "--processes=1", "--workers=4", "--shutdown-grace=2s") as worker:
+        (quick, pid), (slow, _) = start_waiting(engine, "quick"), start_waiting(engine, "slow")
+        (overrun,) = add(engine, Job("overrun"))
+        failed = wait_for(engine, overrun, "failed")
+        Path("quick").touch()
+
+        assert failed["available_at"] - failed["updated_at"] > timedelta(seconds=4)
+        assert serving_pid(engine) != pid
+        assert not is_alive(pid)
+        assert not is_alive(int(Path("child").read_text()))
+        Path("slow").touch()
+        rows = [wait_for(engine, job_id, "done") for job_id in (quick, slow, overrun)]
+        assert [(row["attempts"], row["result"] == pid) for row in rows] == [(1, True), (1, False), (2, False)]
+        assert worker.end() == 0
+
+
+@pytest.mark.slow
+def test_only_a_handler_that_ignores_its_cancel_is_killed(engine: Engine, session: Session) -> None:
+    with start(engine, "--processes=1", "--shutdown-grace=1h", QUEUE_WATCHDOG_GRACE="300ms") as worker:
+        job_id, pid = start_waiting(engine, "never")
+        wait_for(engine, add(engine, Job("cancelable"))[0], "dead")
+        assert serving_pid(engine) == pid
+
+        brooq.cancel(session, job_id)
+        session.commit()
+        eventually(lambda: not is_alive(pid))
+        assert serving_pid(engine) != pid
+        assert worker.end() == 0
+
+
+@pytest.mark.slow
+def test_handler_that_holds_the_gil_ends_dead(engine: Engine) -> None:
+    (frozen,) = add(engine, Job("freeze"))
+    with start(engine, "--processes=2", "--lease=2s", QUEUE_REAPER_PERIOD="200ms") as worker:
+        wait_for(engine, frozen, "dead")
+        assert serving_pid(engine)
+        eventually(lambda: worker.err.count("SIGKILL; replacing") >= 2)
+        assert worker.end() == 0
+
+
+@pytest.mark.slow
+def test_outage_is_not_silence(postgres_server: LocalPostgres) -> None:
+    engine = create_engine(postgres_server.url(), poolclass=NullPool)
+    migrate(engine)
+    with start(engine, "--processes=1", "--lease=2s", QUEUE_WATCHDOG_GRACE="500ms") as worker:
+        _, pid = start_waiting(engine, "outage")
+        postgres_server.stop("immediate")
+        eventually(lambda: "hung" in worker.err)
+        Path("outage").touch()
+        postgres_server.start()
+
+        assert serving_pid(engine) == pid
+        assert worker.end() == 0
