@@ -54,6 +54,7 @@ from sqlalchemy_brooq.producer.api import (
     resume,
 )
 from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease
 from sqlalchemy_brooq.tasks import Task
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
@@ -89,6 +90,7 @@ __all__ = [
     "Queue",
     "RegistrationError",
     "RetryLater",
+    "Schedule",
     "SchemaMismatch",
     "Shutdown",
     "Signal",

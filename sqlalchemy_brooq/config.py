@@ -21,9 +21,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypedDi
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import MAX_DURATION, DurationLike, format_duration, parse_bounded_duration
+from sqlalchemy_brooq.util.ticks import validate_cron, validate_timezone
 
 MAX_INTEGER: Final = 2**31 - 1
 """The largest value of PostgreSQL's ``integer`` type."""
+SCHEDULE_OPTIONS: Final = ("cron", "every", "timezone", "missed", "catch_up", "overlap")
+"""The handler options that are also arguments of `Schedule`."""
 ENV_PREFIX: Final = "QUEUE_"
 TOKEN_VARIABLE: Final = "QUEUE_API_TOKEN"  # noqa: S105 - the name of a variable
 
@@ -161,9 +164,12 @@ EXCEPTIONS: Final = Kind("exception class or tuple", _check_exceptions)
 BACKOFF: Final = Kind("list or function", _check_backoff)
 RATE: Final = Kind("rate", _check_rate)
 ADDRESS: Final = Kind("address", _check_address)
+CRON: Final = Kind("cron expression", lambda value: validate_cron(_check_string(value)))
+TIME_ZONE: Final = Kind("time zone", lambda value: validate_timezone(_check_string(value)))
 SECRET: Final = Kind("secret", _check_token, display=lambda _: "***")
 
 _UNCONSTRAINED: Final = Rule("", lambda _: True)
+_AT_LEAST_A_SECOND: Final = Rule("at least 1s", lambda value: value >= timedelta(seconds=1))
 _POSITIVE: Final = Rule("greater than 0", lambda value: value > timedelta(0))
 
 
@@ -420,6 +426,14 @@ class _HandlerOnlyOptions(_Settings):
     on_invalid: _Str = Setting(
         STRING, "retry", _one_of("retry", "dead"), help="Whether a job with an invalid payload is retried or dead."
     )
+    cron: _OptionalStr = Setting(CRON, help="When to enqueue a periodic job of the topic.")
+    every: _OptionalDuration = Setting(DURATION, None, _AT_LEAST_A_SECOND, help="An interval to use instead of cron.")
+    timezone: _Str = Setting(TIME_ZONE, "UTC", help="The time zone of cron.")
+    missed: _Str = Setting(STRING, "latest", _one_of("latest", "all"), help="Which missed ticks fire after downtime.")
+    catch_up: _Duration = Setting(DURATION, "1d", help="How old a missed tick may be and still fire.")
+    overlap: _Str = Setting(
+        STRING, "allow", _one_of("allow", "skip"), help="Whether a tick fires while the previous job is unfinished."
+    )
     local_concurrency: _OptionalInt = Setting(
         INTEGER, None, _at_least(1), help="How many slots the topic may occupy in each process."
     )
@@ -502,6 +516,12 @@ class CallKeywords(TypedDict, total=False):
     backoff: _Backoff | None
     interrupt: str
     on_invalid: str
+    cron: str | None
+    every: DurationLike | None
+    timezone: str
+    missed: str
+    catch_up: DurationLike
+    overlap: str
     local_concurrency: int | None
     global_concurrency: int | None
     key_concurrency: int | None
@@ -555,6 +575,13 @@ def _find_conflicts(
     for name, bound in _UPPER_BOUNDS.items():
         if values.get(name) and values.get(bound) and values[name] > values[bound]:
             yield f"{label(name)}: {describe(name)} must not exceed {label(bound)}, which is {describe(bound)}"
+
+    if values.get("cron") and values.get("every"):
+        yield "cron: a schedule needs either cron or every, got both"
+    if not (given.get("cron") or given.get("every")):
+        for name in SCHEDULE_OPTIONS:
+            if name in values and values[name] != OPTIONS[name].validate(OPTIONS[name].default):
+                yield f"{name}: has no effect without cron or every"
 
     if values.get("rate_burst") and given.get("rate_limit") is None:
         yield "rate_burst: has no effect without a rate_limit; add one, such as '100/s'"

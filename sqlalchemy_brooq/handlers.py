@@ -14,9 +14,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.config import Config, HandlerOptions
+from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
 from sqlalchemy_brooq.payload import is_payload_type, make_loader, union_classes
+from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.worker.attempt import Handler
@@ -37,6 +38,8 @@ class Registry:
         self._callbacks: dict[Event, list[Callback]] = {}
         self.handlers: Mapping[str, Handler] = MappingProxyType({})
         """The handlers by topic. The mapping is replaced, never mutated."""
+        self.schedules: dict[str, Declaration] = {}
+        """The schedules that are declared in code, by name."""
 
     @property
     def callbacks(self) -> Callbacks:
@@ -44,9 +47,18 @@ class Registry:
         return {event: tuple(callbacks) for event, callbacks in self._callbacks.items()}
 
     def add(
-        self, topic: str, function: Callable[..., Any], options: HandlerOptions, config: Config, *, is_task: bool
+        self,
+        topic: str,
+        function: Callable[..., Any],
+        options: HandlerOptions,
+        config: Config,
+        *,
+        is_task: bool,
+        **tick_keywords: Any,
     ) -> None:
         """Register *function* as the handler of *topic*. The handler of a task wraps the task's function.
+
+        If it is periodic, *tick_keywords* are the keyword arguments of `Job` for its ticks, as JSON values.
 
         Raises:
             ConfigError: An option conflicts with *config*.
@@ -63,11 +75,21 @@ class Registry:
         is_async = _is_async(vars(call)["__wrapped__"] if is_task else function)
         handler = Handler(topic, call, resolved, is_async, is_task)
         _check_engine(handler, self._has_async_engine)
+        if options.cron or options.every:
+            timing = {name: getattr(options, name) for name in SCHEDULE_OPTIONS}
+            schedule = Schedule(topic, topic, priority=tick_keywords.pop("priority", 0), **timing)
+            self.add_schedule(schedule, tick_keywords)
         self.handlers = MappingProxyType({**self.handlers, topic: handler})
         self._options[topic] = options
         if resolved.transactional:
             hints = (evaluate_annotation(each.annotation, call) for each in get_signature(call).parameters.values())
             self.session_classes.update(hint for hint in hints if is_subclass(hint, Session, AsyncSession))
+
+    def add_schedule(self, schedule: Schedule, job_options: Mapping[str, str]) -> None:
+        """Declare *schedule*, or raise `RegistrationError` if its name is taken."""
+        if schedule.name in self.schedules:
+            raise RegistrationError(f"schedule {schedule.name!r} is already declared: give one of them another name")
+        self.schedules[schedule.name] = to_declaration(schedule, job_options)
 
     def add_callback(self, event: str, callback: Callback) -> None:
         """Register *callback* for *event*.

@@ -136,8 +136,8 @@ def _compile_table_ddl(ddl: Any, compiler: DDLCompiler, **_: Any) -> str:
     return str(ddl.statement % {"fullname": compiler.preparer.format_table(ddl.target)})
 
 
-class _MergedIfChanged(MappedSQLExpression[datetime]):
-    """A timestamp that both workers and the application write. ``session.merge()`` copies it only if it was assigned.
+class MergedIfChanged(MappedSQLExpression[Any]):
+    """A column that workers write. ``session.merge()`` copies it only if it was assigned.
 
     A stale ``available_at`` would skip the backoff, and a stale ``updated_at`` would shorten the retention.
     """
@@ -147,6 +147,7 @@ class _MergedIfChanged(MappedSQLExpression[datetime]):
     def merge(
         self, session: Session, source: Any, source_dict: Any, dest: Any, dest_dict: Any, load: bool, *args: Any
     ) -> None:
+        """Copy the value to *dest*, unless *source* has merely loaded it."""
         if not (load and source.key and dest.key) or source.attrs[self.key].history.added:
             super().merge(session, source, source_dict, dest, dest_dict, load, *args)
 
@@ -218,7 +219,7 @@ class Job(Base):
     state: Mapped[str] = mapped_column(server_default=text("'pending'::text"))
     attempts: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
     requeues: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
-    available_at: Mapped[datetime] = _MergedIfChanged(
+    available_at: Mapped[datetime] = MergedIfChanged(
         sa.Column(sa.DateTime(timezone=True), nullable=False, server_default=func.now())
     )
     claimed_at: Mapped[datetime | None]
@@ -229,7 +230,7 @@ class Job(Base):
     idempotency_key: Mapped[str | None]
     meta: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
     created_at: Mapped[datetime] = mapped_column(server_default=func.now())
-    updated_at: Mapped[datetime] = _MergedIfChanged(
+    updated_at: Mapped[datetime] = MergedIfChanged(
         sa.Column(sa.DateTime(timezone=True), nullable=False, server_default=func.now(), onupdate=func.now())
     )
     expires_at: Mapped[datetime | None]
@@ -266,7 +267,7 @@ class Job(Base):
             "id": new_id(),
             "topic": validate_topic(topic),
             "payload": {} if payload is payloads.EMPTY else payloads.copy_payload(payload),
-            "priority": _validate_priority(priority),
+            "priority": validate_priority(priority),
             "idempotency_key": _validate_key(idempotency_key),
         }
         if available_at is not None:
@@ -586,7 +587,8 @@ def read_headers(meta: Any) -> dict[str, str]:
     return {name: value for name, value in headers.items() if isinstance(value, str)}
 
 
-def _validate_priority(priority: int) -> int:
+def validate_priority(priority: int) -> int:
+    """Return *priority* as a plain ``int``, or raise `InvalidJob`."""
     if isinstance(priority, bool) or not isinstance(priority, int):
         raise InvalidJob(f"priority must be an integer, got {short_repr(priority)}")
     if priority not in PRIORITIES:
@@ -644,7 +646,7 @@ def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None
 
 
 _validate_on_assignment("topic", validate_topic)
-_validate_on_assignment("priority", _validate_priority)
+_validate_on_assignment("priority", validate_priority)
 _validate_on_assignment("payload", payloads.copy_payload)
 _validate_on_assignment("available_at", _validate_timestamp)
 _validate_on_assignment("expires_at", lambda value: None if value is None else _validate_timestamp(value, "expires_at"))

@@ -28,8 +28,9 @@ from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
+from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
-from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator
+from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
@@ -196,14 +197,17 @@ class Queue:
             InvalidJob: The topic is invalid.
             ConfigError: An option or a default is invalid.
             RegistrationError: The topic already has a handler, the queue was started, or the function has ``*args`` or
-                a parameter whose type cannot be loaded from JSON.
+                a parameter whose type cannot be loaded from JSON. A periodic task has required arguments, an
+                ``idempotency_key`` or a ``debounce_key``.
         """
         if callable(topic):
             return self.task(**options)(topic)
 
         def register(function: Callable[P, R]) -> Task[P, R]:
             task = Task(function, topic, options)
-            self._register(task.topic, task.parameters.make_handler(), task.options, is_task=True)
+            self._register(
+                task.topic, task.parameters.make_handler(), task.options, is_task=True, **tick_keywords(task)
+            )
             return task
 
         return register
@@ -267,11 +271,24 @@ class Queue:
         """
         self._register(validate_topic(topic), function, replace(options or HandlerOptions(), **keywords), is_task=False)
 
-    def _register(self, topic: str, function: Callable[..., Any], options: HandlerOptions, *, is_task: bool) -> None:
+    def _register(self, topic: str, function: Callable[..., Any], options: HandlerOptions, **details: Any) -> None:
         with self._lock:
             if self._was_started():
                 raise RegistrationError(f"the handler for {topic!r} must be registered before start()")
-            self.handler_registry.add(topic, function, options, self.config, is_task=is_task)
+            self.handler_registry.add(topic, function, options, self.config, **details)
+
+    def schedule(self, schedule: Schedule) -> None:
+        """Declare *schedule* in code: this queue's workers write its row and fire it, for as long as they declare it.
+
+        Its values are copied. Its ``paused`` applies only when the row is created.
+
+        Raises:
+            RegistrationError: The queue already has a schedule with this name, or was started.
+        """
+        with self._lock:
+            if self._was_started():
+                raise RegistrationError(f"schedule {schedule.name!r} must be declared before start()")
+            self.handler_registry.add_schedule(schedule, {})
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
         """Call *callback* with a `JobEvent` whenever *event* occurs in this queue's worker.
@@ -514,6 +531,7 @@ class Queue:
                 around=self.around,
                 callbacks=callbacks,
                 options=self.run_options,
+                schedules=self.handler_registry.schedules,
             )
             worker.start()
             self._worker, self._loop = worker, loop

@@ -65,6 +65,7 @@ class LogEvent(StrEnum):
     RESULT_DROPPED = "ResultLeftOut"
     JOBS_DELETED = "JobsDeleted"
     DELETION_SKIPPED = "RowsHeld"
+    SCHEDULE_FAILED = "ScheduleFailed"
     SERVICE_FAILED = "LoopFailed"
     SERVICE_RECOVERED = "LoopRecovered"
     EVENTS_DROPPED = "EventsDropped"

@@ -7,7 +7,7 @@ import inspect
 import re
 import string
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
 from uuid import UUID
@@ -22,7 +22,7 @@ from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, Reg
 from sqlalchemy_brooq.models import Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.payload import ArgumentCodec
 from sqlalchemy_brooq.util import short_repr, suggest
-from sqlalchemy_brooq.util.durations import DurationLike
+from sqlalchemy_brooq.util.durations import DurationLike, format_duration
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -148,6 +148,23 @@ TopicLike = str | JobFactory[...]
 def topic_of(topic: TopicLike) -> str:
     """Return *topic*, or the topic of a task."""
     return topic.topic if isinstance(topic, JobFactory) else topic
+
+
+def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
+    """Return the job defaults of a periodic task as JSON values, or raise `RegistrationError`. Empty for others."""
+    if not (task.options.cron or task.options.every):
+        return {}
+    keywords = {name: value for name, value in task.keywords.items() if value}
+    if required := ", ".join(sorted(task.parameters.required)):
+        raise RegistrationError(f"periodic task {task.topic!r} gets no arguments: give {required} a default")
+    for name, value in keywords.items():
+        if name in ("idempotency_key", "debounce_key") or isinstance(value, datetime):
+            raise RegistrationError(f"periodic task {task.topic!r}: this {name} would drop ticks; remove it")
+        if isinstance(value, KeyTemplate):
+            keywords[name] = value.render({})
+        elif isinstance(value, timedelta):
+            keywords[name] = format_duration(value)
+    return keywords
 
 
 def _default_topic(function: Callable[..., Any]) -> str:

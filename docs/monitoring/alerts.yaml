@@ -21,6 +21,15 @@ groups:
           summary: 'A job of {{ $labels.topic }} has been ready for {{ $value | humanizeDuration }}.'
           description: There are too few workers, all slots are occupied, or no worker handles this topic.
 
+      - alert: BrooqSchedulesLate
+        expr: max by (topic) (brooq_schedule_lateness_seconds) > 120
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A schedule of {{ $labels.topic }} is {{ $value | humanizeDuration }} late.'
+          description: A transaction keeps its row locked, or workers fail to fire it. Run brooq-worker schedules.
+
       - alert: BrooqJobsDied
         expr: sum by (topic) (increase(brooq_settle_total{outcome="dead"}[15m])) > 0
         labels:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.cli.jobs import (
     stats_command,
 )
 from sqlalchemy_brooq.cli.run import config_command, demo_command, run_command
+from sqlalchemy_brooq.cli.schedules import schedules_command
 from sqlalchemy_brooq.cli.web import web_command
 
 __all__ = ["main"]
@@ -58,4 +59,5 @@ main.add_command(show_command)
 main.add_command(stats_command)
 main.add_command(cancel_command)
 main.add_command(replay_command)
+main.add_command(schedules_command)
 main.add_command(web_command)

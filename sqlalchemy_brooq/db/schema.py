@@ -60,6 +60,7 @@ _INDEXES: Final = {
         f"USING btree (waits_for, id) WHERE ((waits_for IS NOT NULL) AND (state <> ALL (ARRAY[{_TERMINAL_STATES}])))"
     ),
     "job_awaited": f"USING btree (id) WHERE (awaited AND {_TERMINAL})",
+    "brooq_schedule_due": "USING btree (due_at)",
     "brooq_dependency_parent": "USING btree (parent_id) WHERE (job_id <> parent_id)",
 }
 _CONSTRAINTS: Final = {

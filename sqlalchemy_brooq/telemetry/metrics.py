@@ -128,10 +128,16 @@ class SampleKind(Enum):
     READY_AGES = "ages of the oldest ready jobs"
     ACTIVE_COUNTS = "counts of active jobs"
     TERMINAL_COUNTS = "counts of terminal jobs"
+    SCHEDULE_DELAYS = "delays of schedules"
+
+    @property
+    def is_age(self) -> bool:
+        """Whether the query returns seconds by topic, rather than counts by topic and state."""
+        return self in (SampleKind.READY_AGES, SampleKind.SCHEDULE_DELAYS)
 
     def series(self, topics: Iterable[str]) -> list[Series]:
         """Return the series that this query can produce for *topics*."""
-        if self is SampleKind.READY_AGES:
+        if self.is_age:
             return [(topic,) for topic in topics]
         states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else frozenset(JobState) - TERMINAL
         return [(topic, state.value) for topic in topics for state in states]
@@ -198,6 +204,9 @@ class GaugeCollector:
             GaugeMetricFamily(
                 "brooq_ready_oldest_age_seconds", f"Age of the oldest ready job. {note}", labels=["topic"]
             ),
+            GaugeMetricFamily(
+                "brooq_schedule_lateness_seconds", f"Age of the oldest tick that has no job. {note}", labels=["topic"]
+            ),
         ]
 
     def collect(self) -> list[GaugeMetricFamily]:
@@ -208,12 +217,12 @@ class GaugeCollector:
             caches = list(self._caches)
         for cache in caches:
             cache.on_scrape()
-        jobs, ages = self.describe()
+        jobs, ages, lateness = self.describe()
         for kind in SampleKind:
-            gauge = ages if kind is SampleKind.READY_AGES else jobs
+            gauge = {SampleKind.READY_AGES: ages, SampleKind.SCHEDULE_DELAYS: lateness}.get(kind, jobs)
             for series, value in sorted(_merge_samples(caches, kind).items()):
                 gauge.add_metric(series, value)
-        return [jobs, ages]
+        return [jobs, ages, lateness]
 
 
 def _merge_samples(caches: Iterable[SampleCache], kind: SampleKind) -> dict[Series, float]:
@@ -224,5 +233,5 @@ def _merge_samples(caches: Iterable[SampleCache], kind: SampleKind) -> dict[Seri
             entries.append(entry)
             topics |= cache.topics
     newest = {sample.table: sample.values for _, sample in sorted(entries, key=lambda entry: entry[0])}
-    combine: Callable[[Iterable[float]], float] = max if kind is SampleKind.READY_AGES else sum
+    combine: Callable[[Iterable[float]], float] = max if kind.is_age else sum
     return {series: combine(values.get(series, 0.0) for values in newest.values()) for series in kind.series(topics)}

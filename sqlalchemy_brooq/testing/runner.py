@@ -24,6 +24,7 @@ from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.producer.session import get_connection
 from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
@@ -42,6 +43,7 @@ def drain(
     """Run all ready jobs, including those that become ready meanwhile, in the transaction of *session*.
 
     That includes jobs that were committed to the database before the test, so use a dedicated test database.
+    Like a worker, it first writes the queue's declared schedules, and fires the schedules that are due.
 
     The jobs run one by one in the calling thread, in the same order and with the same statements as in a worker. What
     handlers and the queue commit on connections of the queue's engine becomes a part of the session's transaction. A
@@ -112,6 +114,9 @@ def advance(session: SessionLike, by: DurationLike) -> None:
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
     before the next `drain`.
 
+    Schedules fire the ticks that fall within *by*, as after a downtime of that length: ``missed`` and ``catch_up``
+    apply. A declared schedule that has no row yet fires in the next `drain` of this session.
+
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``.
         by: A ``timedelta``, or a string with a unit such as ``"90s"``.
@@ -157,6 +162,7 @@ def _drain(
     target: Session | Connection, queue: Queue, engines: Sequence[AnyEngine], limit: int, *, is_async: bool
 ) -> list[AttemptRecord]:
     with worker_factory(target, queue, engines, is_async=is_async) as make_worker:
+        schedules.fire_due(target, queue.handler_registry.schedules)
         return make_worker(apply_faults).drain(limit)
 
 
@@ -171,6 +177,7 @@ def _advance(target: Session | Connection, by: DurationLike, *, is_async: bool) 
     duration = parse_duration(by)
     with _synchronized(target, is_async=is_async) as connection:
         connection.execute(statements.advance_time(), {"by": duration})
+        schedules.fire_skipped(target, connection, duration)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
+from sqlalchemy_brooq.db.sql.schedules import lateness
 from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util.log import log
@@ -44,6 +45,7 @@ SAMPLE_INTERVALS: Final = {
     SampleKind.READY_AGES: 15.0,
     SampleKind.ACTIVE_COUNTS: 15.0,
     SampleKind.TERMINAL_COUNTS: 60.0,
+    SampleKind.SCHEDULE_DELAYS: 30.0,
 }
 MAX_SAMPLE_INTERVAL: Final = 1_920.0
 """The cap, in seconds, on the backoff of a sample that keeps timing out."""
@@ -54,6 +56,7 @@ _SAMPLE_QUERIES: Final[dict[SampleKind, Any]] = {
     SampleKind.READY_AGES: stats_sql.ready_ages(),
     SampleKind.ACTIVE_COUNTS: stats_sql.active_counts(),
     SampleKind.TERMINAL_COUNTS: stats_sql.terminal_counts(),
+    SampleKind.SCHEDULE_DELAYS: lateness(),
 }
 
 

@@ -15,6 +15,7 @@ from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
+from sqlalchemy_brooq.schedules import Declaration
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks, pluralize
@@ -32,6 +33,7 @@ from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
 from sqlalchemy_brooq.worker.runner import Around, Runner
+from sqlalchemy_brooq.worker.scheduler import Scheduler
 from sqlalchemy_brooq.worker.service import Service, ServiceHealth, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
@@ -62,6 +64,7 @@ class Worker:
         loop: The application's event loop for async handlers. By default, the worker creates its own.
         around: Returns a context manager to enter around each handler.
         callbacks: The callbacks registered with `Queue.on`.
+        schedules: The schedules that the queue declares, by name.
         options: What to serve, and for how long.
     """
 
@@ -75,6 +78,7 @@ class Worker:
         loop: asyncio.AbstractEventLoop | None = None,
         around: Around | None = None,
         callbacks: Callbacks | None = None,
+        schedules: Mapping[str, Declaration] | None = None,
         options: RunOptions | None = None,
     ) -> None:
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
@@ -84,6 +88,7 @@ class Worker:
         handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
         self._handlers = handlers
         self._metrics = metrics
+        self._schedules = schedules or {}
 
         pooler_mode = config.wakeup == "poll"
         self._engine = database.worker_engine(pooler_mode=pooler_mode)
@@ -117,6 +122,7 @@ class Worker:
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
             ProgressWriter(self._store("reaper"), tracker),
+            Scheduler(connections.get("reaper"), self._schedules, self._timeout(), burst=self._options.burst),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             Listener(connections, config, self._dispatchers, self.check_leases),
@@ -127,9 +133,11 @@ class Worker:
 
     def _store(self, name: str, max_timeout: float = MAX_STATEMENT_TIMEOUT) -> JobStore:
         """Return a store on the private connection called *name*."""
-        lease = self._config.lease
-        timeout = min(max(lease.total_seconds() / RENEWALS_PER_LEASE, MIN_STATEMENT_TIMEOUT), max_timeout)
+        lease, timeout = self._config.lease, self._timeout(max_timeout)
         return JobStore(self._connections.get(name), self.name, lease, timeout, json_deserializer(self._engine.dialect))
+
+    def _timeout(self, maximum: float = MAX_STATEMENT_TIMEOUT) -> float:
+        return min(max(self._config.lease.total_seconds() / RENEWALS_PER_LEASE, MIN_STATEMENT_TIMEOUT), maximum)
 
     def start(self) -> None:
         """Start all services."""

@@ -50,6 +50,7 @@ def labels_of_samples() -> dict[str, set[str]]:
     metrics.requests.labels("/healthz", "200").inc()
     metrics.dropped_events.labels("JobDone").inc()
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, Sample("db", {("t", "pending"): 1}))
+    metrics.samples.put(SampleKind.SCHEDULE_DELAYS, Sample("db", {("t",): 1}))
     metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 1}))
     return {sample.name: set(sample.labels) for family in registry.collect() for sample in family.samples}
 

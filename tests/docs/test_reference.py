@@ -81,7 +81,11 @@ def index_cells(index: Index) -> list[str]:
 def test_metrics_table() -> None:
     registry = CollectorRegistry()
     Metrics(registry)
-    labels = {"brooq_jobs": ("topic", "state"), "brooq_ready_oldest_age_seconds": ("topic",)}
+    labels = {
+        "brooq_jobs": ("topic", "state"),
+        "brooq_ready_oldest_age_seconds": ("topic",),
+        "brooq_schedule_lateness_seconds": ("topic",),
+    }
     for collector, names in registry._collector_to_names.items():
         labels.setdefault(names[0], getattr(collector, "_labelnames", ()))
 

@@ -19,6 +19,7 @@ from tests.support.clocks import Clock
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
+DELAYS = SampleKind.SCHEDULE_DELAYS
 IDLE_DELAY = 15.0
 
 
@@ -57,7 +58,7 @@ def sampler(cache: SampleCache, clock: Clock) -> FakeSampler:
 
 def test_first_iteration_takes_all_samples(sampler: FakeSampler) -> None:
     assert sampler.run_once() == 15.0
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS]
 
 
 def test_each_sample_follows_its_interval(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
@@ -85,7 +86,7 @@ def test_early_iteration_takes_no_sample(sampler: FakeSampler, clock: Clock) -> 
 def test_interval_includes_query_time(sampler: FakeSampler) -> None:
     sampler.duration = 0.5
 
-    assert sampler.run_once() == 15.0 - 3 * 0.5
+    assert sampler.run_once() == 15.0 - 4 * 0.5
 
 
 def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
@@ -122,7 +123,7 @@ def test_scrape_resumes_sampling(sampler: FakeSampler, cache: SampleCache, clock
     sampler.run_once()
 
     wake.assert_called_once()
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS]
 
 
 def test_frequent_scrapes_add_no_samples(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
@@ -131,7 +132,7 @@ def test_frequent_scrapes_add_no_samples(sampler: FakeSampler, cache: SampleCach
         sampler.run_once()
         clock.now += 0.5
 
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, AGES, ACTIVE]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS, AGES, ACTIVE]
 
 
 def test_timed_out_sample_backs_off_and_warns_once(
@@ -176,7 +177,7 @@ def test_failed_iteration_is_retried(sampler: FakeSampler, clock: Clock) -> None
 
     sampler.run_once()
 
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL]
+    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS]
 
 
 def test_close_clears_samples_and_ignores_scrapes(sampler: FakeSampler, cache: SampleCache) -> None:
@@ -202,7 +203,7 @@ def test_scrape_wakes_thread(clock: Clock) -> None:
 
     list(registry.collect())
 
-    eventually(lambda: sampler.requested == [AGES, ACTIVE, TERMINAL], IDLE_DELAY / 2)
+    eventually(lambda: sampler.requested == [AGES, ACTIVE, TERMINAL, DELAYS], IDLE_DELAY / 2)
     sampler.stop()
     sampler.join(WAIT_TIMEOUT)
 

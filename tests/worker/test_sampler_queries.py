@@ -61,7 +61,7 @@ def insert_jobs(engine: Engine, topic: str, **states: int) -> None:
 
 
 def test_empty_table_has_no_series(sampler: Sampler) -> None:
-    assert [sample_values(sampler, kind) for kind in SampleKind] == [{}, {}, {}]
+    assert [sample_values(sampler, kind) for kind in SampleKind] == [{}] * len(SampleKind)
 
 
 def test_jobs_are_counted_by_topic_and_state(engine: Engine, sampler: Sampler) -> None:

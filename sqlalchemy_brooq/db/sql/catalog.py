@@ -69,7 +69,7 @@ def definitions(schema: str | None, table_name: str) -> TextClause:
             || CASE WHEN attnotnull THEN ' NOT NULL' ELSE '' END
             || coalesce(' DEFAULT ' || pg_get_expr(adbin, adrelid), '') AS definition
         FROM pg_catalog.pg_attribute JOIN target ON attrelid = target.oid
-        LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum
+        LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum AND attgenerated = ''
         WHERE attnum > 0 AND NOT attisdropped
         UNION ALL
         SELECT 'index', pg_class.relname::text, CASE WHEN indisunique THEN 'UNIQUE ' ELSE '' END

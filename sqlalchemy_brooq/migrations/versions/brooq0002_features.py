@@ -10,7 +10,7 @@ from typing import Any
 
 import sqlalchemy as sa
 from alembic import op
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from sqlalchemy_brooq.migrations.helpers import begin, is_skipped, target_schema
 
@@ -24,6 +24,11 @@ NOW = sa.text("now()")
 FINISHED = "('done', 'dead', 'canceled')"
 KEY_HASH = "hashtextextended(concurrency_key, 0::bigint)"
 KEYED = f"{KEY_HASH} IS NOT NULL AND state NOT IN ('processing', 'done', 'dead', 'canceled')"
+DUE_AT = (
+    "CASE WHEN cron IS DISTINCT FROM planned_cron OR every IS DISTINCT FROM planned_every"
+    " OR timezone IS DISTINCT FROM planned_timezone OR paused IS DISTINCT FROM planned_paused THEN fired_until"
+    " WHEN NOT paused THEN next_at ELSE NULL::timestamp with time zone END"
+)
 
 JOB_COLUMNS: dict[str, Any] = {
     "expires_at": TIMESTAMP,
@@ -75,6 +80,33 @@ def downgrade() -> None:
 
 def _tables() -> dict[str, list[Any]]:
     return {
+        "brooq_schedule": [
+            sa.Column("name", sa.Text()),
+            sa.Column("topic", sa.Text(), nullable=False),
+            sa.Column("payload", JSONB(), server_default=sa.text("'{}'::jsonb"), nullable=False),
+            sa.Column("cron", sa.Text()),
+            sa.Column("every", sa.Interval()),
+            sa.Column("timezone", sa.Text(), server_default="UTC", nullable=False),
+            sa.Column("priority", sa.SmallInteger(), server_default=sa.text("0"), nullable=False),
+            sa.Column("missed", sa.Text(), server_default="latest", nullable=False),
+            sa.Column("catch_up", sa.Interval(), server_default="1 day", nullable=False),
+            sa.Column("overlap", sa.Text(), server_default="allow", nullable=False),
+            sa.Column("paused", sa.Boolean(), server_default=sa.text("false"), nullable=False),
+            sa.Column("headers", JSONB()),
+            sa.Column("next_at", TIMESTAMP, server_default=sa.text("statement_timestamp()"), nullable=False),
+            sa.Column("last_job_id", sa.Uuid()),
+            sa.Column("last_error", sa.Text()),
+            sa.Column("declared_at", TIMESTAMP),
+            sa.Column("declarations", ARRAY(sa.Text())),
+            sa.Column("job_options", JSONB()),
+            sa.Column("fired_until", TIMESTAMP, server_default=sa.text("statement_timestamp()"), nullable=False),
+            sa.Column("planned_cron", sa.Text()),
+            sa.Column("planned_every", sa.Interval()),
+            sa.Column("planned_timezone", sa.Text()),
+            sa.Column("planned_paused", sa.Boolean()),
+            sa.Column("due_at", TIMESTAMP, sa.Computed(DUE_AT, persisted=True)),
+            sa.PrimaryKeyConstraint("name", name=op.f("brooq_schedule_pkey")),
+        ],
         "brooq_limit": [
             sa.Column("topic", sa.Text()),
             sa.Column("spent_until", TIMESTAMP),
@@ -116,6 +148,7 @@ def _create_indexes(schema: str | None) -> None:
     def create(name: str, columns: list[Any], where: str, *, table: str = "job", unique: bool = False) -> None:
         op.create_index(op.f(name), table, columns, unique=unique, schema=schema, postgresql_where=sa.text(where))
 
+    op.create_index(op.f("brooq_schedule_due"), "brooq_schedule", ["due_at"], schema=schema)
     create("job_expiring", ["expires_at"], "expires_at IS NOT NULL AND state IN ('pending', 'failed')")
 
     key = sa.text(KEY_HASH)

@@ -1,0 +1,90 @@
+"""Listing, pausing, resuming and running schedules, for the commands and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from sqlalchemy import Connection
+
+from sqlalchemy_brooq.admin.jobs import fetch_rows
+from sqlalchemy_brooq.admin.redact import RawJson
+from sqlalchemy_brooq.config import MAX_DURATION
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.sql import schedules as sql
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.errors import BrooqError
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.producer.insert import insert_transient
+from sqlalchemy_brooq.producer.ticks import prepare_job
+from sqlalchemy_brooq.schedules import restart
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import format_duration
+
+LOCK_TIMEOUT: Final = "5s"
+
+
+class ScheduleNotFoundError(BrooqError, LookupError):
+    """There is no schedule with this name."""
+
+
+class SchedulePage(NamedTuple):
+    """Schedules with the columns of `sql.page`, and the name after which the next page starts, if there is one."""
+
+    schedules: list[dict[str, Any]]
+    next: str | None
+
+
+def list_schedules(
+    transactions: Transactions, prefix: str, after: str | None, limit: int, *, payload: bool = False, timeout: timedelta
+) -> SchedulePage:
+    """Return up to *limit* schedules whose name starts with *prefix* and follows *after*."""
+    rows = fetch_rows(transactions, sql.page(prefix, after, limit + 1, payload=payload), timeout)
+    schedules = [row._asdict() | ({"payload": RawJson(row.payload)} if payload else {}) for row in rows[:limit]]
+    return SchedulePage(schedules, rows[limit - 1].name if len(rows) > limit else None)
+
+
+def format_timing(schedule: Mapping[str, Any]) -> str:
+    """Return a description such as ``every 10s`` or ``30 2 * * * Europe/Berlin``."""
+    if (seconds := schedule["every_seconds"]) is not None and abs(seconds) <= MAX_DURATION.total_seconds():
+        return f"every {format_duration(timedelta(seconds=seconds))}"
+    return f"{schedule['cron'] or '?'} {schedule['timezone']}"
+
+
+def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:
+    """Pause or resume a schedule, and return whether that changed it. Raises `ScheduleNotFoundError`."""
+    with _locked(transactions, name) as (connection, row):
+        if row.paused == paused:
+            return False
+        connection.execute(sql.set_columns(name, paused=paused))
+        connection.execute(restart(name))
+        return True
+
+
+def run_now(transactions: Transactions, name: str) -> UUID:
+    """Enqueue an extra job of a schedule, whatever its status and ``overlap``, and return the job's ID.
+
+    Raises:
+        ScheduleNotFoundError: There is no such schedule.
+        InvalidJob: Its topic, priority or headers are invalid.
+    """
+    changes = notify.PendingChanges()
+    with _locked(transactions, name) as (connection, row):
+        [job] = insert_transient(connection, [prepare_job(row, row.asked_at)], changes)
+        connection.execute(sql.set_columns(name, last_job_id=job.id))
+        notify.send_unthrottled(connection, changes, changes.wakeups())
+    notify.publish(changes)
+    return job.id
+
+
+@contextmanager
+def _locked(transactions: Transactions, name: str) -> Iterator[tuple[Connection, Any]]:
+    with transactions() as connection:
+        connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+        row = connection.execute(sql.lock_named(), {"names": [name]}).first()
+        if row is None:
+            raise ScheduleNotFoundError(f"there is no schedule {short_repr(name)}")
+        yield connection, row

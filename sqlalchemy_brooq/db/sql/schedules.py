@@ -1,0 +1,159 @@
+"""Statements that declare, fire and list schedules."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import cache
+from typing import Any, Final
+
+from sqlalchemy import and_, any_, bindparam, case, cast, exists, func, or_, select, update
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB, array, insert
+from sqlalchemy.sql.expression import ColumnElement, Executable
+from sqlalchemy.types import Float, Text, Uuid
+
+from sqlalchemy_brooq.db.sql import common
+from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_timestamp, unnest_params
+from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.schedules import ARGUMENTS, IS_DECLARED, MARK_PLANNED, SCHEDULE, TIMING
+from sqlalchemy_brooq.states import TERMINAL
+
+_C: Final = SCHEDULE.c
+_IS_NAMED: Final = _C.name == any_(bindparam("names", type_=ARRAY(Text)))
+_IS_EDITED: Final = and_(
+    # If the INSERT did not record the timing, the ticks count from the row's creation.
+    _C.planned_timezone.is_not(None),
+    _C.planned_paused.is_not(None),
+    or_(*(_C[name].is_distinct_from(_C[f"planned_{name}"]) for name in TIMING)),
+)
+# Plain SQL can write intervals, timestamps and JSON that the driver cannot decode, which would fail a whole batch.
+_DEFINITION: Final[tuple[ColumnElement[Any], ...]] = (
+    *_C["name", "topic", "cron", "timezone", "priority", "missed", "overlap", "paused", "last_job_id", "last_error"],
+    *(cast(func.extract("epoch", _C[name]), Float).label(f"{name}_seconds") for name in ("every", "catch_up")),
+    func.now().label("asked_at"),
+)
+
+
+def _as_text(*names: str) -> list[ColumnElement[str]]:
+    return [cast(_C[name], Text).label(name) for name in names]
+
+
+# Firing
+
+
+def lock_all() -> AnySelect:
+    """Lock the schedules that are not locked. ``since`` is the time after which their ticks have yet to be fired."""
+    since = case((_IS_EDITED, func.greatest(_C.fired_until, func.now())), else_=_C.fired_until)
+    rows = select(*_DEFINITION, *_as_text("payload", "headers", "job_options"), clamp_timestamp(since).label("since"))
+    return rows.with_for_update(skip_locked=True, key_share=True)
+
+
+def lock_named() -> AnySelect:
+    """Like `lock_all` for the schedules in the parameter ``names``, but wait for their locks."""
+    return lock_all().where(_IS_NAMED).with_for_update(key_share=True)
+
+
+@cache
+def lock_due(limit: int | None, within: timedelta = timedelta(0)) -> AnySelect:
+    """Like `lock_all` for the schedules that are due. Parameter: ``names``, the declared ones to include."""
+    rows = lock_all().where(_C.due_at <= func.statement_timestamp() + within, _C.declared_at.is_(None) | _IS_NAMED)
+    return rows.order_by(_C.due_at).limit(limit)
+
+
+@cache
+def next_due(within: timedelta) -> AnySelect:
+    """Select (due_at, now) for the first row of `lock_due`. Locking keeps a locked row from hiding the next one."""
+    return lock_due(1, within).with_only_columns(clamp_timestamp(_C.due_at), func.statement_timestamp())
+
+
+@cache
+def unfinished_jobs() -> AnySelect:
+    """Select the ``ids`` whose jobs have not finished."""
+    is_given = JOB.c.id == any_(bindparam("ids", type_=common.UUID_ARRAY))
+    return select(JOB.c.id).where(is_given, ~common.in_states(TERMINAL))
+
+
+@cache
+def advance() -> Executable:
+    """Record the progress of locked schedules. Parameters: ``names``, and an array ``new_*`` for each column."""
+    times = dict.fromkeys(("fired_until", "next_at"), common.TIMESTAMP_ARRAY)
+    new = unnest_params("new", {"name": Text(), "last_job_id": Uuid(), "last_error": Text(), **times})
+    values = {name: column for name, column in new.c.items() if name != "name"}
+    return update(SCHEDULE).where(_IS_NAMED, _C.name == new.c.name).values(**values, **MARK_PLANNED)
+
+
+def set_columns(name: str, **values: object) -> Executable:
+    """Update the schedule *name*."""
+    return update(SCHEDULE).filter_by(name=name).values(values)
+
+
+@cache
+def set_timeouts(idle_seconds: float) -> Executable:
+    """Keep the transaction from waiting for a lock, and from holding its own locks if the worker freezes."""
+    idle = func.set_config("idle_in_transaction_session_timeout", f"{idle_seconds:g}s", True)
+    return select(idle, func.set_config("lock_timeout", "1s", True))
+
+
+# Declaring. The parameters are an array ``given_*`` for each key of a `Declaration`.
+
+
+def _declared_values() -> tuple[dict[str, Any], ColumnElement[str]]:
+    types = {name: _C[name].type for name in (*ARGUMENTS, "job_options")}
+    sent = {name: Text() if isinstance(type_, JSONB) else type_ for name, type_ in types.items()}
+    given = unnest_params("given", {**sent, "fingerprint": Text()})
+    values = {name: cast(given.c[name], type_) for name, type_ in types.items()}
+    return {**values, "declared_at": func.now()}, given.c.fingerprint
+
+
+@cache
+def insert_declared() -> Executable:
+    """Insert the declared schedules that have no row; returns their names."""
+    values, fingerprint = _declared_values()
+    values |= {"declarations": array([fingerprint]), **{f"planned_{name}": values[name] for name in TIMING}}
+    # ON CONFLICT alone would wait for a transaction that has updated the row.
+    rows = select(*(value.label(name) for name, value in values.items())).where(
+        ~exists().where(_C.name == values["name"])
+    )
+    inserted = insert(SCHEDULE).from_select(list(values), rows.order_by(values["name"]))
+    return inserted.on_conflict_do_nothing().returning(_C.name)
+
+
+@cache
+def renew_declared() -> Executable:
+    """Write declarations to their unlocked rows, except for ``paused``; returns the names. Also takes ``names``.
+
+    ``declarations`` lists the fingerprints that a row has had, newest first. A new one replaces the current one at
+    once. An earlier one must wait until the current one is no longer renewed, so an old worker cannot undo a deploy.
+    """
+    values, fingerprint = _declared_values()
+    name, _ = values.pop("name"), values.pop("paused")
+    is_superseded = and_(func.array_position(_C.declarations, fingerprint) > 1, IS_DECLARED)
+    values["declarations"] = func.array_prepend(fingerprint, func.array_remove(_C.declarations, fingerprint))
+    unlocked = select(_C.name).where(_IS_NAMED).with_for_update(skip_locked=True, key_share=True).correlate(None)
+    rows = update(SCHEDULE).where(_C.name == name, common.in_array(_C.name, unlocked), is_superseded.is_not(True))
+    return rows.values(values).returning(_C.name)
+
+
+# Reporting
+
+
+def page(prefix: str, after: str | None, limit: int, *, payload: bool) -> AnySelect:
+    """Select the schedules whose name starts with *prefix*, in the order of their names."""
+    inactive = (_C.paused, "paused"), (~IS_DECLARED, "undeclared"), (_C.last_error.is_not(None), "invalid")
+    status = case(*inactive, else_="active")
+    rows = select(
+        *_DEFINITION,
+        *(_as_text("payload") if payload else ()),
+        status.label("status"),
+        case((status == "active", clamp_timestamp(_C.next_at))).label("next_at"),
+        _C.declared_at.is_not(None).label("declared"),
+        select(JOB.c.state).where(JOB.c.id == _C.last_job_id).label("last_job_state"),
+    )
+    rows = rows.where(_C.name.startswith(prefix, autoescape=True), _C.name > (after or ""))
+    return rows.order_by(_C.name).limit(limit)
+
+
+def lateness() -> AnySelect:
+    """Select how long each topic's oldest unfired tick has been due: (topic, seconds)."""
+    seconds = cast(func.extract("epoch", func.now() - clamp_timestamp(func.min(_C.next_at))), Float)
+    is_late = _C.due_at <= func.now(), ~_C.paused, ~_IS_EDITED, IS_DECLARED.is_not(False)
+    return select(_C.topic, func.greatest(seconds, 0)).where(*is_late).group_by(_C.topic)

@@ -1,0 +1,142 @@
+"""Turn the ticks of schedules into jobs, for workers, operators and the test helpers.
+
+The jobs are inserted in the transaction that has locked the schedule and that advances it. So a tick has exactly one
+job, without a leader, and without an idempotency key that retention could delete.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from sqlalchemy import Connection
+
+from sqlalchemy_brooq.config import SCHEDULE_OPTIONS
+from sqlalchemy_brooq.db.connection import Rows
+from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_rejected_rows
+from sqlalchemy_brooq.db.sql import schedules as sql
+from sqlalchemy_brooq.errors import BrooqError
+from sqlalchemy_brooq.models import Job, without_enqueue_hooks
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.producer.insert import InsertParams, insert_transient, prepare
+from sqlalchemy_brooq.schedules import Declaration, require_one_timing, validate_column
+from sqlalchemy_brooq.states import LogEvent
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.ticks import Ticks
+
+ERROR_RETRY_DELAY: Final = timedelta(minutes=1)
+MIN_CATCH_UP: Final = timedelta(seconds=1)
+"""Every tick is fired slightly late, which must not count as missing it."""
+
+
+class Plan(NamedTuple):
+    """The jobs to enqueue for a row of `sql.lock_all`, and its new values."""
+
+    row: Any
+    jobs: Sequence[InsertParams]
+    fired_until: datetime
+    next_at: datetime
+    error: str | None = None
+
+
+def declaration_parameters(declarations: Sequence[Declaration]) -> dict[str, list[Any]]:
+    """Return the parameters of the statements that write *declarations*, of which there must be at least one."""
+    return {f"given_{key}": [declaration[key] for declaration in declarations] for key in declarations[0]}
+
+
+def plan_ticks(
+    connection: Connection, rows: Rows, *, limit: int | None = None, ahead: timedelta = timedelta(0)
+) -> Iterator[Plan]:
+    """Yield a plan for each of the locked *rows*.
+
+    Args:
+        connection: The connection that holds the locks.
+        rows: Rows of `sql.lock_all`.
+        limit: The maximum number of jobs per row. A row with more ticks stays due.
+        ahead: How much time a test skips.
+    """
+    # A separate statement, because the locking one cannot see the jobs of a transaction that committed meanwhile.
+    previous = [row.last_job_id for row in rows if row.overlap == "skip" and row.last_job_id]
+    unfinished = set(connection.scalars(sql.unfinished_jobs(), {"ids": previous})) if previous else set()
+    for row in rows:
+        try:
+            yield _plan(row, unfinished, limit, ahead)
+        except Exception as error:  # noqa: BLE001 - plain SQL can write anything, and one row must not stop the others
+            yield _plan_retry(row, error)
+
+
+def fire(connection: Connection, plans: list[Plan]) -> notify.PendingChanges:
+    """Enqueue the jobs of *plans* and advance their schedules. Return the changes to publish after the commit."""
+    changes = notify.PendingChanges()
+
+    def insert(batch: list[Plan]) -> None:
+        if jobs := [job for plan in batch for job in plan.jobs]:
+            with connection.begin_nested():
+                insert_transient(connection, jobs, changes)
+
+    rejected = {plan.row.name: error for plan, error in isolate_rejected_rows([plans], insert, _is_rejected)}
+    if plans:
+        _advance(connection, [_plan_retry(p.row, rejected[p.row.name]) if p.row.name in rejected else p for p in plans])
+    notify.send_unthrottled(connection, changes, changes.wakeups())
+    return changes
+
+
+def prepare_job(row: Any, tick: datetime) -> InsertParams:
+    """Return the job for a tick of *row*, or raise `InvalidJob`."""
+    headers, options = json.loads(row.headers or "null"), json.loads(row.job_options or "{}")
+    with without_enqueue_hooks():
+        job = Job(row.topic, priority=row.priority, headers=headers, **options)
+    job.meta = {**(job.meta or {}), "schedule": row.name, "scheduled_at": tick.astimezone(UTC).isoformat()}
+    return prepare(job, None)._replace(payload=row.payload)  # decoding it could change its numbers
+
+
+def _plan(row: Any, unfinished: Collection[UUID], limit: int | None, ahead: timedelta) -> Plan:
+    ticks, catch_up = _read_timing(row)
+    now = max(row.asked_at.astimezone(UTC), row.since.astimezone(UTC)) + ahead
+    start = max(row.since.astimezone(UTC), now - max(catch_up, MIN_CATCH_UP))
+    if row.paused or row.last_job_id in unfinished:
+        due = []
+    elif row.missed == "latest" or row.overlap == "skip":
+        due = ticks.latest(start, now)
+    else:
+        due = list(islice(ticks.between(start, now), limit))
+    fired_until = due[-1] if len(due) == limit else now
+    return Plan(row, [prepare_job(row, tick) for tick in due], fired_until, next(ticks.after(fired_until)))
+
+
+def _read_timing(row: Any) -> tuple[Ticks, timedelta]:
+    """Validate *row* as `Schedule` would, and return its ticks and its ``catch_up``."""
+    every = None if row.every_seconds is None else timedelta(seconds=row.every_seconds)
+    values = {**row._asdict(), "every": every, "catch_up": timedelta(seconds=row.catch_up_seconds)}
+    require_one_timing(row.cron, every)
+    for column in ("topic", "priority", *SCHEDULE_OPTIONS):
+        validate_column(column, values[column])
+    return Ticks(row.cron, every, row.timezone), values["catch_up"]
+
+
+def _plan_retry(row: Any, error: Exception) -> Plan:
+    """Report *error* and keep the ticks, since the cause may be elsewhere, such as this host's time zone database."""
+    message = format_error(error)
+    if message != row.last_error:
+        extra = {"event": LogEvent.SCHEDULE_FAILED.value, "topic": row.topic}
+        log.error("schedule %r cannot fire: %s", row.name, message, extra=extra)
+    return Plan(row, (), row.since, row.asked_at.astimezone(UTC) + ERROR_RETRY_DELAY, message)
+
+
+def _is_rejected(error: Exception) -> bool:
+    return is_row_rejected(error) or isinstance(error, BrooqError)  # the latter if a trigger drops the row
+
+
+def _advance(connection: Connection, plans: Sequence[Plan]) -> None:
+    parameters = {
+        "new_name": [plan.row.name for plan in plans],
+        "new_fired_until": [plan.fired_until for plan in plans],
+        "new_next_at": [plan.next_at for plan in plans],
+        "new_last_job_id": [plan.jobs[-1].id if plan.jobs else plan.row.last_job_id for plan in plans],
+        "new_last_error": [plan.error for plan in plans],
+    }
+    connection.execute(sql.advance(), {**parameters, "names": parameters["new_name"]})

@@ -1,0 +1,224 @@
+"""The `Schedule` model, and the declarations of schedules in code.
+
+Every tick up to a row's ``fired_until`` has been handled; ``next_at`` only says when to look again. Both are valid for
+the timing in the ``planned_*`` columns. However a row is edited, a difference from those columns makes it due, and it
+restarts from the present. This needs no trigger, and covers bulk updates and plain SQL.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Mapping
+from datetime import datetime, timedelta
+from typing import Any, Final, cast
+from uuid import UUID
+
+import sqlalchemy as sa
+from sqlalchemy import Column, Connection, event, func, text
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.orm import Mapped, Mapper, mapped_column, validates
+from sqlalchemy.orm.attributes import instance_state
+
+from sqlalchemy_brooq import models
+from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS
+from sqlalchemy_brooq.errors import InvalidJob
+from sqlalchemy_brooq.models import Base, MergedIfChanged
+from sqlalchemy_brooq.payload import EMPTY, encode_payload
+from sqlalchemy_brooq.states import MAX_NAME_LENGTH
+from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util.durations import DurationLike
+
+DECLARATION_TTL: Final = timedelta(seconds=30)
+"""How long a schedule counts as declared after a worker last renewed its declaration."""
+TIMING: Final = ("cron", "every", "timezone", "paused")
+"""The columns that decide which ticks there are."""
+ARGUMENTS: Final = ("name", "topic", "payload", "priority", "paused", "headers", *SCHEDULE_OPTIONS)
+
+_TIMESTAMP: Final = sa.DateTime(timezone=True)
+_PRESENT: Final = func.statement_timestamp()  # in a long transaction, now() is in the past
+
+Declaration = Mapping[str, Any]
+"""The column values of a schedule that is declared in code, with JSON as text, and their ``fingerprint``."""
+
+
+class Schedule(Base):
+    """A schedule, which enqueues one job at each tick: a row of the table ``brooq_schedule``.
+
+    Store it with ``session.add()``, and query, edit or delete it like any other model; or declare it in code with
+    `Queue.schedule`. Creating, editing or resuming a schedule never fires a past tick.
+
+    Args:
+        name: The primary key: 1 to 255 printable characters.
+        topic: The topic of the jobs.
+        payload: The payload of the jobs; ``{}`` by default. For a task, its arguments by name.
+        cron: A cron expression with five fields, or six with the seconds first.
+        every: Instead of *cron*, an interval of at least one second, aligned to the Unix epoch.
+        timezone: The IANA time zone of *cron*.
+        priority: The priority of the jobs, from -2 to 2.
+        missed: After downtime, ``"latest"`` fires the newest missed tick, and ``"all"`` fires each.
+        catch_up: Missed ticks older than this duration are dropped.
+        overlap: ``"allow"``, or ``"skip"`` to drop a tick while the previous job is unfinished.
+        paused: Whether ticks are dropped.
+        headers: The headers of the jobs.
+
+    Raises:
+        InvalidJob: An argument or an assigned value is invalid. At flush: an edit leaves both or neither of *cron* and
+            *every*, or changes more than *paused* of a schedule that is declared in code.
+    """
+
+    __tablename__ = "brooq_schedule"
+    __table_args__ = (sa.PrimaryKeyConstraint("name", name="brooq_schedule_pkey"),)
+
+    name: Mapped[str]
+    topic: Mapped[str]
+    payload: Mapped[Any] = mapped_column(JSONB, nullable=False, server_default=text("'{}'::jsonb"))
+    cron: Mapped[str | None]
+    every: Mapped[timedelta | None]
+    timezone: Mapped[str] = mapped_column(server_default=text("'UTC'::text"))
+    priority: Mapped[int] = mapped_column(sa.SmallInteger, server_default=text("0"))
+    missed: Mapped[str] = mapped_column(server_default=text("'latest'::text"))
+    catch_up: Mapped[timedelta] = mapped_column(server_default=text("'1 day'::interval"))
+    overlap: Mapped[str] = mapped_column(server_default=text("'allow'::text"))
+    paused: Mapped[bool] = mapped_column(server_default=text("false"))
+    headers: Mapped[dict[str, str] | None] = mapped_column(JSONB(none_as_null=True))
+
+    next_at: Mapped[datetime] = MergedIfChanged(Column(_TIMESTAMP, nullable=False, server_default=_PRESENT))
+    """The next tick. Workers compute it within a second of each change."""
+    last_job_id: Mapped[UUID | None] = MergedIfChanged(Column(sa.Uuid))
+    """The id of the latest job."""
+    last_error: Mapped[str | None] = MergedIfChanged(Column(sa.Text))
+    """Why the schedule cannot fire, or ``None``."""
+    declared_at: Mapped[datetime | None] = MergedIfChanged(Column(_TIMESTAMP))
+    """When a worker last had this schedule in its code; ``None`` for a stored schedule."""
+
+    def __init__(
+        self,
+        name: str,
+        topic: str,
+        payload: Any = EMPTY,
+        *,
+        cron: str | None = None,
+        every: timedelta | str | None = None,
+        timezone: str = "UTC",
+        priority: int = 0,
+        missed: str = "latest",
+        catch_up: DurationLike = "1d",
+        overlap: str = "allow",
+        paused: bool = False,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        require_one_timing(cron, every)
+        arguments = locals()
+        super().__init__(**{column: arguments[column] for column in ARGUMENTS})
+
+    def __repr__(self) -> str:
+        identity = instance_state(self).identity  # reading an expired attribute would send SQL
+        return f"<Schedule {identity[0] if identity else self.name}>"
+
+    @validates(*ARGUMENTS)
+    def _validate(self, column: str, value: Any) -> Any:
+        return value if isinstance(value, sa.ClauseElement) else validate_column(column, value)
+
+
+SCHEDULE: Final = cast(sa.Table, Schedule.__table__)
+
+
+def _planned_column(name: str) -> Column[Any]:
+    return Column(f"planned_{name}", SCHEDULE.c[name].type, default=lambda run: run.get_current_parameters().get(name))
+
+
+# These columns are added after the class was mapped, so the ORM neither loads them nor writes stale values back.
+_EDITED: Final = " OR ".join(f"{name} IS DISTINCT FROM planned_{name}" for name in TIMING)
+_DUE_AT: Final = (
+    f"CASE WHEN {_EDITED} THEN fired_until WHEN NOT paused THEN next_at ELSE NULL::timestamp with time zone END"
+)
+# An UPDATE sees the old value of paused. So this skips the ticks of a pause even if no worker has noticed it.
+_SKIP_PAUSE: Final = func.greatest(sa.column("fired_until"), sa.case((SCHEDULE.c.paused, _PRESENT)))
+for _column in (
+    Column("declarations", ARRAY(sa.Text)),
+    Column("job_options", JSONB),
+    Column("fired_until", _TIMESTAMP, nullable=False, server_default=_PRESENT, onupdate=_SKIP_PAUSE),
+    *map(_planned_column, TIMING),
+    Column("due_at", _TIMESTAMP, sa.Computed(_DUE_AT, persisted=True)),
+):
+    SCHEDULE.append_column(_column)
+sa.Index("brooq_schedule_due", SCHEDULE.c.due_at)
+
+MARK_PLANNED: Final = {f"planned_{name}": SCHEDULE.c[name] for name in TIMING}
+"""The values of an UPDATE that has taken a row's current timing into account."""
+IS_DECLARED: Final = SCHEDULE.c.declared_at > func.now() - DECLARATION_TTL
+"""Whether a running worker declares the row; NULL for a stored schedule."""
+
+
+def restart(name: str) -> sa.Update:
+    """Return the statement that makes a schedule count its ticks from the present, after its timing was changed."""
+    fired_until = func.greatest(SCHEDULE.c.fired_until, _PRESENT)
+    return sa.update(SCHEDULE).filter_by(name=name).values(fired_until=fired_until, next_at=_PRESENT, **MARK_PLANNED)
+
+
+def to_declaration(schedule: Schedule, job_options: Mapping[str, str]) -> Declaration:
+    """Return a snapshot of *schedule*. *job_options* are further keyword arguments of `Job` for its ticks."""
+    values = {column: getattr(schedule, column) for column in ARGUMENTS} | {"job_options": job_options}
+    fingerprint = hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:16]
+    documents = {column: json.dumps(values[column]) for column in values if isinstance(SCHEDULE.c[column].type, JSONB)}
+    return {**values, **documents, "fingerprint": fingerprint}
+
+
+def validate_column(column: str, value: Any) -> Any:
+    """Return the value to store for an argument of `Schedule`, or raise `InvalidJob`."""
+    try:
+        return _VALIDATORS[column](value)
+    except InvalidJob:
+        raise
+    except ValueError as error:
+        raise InvalidJob(f"{column}: {error}") from None
+
+
+def require_one_timing(cron: object, every: object) -> None:
+    """Raise `InvalidJob` unless exactly one of the two is set."""
+    if (cron is None) == (every is None):
+        raise InvalidJob(f"a schedule needs either cron or every, got {'neither' if cron is None else 'both'}")
+
+
+def _validate_name(name: str) -> str:
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
+        raise InvalidJob(f"name must be 1 to {MAX_NAME_LENGTH} printable characters, got {short_repr(name)}")
+    return str.__str__(name)
+
+
+_VALIDATORS: Final[dict[str, Callable[[Any], Any]]] = {
+    "name": _validate_name,
+    "topic": models.validate_topic,
+    "payload": lambda payload: {} if payload is EMPTY else json.loads(encode_payload(payload)),
+    "priority": models.validate_priority,
+    "paused": BOOLEAN.check,
+    "headers": lambda headers: None if headers is None else models.validate_headers(headers),
+    **{name: OPTIONS[name].validate for name in SCHEDULE_OPTIONS},
+}
+
+
+def _changed_columns(schedule: Schedule) -> set[str]:
+    return {column for column in ARGUMENTS if instance_state(schedule).attrs[column].history.has_changes()}
+
+
+@event.listens_for(Schedule, "before_insert", propagate=True)
+@event.listens_for(Schedule, "before_update", propagate=True)
+def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
+    models.use_tables(connection.dialect)
+    require_one_timing(schedule.cron, schedule.every)
+    if schedule.declared_at and _changed_columns(schedule) - {"paused"}:
+        raise InvalidJob(f"schedule {schedule.name!r} is declared in code: change it there, or only set paused")
+
+
+@event.listens_for(Schedule, "after_update", propagate=True)
+def _after_update(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
+    # A worker would notice the edit too, but it could not tell when it was made, and would drop the ticks since.
+    if schedule.last_error or _changed_columns(schedule).intersection(TIMING):
+        connection.execute(restart(schedule.name))
+
+
+@event.listens_for(Schedule, "before_delete", propagate=True)
+def _before_delete(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
+    if schedule.declared_at and connection.scalar(sa.select(IS_DECLARED).where(SCHEDULE.c.name == schedule.name)):
+        raise InvalidJob(f"schedule {schedule.name!r} is declared in code: remove it there first, or pause it")

@@ -1,0 +1,45 @@
+"""Schedules in a test.
+
+A cron expression depends on the date, so a schedule cannot be moved into the past like a job. Instead, its
+``fired_until`` runs ahead of the real clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Executable
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq.db.sql import schedules as sql
+from sqlalchemy_brooq.producer import ticks
+from sqlalchemy_brooq.producer.session import get_connection
+from sqlalchemy_brooq.schedules import Declaration
+
+_skipped: Final[WeakKeyDictionary[Session | Connection, timedelta]] = WeakKeyDictionary()
+"""The time skipped since the last drain. `advance` has no queue, so it cannot fire declarations without a row."""
+
+
+def fire_skipped(target: Session | Connection, connection: Connection, duration: timedelta) -> None:
+    """Fire the ticks within *duration*."""
+    _skipped[target] = _skipped.get(target, timedelta(0)) + duration
+    _fire(connection, sql.lock_all(), [], duration)
+
+
+def fire_due(target: Session | Connection, declarations: Mapping[str, Declaration]) -> None:
+    """Write *declarations* and fire the schedules that are due, like a worker that starts."""
+    connection = target if isinstance(target, Connection) else get_connection(target)
+    skipped, names = _skipped.pop(target, timedelta(0)), list(declarations)
+    if declarations:
+        given = ticks.declaration_parameters(list(declarations.values()))
+        connection.execute(sql.renew_declared(), {**given, "names": names})
+        _fire(connection, sql.lock_named(), list(connection.scalars(sql.insert_declared(), given)), skipped)
+    _fire(connection, sql.lock_due(None), names, timedelta(0))
+
+
+def _fire(connection: Connection, lock: Executable, names: list[str], ahead: timedelta) -> None:
+    rows = connection.execute(lock, {"names": names}).all()
+    ticks.fire(connection, list(ticks.plan_ticks(connection, rows, ahead=ahead)))

@@ -1,0 +1,77 @@
+"""The ticks of a cron expression or an interval.
+
+All timestamps are in UTC, because Python compares two times of one zone by their wall clocks, which jump.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, tzinfo
+from itertools import count, takewhile
+from typing import Final, NamedTuple
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from sqlalchemy_brooq.util import short_repr
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_CRON_FIELDS: Final = 5
+
+
+class Ticks(NamedTuple):
+    """The times that match *cron* in *timezone*, or the multiples of *every* since the Unix epoch."""
+
+    cron: str | None
+    every: timedelta | None
+    timezone: str
+
+    def after(self, start: datetime) -> Iterator[datetime]:
+        """Return the endless sequence of ticks that are later than *start*."""
+        if every := self.every:
+            return (_EPOCH + n * every for n in count((start - _EPOCH) // every + 1))
+        return _cron_ticks(str(self.cron).split(), _zone(self.timezone), start)
+
+    def between(self, start: datetime, end: datetime) -> Iterator[datetime]:
+        """Return the ticks after *start*, up to and including *end*."""
+        return takewhile(lambda tick: tick <= end, self.after(start))
+
+    def latest(self, start: datetime, end: datetime) -> list[datetime]:
+        """Return the last tick of `between`, if there is one, without visiting all the others."""
+        window = timedelta(minutes=1)
+        while not (found := list(self.between(max(start, end - window), end))) and end - window > start:
+            window *= 4
+        return found[-1:]
+
+
+def validate_cron(expression: str) -> str:
+    """Return *expression*, or raise ``ValueError`` if it is malformed or matches no date."""
+    try:
+        next(CronSim(expression, _EPOCH))
+    except (CronSimError, StopIteration) as error:
+        reason = str(error).lower() or "it matches no date"
+        raise ValueError(f"must be an expression like '30 2 * * *', got {short_repr(expression)} ({reason})") from None
+    return expression
+
+
+def validate_timezone(name: str) -> str:
+    """Return *name*, or raise ``ValueError`` if it is not in the time zone database."""
+    try:
+        _zone(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"must be an IANA time zone like 'Europe/Berlin', got {short_repr(name)}") from None
+    return name
+
+
+def _zone(name: str) -> tzinfo:
+    return UTC if name == "UTC" else ZoneInfo(name)
+
+
+def _cron_ticks(fields: list[str], zone: tzinfo, previous: datetime) -> Iterator[datetime]:
+    # cronsim runs a fixed time once on daylight-saving days only if there is no field for seconds.
+    second = timedelta(seconds=int(fields.pop(0)) if len(fields) > _CRON_FIELDS and fields[0].isdigit() else 0)
+    for local in CronSim(" ".join(fields), (previous - second).astimezone(zone)):
+        tick = local.astimezone(UTC) + second
+        if tick > previous:  # from within a repeated hour, cronsim can return a time in its first occurrence
+            previous = tick
+            yield tick

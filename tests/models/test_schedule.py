@@ -1,0 +1,177 @@
+"""Validation of schedules, and the ways of editing them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, select, text, update
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Schedule, testing
+from tests.support.schedules import add_schedules, downtime, fired, gaps
+
+INVALID_TIMINGS: list[tuple[dict[str, Any], str]] = [
+    ({"cron": "61 * * * *"}, "61 .*minute"),
+    ({"cron": "0 0 31 2 *"}, "day-of-month"),
+    ({"cron": "0 0 */31 2 mon#5"}, "matches no date"),
+    ({"cron": 5}, "cron"),
+    ({"cron": "* * * * *", "timezone": "Mars/Base"}, "Mars/Base"),
+    ({"cron": "* * * * *", "timezone": "Europe"}, "time zone"),
+    ({"cron": "* * * * *", "timezone": "../x"}, "time zone"),
+    ({"cron": "* * * * *", "every": "1s"}, "both"),
+    ({"timezone": "Europe/Berlin"}, "cron or every"),
+    ({"every": "999ms"}, "at least 1s"),
+    ({"every": 10}, "no unit"),
+    ({"every": "1s", "missed": "some"}, "missed"),
+    ({"every": "1s", "overlap": "wait"}, "overlap"),
+    ({"every": "1s", "catch_up": "-1h"}, "catch_up"),
+]
+
+
+@pytest.mark.parametrize(("options", "message"), INVALID_TIMINGS)
+def test_invalid_timing_fails_where_it_is_written(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(brooq.InvalidJob, match=message):
+        Schedule("s", "t", **options)
+    with pytest.raises(brooq.ConfigError, match=message):
+        brooq.Queue().handler("t", **options)
+
+
+@pytest.mark.parametrize(
+    ("column", "value"),
+    [
+        ("name", ""),
+        ("topic", "A"),
+        ("payload", {1}),
+        ("priority", 3),
+        ("paused", 1),
+        ("headers", {"a": 1}),
+        ("cron", ""),
+    ],
+)
+def test_invalid_assignment_fails(column: str, value: object) -> None:
+    with pytest.raises(brooq.InvalidJob, match=column):
+        setattr(Schedule("s", "t", every="1s"), column, value)
+
+
+def test_periodic_task_must_be_able_to_run_every_tick() -> None:
+    queue = brooq.Queue()
+
+    with pytest.raises(brooq.RegistrationError, match="region"):
+        queue.task("t", every="1s")(lambda region: None)
+    with pytest.raises(brooq.RegistrationError, match="idempotency_key"):
+        queue.task("t", every="1s", idempotency_key="k")(lambda: None)
+    with pytest.raises(brooq.RegistrationError, match="debounce_key"):
+        queue.task("t", every="1s", debounce_key="k", delay="1s")(lambda: None)
+    queue.schedule(Schedule("t", "other", every="1s"))
+    with pytest.raises(brooq.RegistrationError, match="already declared"):
+        queue.task("t", every="1s")(lambda: None)
+    assert not queue.topics
+
+
+def fire(engine: Engine) -> None:
+    with engine.begin() as connection:
+        testing.drain(connection, brooq.Queue(engine))
+
+
+EDITS: dict[str, Callable[[Session, str, str, Any], object]] = {
+    "orm": lambda session, name, column, value: setattr(session.get_one(Schedule, name), column, value),
+    "merge": lambda session, name, column, value: session.merge(minutely(name, **{column: value})),
+    "bulk": lambda session, name, column, value: session.execute(
+        update(Schedule).filter_by(name=name).values({column: value})
+    ),
+    "by-key": lambda session, name, column, value: session.execute(update(Schedule), [{"name": name, column: value}]),
+    "sql": lambda session, name, column, value: session.execute(
+        text(f"UPDATE brooq_schedule SET {column} = :value WHERE name = :name"), {"name": name, "value": value}
+    ),
+}
+
+
+def minutely(name: str = "s", **options: Any) -> Schedule:
+    defaults: dict[str, Any] = {"cron": "* * * * *", "missed": "all"}
+    return Schedule(name, "t", **defaults | options)
+
+
+@pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
+def test_edit_of_the_timing_fires_no_past_tick(engine: Engine, session: Session, edit: Any) -> None:
+    changes = {"cron": "*/2 * * * *", "timezone": "Asia/Tokyo", "paused": False, "priority": 1}
+    add_schedules(engine, *(minutely(name, paused=name == "paused") for name in changes))
+    downtime(engine, "10m")
+    edited_at, loaded = datetime.now(UTC), session.scalars(select(Schedule)).all()
+
+    for name, value in changes.items():
+        edit(session, name, name, value)
+    session.commit()
+    fire(engine)
+
+    past = {name for name in changes if any(tick < edited_at for tick in fired(engine, name))}
+    assert past == {"priority"}  # other edits do not lose the ticks that are owed
+    assert all(schedule.next_at > edited_at for schedule in loaded)
+
+
+def test_pause_that_no_worker_noticed_drops_its_ticks(engine: Engine, session: Session) -> None:
+    edits = {name: edit for name, edit in EDITS.items() if name != "sql"}
+    add_schedules(engine, *map(minutely, edits))
+    for paused in (True, False):
+        downtime(engine, "10m")
+        edited_at = datetime.now(UTC)
+        for name, edit in edits.items():
+            edit(session, name, "paused", paused)
+        session.commit()
+    fire(engine)
+
+    assert [name for name in edits if any(tick < edited_at for tick in fired(engine, name))] == []
+
+
+def test_ticks_since_an_orm_edit_are_not_lost(engine: Engine, session: Session) -> None:
+    add_schedules(engine, minutely())
+    schedule = session.get_one(Schedule, "s")
+    schedule.every = timedelta(hours=1)
+    with pytest.raises(brooq.InvalidJob, match="both"):
+        session.flush()
+    session.rollback()
+    schedule.cron, schedule.every = None, timedelta(hours=1)
+    session.commit()
+    downtime(engine, "2h")
+    fire(engine)
+
+    assert gaps(fired(engine)) == {3600}
+
+
+def test_stale_copy_repeats_no_tick(engine: Engine, session: Session) -> None:
+    add_schedules(engine, minutely())
+    downtime(engine, "5m")
+    stale = session.get_one(Schedule, "s")
+    session.close()
+    fire(engine)
+
+    merged = session.merge(stale)
+    session.commit()
+    fire(engine)
+
+    assert merged.last_job_id is not None
+    assert gaps(fired(engine)) == {60}
+
+
+def test_declared_row_can_only_be_paused(engine: Engine, session: Session) -> None:
+    queue = brooq.Queue(engine)
+    queue.schedule(minutely())
+    testing.drain(session, queue)
+    schedule = session.get_one(Schedule, "s")
+    schedule.paused = True
+
+    with pytest.raises(brooq.InvalidJob, match="declared in code"), session.begin_nested():
+        schedule.priority = 1
+    with pytest.raises(brooq.InvalidJob, match="declared in code"), session.begin_nested():
+        session.delete(schedule)
+    session.execute(update(Schedule).values(priority=1))
+    testing.drain(session, queue)
+    assert (schedule.paused, schedule.priority) == (True, 0)
+
+    session.commit()
+    downtime(engine, "1m")
+    session.delete(schedule)  # no worker declares it any more
+    session.commit()

@@ -1,0 +1,127 @@
+"""Which ticks become jobs, with time skipped by `testing.advance`."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Engine, NullPool, create_engine, select
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job, Schedule, testing
+from tests.support.schedules import fired, gaps, run_sql
+
+
+def test_missed_ticks(engine: Engine, session: Session) -> None:
+    options: dict[str, Any] = {
+        "latest": {},
+        "all": {"missed": "all"},
+        "recent": {"missed": "all", "catch_up": "20m"},
+        "none": {"catch_up": "1m"},
+        "skip": {"missed": "all", "overlap": "skip"},
+        "paused": {"paused": True},
+    }
+    session.add_all(Schedule(name, "t", cron="*/10 * * * *", **each) for name, each in options.items())
+    session.commit()
+    run_sql(engine, "UPDATE brooq_schedule SET fired_until = '2100-01-01Z'")
+
+    testing.advance(session, "45m")
+    session.commit()
+
+    minutes = {name: [tick.minute for tick in fired(engine, name)] for name in options}
+    assert minutes == {
+        "latest": [40],
+        "all": [10, 20, 30, 40],
+        "recent": [30, 40],
+        "none": [],
+        "skip": [40],
+        "paused": [],
+    }
+
+
+def test_daily_job_runs_once_on_every_day_of_a_year(engine: Engine, session: Session) -> None:
+    session.add(Schedule("s", "t", cron="30 2 * * *", timezone="Europe/Berlin", missed="all", catch_up="400d"))
+    testing.advance(session, "380d")
+    session.commit()
+
+    assert gaps([tick.replace(hour=0, minute=0) for tick in fired(engine)]) == {86_400}
+    assert {tick.strftime("%H:%M") for tick in fired(engine)} == {"00:30", "01:00", "01:30"}
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_daily_restarts_do_not_suppress_a_weekly_job(database_url: URL, driver: str) -> None:
+    engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+    claims: list[brooq.Claim] = []
+    with Session(engine) as session:
+        for _ in range(14):
+            queue = brooq.Queue(engine)
+            queue.register("weekly", claims.append, cron="0 8 * * mon")
+            testing.advance(session, "1d")
+            testing.drain(session, queue)
+
+    assert [f"{claim.scheduled_at:%a %H:%M}" for claim in claims] == ["Mon 08:00"] * 2
+
+
+def test_overlap_skip_waits_for_retries_too(engine: Engine, session: Session) -> None:
+    queue = brooq.Queue(engine)
+    seen = []
+
+    @queue.handler("s", every="1h", overlap="skip", backoff=["90m"])
+    def fail_once(claim: brooq.Claim) -> None:
+        seen.append(claim.scheduled_at)
+        assert len(seen) > 1
+
+    for _ in range(4):
+        testing.advance(session, "1h")
+        testing.drain(session, queue)
+
+    assert seen[0] is not None
+    assert seen == [seen[0], seen[0], seen[0] + timedelta(hours=3)]
+
+
+def test_ticks_use_the_defaults_of_their_task(
+    engine: Engine, session: Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = brooq.Queue(engine)
+    monkeypatch.setattr("sqlalchemy_brooq.models._enqueue_hooks", [])
+    brooq.on_enqueue(lambda job: pytest.fail("hooks are not for ticks"))
+
+    @queue.task(every="1h", priority=2, delay=timedelta(minutes=5), expires="1h", concurrency_key="{region}", fifo=True)
+    def report(region: str = "eu") -> str:
+        return region
+
+    testing.advance(session, "1h")
+    assert testing.drain(session, queue) == []
+
+    job = session.scalars(select(Job)).one()
+    assert (job.priority, job.concurrency_key, job.payload) == (2, "eu", {})
+    assert job.expires_at == job.available_at + timedelta(minutes=55)
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_async_session(database_url: URL, driver: str) -> None:
+    engine = create_async_engine(database_url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+    queue, seen, start = brooq.Queue(engine), {}, datetime.now(UTC)
+    queue.schedule(Schedule("declared", "digest", {"user": 1}, every="1d"))
+
+    @queue.task
+    async def digest(user: int) -> None:
+        claim = brooq.current_claim()
+        seen[user] = dict(claim.headers), claim.scheduled_at and claim.scheduled_at > start
+
+    async def main() -> None:
+        async with AsyncSession(engine) as session:
+            stored = Schedule("stored", "digest", {"user": 2}, cron="0 8 * * *", headers={"tenant": "a"})
+            session.add_all([stored, digest.job(3)])
+            await session.commit()
+            stored.cron = "0 9 * * *"
+            await testing.aadvance(session, "1d")
+            await testing.adrain(session, queue)
+
+    asyncio.run(main())
+
+    assert seen == {1: ({}, True), 2: ({"tenant": "a"}, True), 3: ({}, None)}
