@@ -96,7 +96,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
         (
             "job_terminal",
             "delete old jobs",
-            retention.purge(TERMINAL),
+            retention.candidates(TERMINAL),
             {"ttl": timedelta(days=1), "batch": 1000, **retention.START_CURSOR},
         ),
     ):

@@ -55,7 +55,7 @@ from sqlalchemy_brooq.producer.api import (
 )
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.schedules import Schedule
-from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease
+from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease, Parent
 from sqlalchemy_brooq.tasks import Task
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.worker.health import service_app
@@ -84,6 +84,7 @@ __all__ = [
     "LeaseLost",
     "LifecycleError",
     "MaxExecutionExceeded",
+    "Parent",
     "PayloadError",
     "PreserveAttempt",
     "ProtectedColumn",

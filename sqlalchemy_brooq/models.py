@@ -6,7 +6,7 @@ The migrations create the same tables; a test compares the two.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
@@ -59,6 +59,10 @@ MAX_DELAY: Final = timedelta(days=36_500)
 """A century. With a longer delay ``available_at`` could be a timestamp that drivers can't read."""
 DEFAULT_MAX_DELAY_FACTOR: Final = 10
 """A debounced job without ``max_delay`` is postponed by at most this many times its ``delay``."""
+BLOCKED_UNTIL: Final = datetime(MAXYEAR, 1, 1, tzinfo=UTC)
+"""The ``available_at`` of a job that waits for its parents. Drivers can't read ``infinity``."""
+UNRESOLVED: Final = UUID(int=2**128 - 1)
+"""The ``waits_for`` of a job whose parents have yet to be examined. It sorts after all of them."""
 PROTECTED_COLUMNS: Final = frozenset(
     {"state", "attempts", "requeues", "claimed_at", "locked_by", "locked_until", "last_error", "result"}
     | {"errors", "progress", "waits_for", "awaited"}
@@ -66,6 +70,9 @@ PROTECTED_COLUMNS: Final = frozenset(
 """The columns that ORM code cannot change once a job has a row."""
 _TOPIC_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]*")
 _UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
+_TIMED_CHILD_MESSAGE: Final = (
+    "depends_on and after cannot be combined with delay or available_at; delay a parent instead"
+)
 _MAX_SCHEMA_BYTES: Final = 63
 _MAX_HEADER_CHARS: Final = 8192
 
@@ -93,6 +100,13 @@ class NowPlus(FunctionElement[datetime]):
 @compiles(NowPlus)
 def _compile_now_plus(element: NowPlus, compiler: SQLCompiler, **options: Any) -> str:
     return f"now() + {compiler.process(element.clauses, **options)}"
+
+
+class AfterParents(dict["Job | UUID", bool]):
+    """The ``available_at`` of a job with dependencies until it is written: its parents, and whether each is required.
+
+    As the value of a column, it is copied by ``session.merge()`` and restored by a rollback.
+    """
 
 
 class _MovableTable(Table):
@@ -148,6 +162,8 @@ class MergedIfChanged(MappedSQLExpression[Any]):
         self, session: Session, source: Any, source_dict: Any, dest: Any, dest_dict: Any, load: bool, *args: Any
     ) -> None:
         """Copy the value to *dest*, unless *source* has merely loaded it."""
+        if dest.key and isinstance(source_dict.get(self.key), AfterParents):
+            return  # the stored job keeps its parents
         if not (load and source.key and dest.key) or source.attrs[self.key].history.added:
             super().merge(session, source, source_dict, dest, dest_dict, load, *args)
 
@@ -189,6 +205,10 @@ class Job(Base):
         debounce_key: If the topic has a job with this key that was never claimed, no job is created. Instead, that
             job gets the payload, headers, start time and expiry of this one.
         max_delay: A debounced job starts at most this long after it was first enqueued. By default ten times *delay*.
+        depends_on: Jobs or job ids. The job runs when all of them are ``done``. It is canceled when all parents have
+            ended and one of these is not. New jobs among them are enqueued with it; for an unknown id, enqueuing raises
+            `JobNotFound`. It cannot be combined with *available_at*, *delay* or *debounce_key*.
+        after: Like *depends_on*, but these parents may end in any state.
 
     Raises:
         InvalidJob: An argument is invalid, or two arguments cannot be combined.
@@ -260,9 +280,11 @@ class Job(Base):
         concurrency_key: str | None = None,
         debounce_key: str | None = None,
         max_delay: timedelta | str | None = None,
+        depends_on: Iterable[Job | UUID | str] | None = None,
+        after: Iterable[Job | UUID | str] | None = None,
     ) -> None:
-        if available_at is not None and delay is not None:
-            raise InvalidJob("available_at and delay are mutually exclusive; pass only one")
+        # First, so that parents from a generator get their ids before their child.
+        parents = None if depends_on is None and after is None else _validate_parents(depends_on, after)
         values = {
             "id": new_id(),
             "topic": validate_topic(topic),
@@ -270,10 +292,8 @@ class Job(Base):
             "priority": validate_priority(priority),
             "idempotency_key": _validate_key(idempotency_key),
         }
-        if available_at is not None:
-            values["available_at"] = _validate_timestamp(available_at)
-        if delay is not None:
-            values["available_at"] = NowPlus(_validate_delay(delay))
+        if parents or available_at is not None or delay is not None:
+            values["available_at"] = _validate_start(available_at, delay, parents)
         if expires is not None:
             values["expires_at"] = _validate_expires(expires)
         if concurrency_key is not None:
@@ -549,8 +569,43 @@ def validate_debounce(values: Mapping[str, Any]) -> None:
     key = values.get("debounce_key")
     if key and values.get("idempotency_key"):
         raise InvalidJob("debounce_key and idempotency_key are mutually exclusive; pass only one")
+    if key and isinstance(values.get("available_at"), AfterParents):
+        raise InvalidJob("depends_on and after cannot be combined with debounce_key; pass only one")
     if not key and values.get("max_delay") is not None:
         raise InvalidJob("max_delay only applies to debounced jobs; pass a debounce_key too")
+
+
+def parse_job_id(job_id: UUID | str, name: str = "job id") -> UUID:
+    """Return *job_id* as a UUID, or raise `InvalidJob`."""
+    try:
+        return job_id if isinstance(job_id, UUID) else UUID(job_id)
+    except (ValueError, AttributeError, TypeError):
+        raise InvalidJob(f"{name} must be a UUID, got {short_repr(job_id)}") from None
+
+
+def parents_of(job: Job) -> Mapping[Job | UUID, bool]:
+    """Return the parents of a job that is not written yet, and whether each is required."""
+    parents = job.__dict__.get("available_at")
+    return parents if isinstance(parents, AfterParents) else {}
+
+
+def _validate_start(available_at: Any, delay: Any, parents: AfterParents | None) -> datetime | NowPlus | AfterParents:
+    if parents and (available_at is not None or delay is not None):
+        raise InvalidJob(_TIMED_CHILD_MESSAGE)
+    if available_at is not None and delay is not None:
+        raise InvalidJob("available_at and delay are mutually exclusive; pass only one")
+    return parents or (_validate_timestamp(available_at) if delay is None else NowPlus(_validate_delay(delay)))
+
+
+def _validate_parents(depends_on: Any, after: Any) -> AfterParents:
+    parents = AfterParents()
+    for name, given in (("depends_on", depends_on), ("after", after)):
+        if isinstance(given, str) or not isinstance(given, Iterable | None):
+            raise InvalidJob(f"{name} must be a list of jobs or job ids, got {short_repr(given)}")
+        for parent in given or ():
+            key = parent if isinstance(parent, Job) else parse_job_id(parent, f"a job id in {name}")
+            parents.setdefault(key, name == "depends_on")
+    return parents
 
 
 def _validate_key(key: str | None, name: str = "idempotency_key") -> str | None:
@@ -637,7 +692,11 @@ def _keep_stored_value(job: Job, value: Any, stored: Any, _initiator: Any) -> An
 
 def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None:
     @event.listens_for(getattr(Job, column), "set", retval=True, propagate=True)
-    def on_set(job: Job, value: Any, _old: Any, _initiator: Any) -> Any:
+    def on_set(job: Job, value: Any, old: Any, _initiator: Any) -> Any:
+        if isinstance(value, AfterParents):
+            return value
+        if isinstance(old, AfterParents):
+            raise InvalidJob(_TIMED_CHILD_MESSAGE)
         if instance_state(job).key is not None:
             is_computed = isinstance(value, sa.ClauseElement)
         else:

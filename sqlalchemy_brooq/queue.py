@@ -605,6 +605,8 @@ class Queue:
             return
         if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
             worker.check_for_jobs()
+        if changes.has_blocked:
+            worker.check_blocked()
         if worker.name in changes.holders:
             worker.check_leases()
 

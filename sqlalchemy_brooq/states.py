@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 
@@ -103,6 +103,10 @@ CHANNEL: Final = "brooq"
 """The ``NOTIFY`` channel that wakes workers. Its payload is a topic, or `CANCEL_PREFIX` and the name of a worker."""
 CANCEL_PREFIX: Final = "cancel:"
 """The prefix of a cancellation notification. It cannot clash with a topic, which has no colon."""
+RESOLVE_WAKEUP: Final = "resolve:"
+"""The notification for new jobs that have parents."""
+BLOCKED: Final = "blocked"
+"""What listings and metrics show instead of ``pending`` for a job that waits for its parents."""
 
 
 class Enqueued(NamedTuple):
@@ -112,6 +116,21 @@ class Enqueued(NamedTuple):
     """The id of the job's row. If the idempotency key already existed, it is that of the existing job."""
     created: bool
     """False if a job with this topic and idempotency key already existed."""
+
+
+class Parent(NamedTuple):
+    """A job for which another one has waited, as returned by `Claim.parents`."""
+
+    id: UUID
+    """The job's ``id``."""
+    topic: str
+    """The job's topic."""
+    state: JobState
+    """``done``; for a parent in ``after``, also ``dead`` or ``canceled``."""
+    result: Any
+    """The JSON form of the handler's return value; ``None`` without ``keep_result``."""
+    last_error: str | None
+    """The job's ``last_error``."""
 
 
 class JobEvent(NamedTuple):

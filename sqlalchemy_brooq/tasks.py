@@ -106,8 +106,8 @@ class JobFactory(Generic[P]):
         given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
         _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
         inherited = dict(self.keywords)
-        if keywords.get("available_at") is not None or keywords.get("delay") is not None:
-            inherited.update(available_at=None, delay=None)  # two ways to say when the job starts
+        if any(given.get(name) not in (None, [], ()) for name in ("available_at", "delay", "depends_on", "after")):
+            inherited.update(available_at=None, delay=None)  # each of these says when the job starts
         if not keywords.get("debounce_key", True):
             inherited.pop("max_delay", None)
         return JobFactory(self.topic, self.parameters, inherited | given)

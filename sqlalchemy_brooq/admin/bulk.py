@@ -21,8 +21,8 @@ from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.replays import replay_many
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Enqueued, Event, JobState
-from sqlalchemy_brooq.util.uuid7 import new_id
 
 CANCELABLE: Final = TRANSITIONS[Event.CANCELED][0]
 BATCH_SIZE: Final = 500
@@ -73,7 +73,7 @@ class BulkResult:
     already: int = 0
     """Jobs that had already finished (cancel) or been replayed (replay)."""
     unfit: int = 0
-    """Jobs skipped because of their state."""
+    """Jobs skipped because of their state, or that of a parent."""
     cleared: int = 0
     """Jobs that cannot be replayed because their payload was cleared."""
     held: int = 0
@@ -159,13 +159,10 @@ def replay_jobs(
 
     def write(connection: Connection, batch: list[UUID], changes: PendingChanges) -> Collection[UUID]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-        originals = {new_id(): job_id for job_id in batch}
-        rows = connection.execute(jobs_sql.replay_batch(), {"copy_job_id": batch, "copy_id": list(originals)}).all()
-        for row in rows:
-            changes.counts[row.topic, True] += 1
-            if replays is not None:
-                replays[originals[row.id]] = Enqueued(row.id, created=True)
-        return {originals[row.id] for row in rows}
+        copies = replay_many(connection, batch, changes)
+        if replays is not None:
+            replays.update((job_id, Enqueued(copy_id, created=True)) for job_id, copy_id in copies.items())
+        return copies.keys() & batch
 
     def skip(job: Any) -> bool:
         if job.state not in TERMINAL:
@@ -176,6 +173,8 @@ def replay_jobs(
             counts.already += 1
             if replays is not None:
                 replays[job.id] = Enqueued(job.replay_id, created=False)
+        elif job.failure:
+            counts.unfit += 1
         else:
             return False
         return True

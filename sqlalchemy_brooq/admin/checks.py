@@ -326,8 +326,11 @@ def _check_topics(connection: Connection, handled: frozenset[str] | None) -> Ite
     rows = [row for row in connection.execute(stats_sql.waiting()) if row.topic not in handled]
     if not rows:
         yield _ok(f"all waiting jobs have a handler ({pluralize(len(handled), 'topic')} registered)")
-    for topic, ready, scheduled, _ in sorted(rows, key=lambda row: (-row.ready, row.topic))[:MAX_LISTED_TOPICS]:
-        text = f"the topic {_format_topic(topic)} has no handler ({ready:,} ready, {scheduled:,} scheduled)"
+    for topic, ready, scheduled, blocked, _ in sorted(rows, key=lambda row: (-row.ready, row.topic))[
+        :MAX_LISTED_TOPICS
+    ]:
+        counts = f"{ready:,} ready, {scheduled:,} scheduled" + (f", {blocked:,} blocked" if blocked else "")
+        text = f"the topic {_format_topic(topic)} has no handler ({counts})"
         fix = 'see "Change waiting jobs" in the SQL reference'
         if similar := difflib.get_close_matches(topic.strip().lower(), handled, n=1, cutoff=TYPO_SIMILARITY):
             text += f"; did you mean {similar[0]}?"

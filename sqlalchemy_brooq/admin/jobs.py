@@ -147,6 +147,8 @@ class JobView:
     """The time of the snapshot, on the database clock."""
     private: Mapping[str, str | RawJson | None] = field(default_factory=dict)
     """The requested fields out of ``key``, ``error``, ``payload`` and ``result``."""
+    is_blocked: bool = False
+    """Whether the job waits for its parents."""
     chained_by: str | None = None
     replays: str | None = None
     replayed_by: Replay | None = None
@@ -158,9 +160,9 @@ class JobView:
 
     @property
     def since(self) -> datetime:
-        """When the job became (or will become) ready, was claimed, or finished, depending on its state."""
+        """When the job became (or will become) ready or blocked, was claimed, or finished, depending on its state."""
         if self.state in CLAIMABLE:
-            return self.available_at
+            return self.created_at if self.is_blocked else self.available_at
         return (self.claimed_at or self.updated_at) if self.state in HELD else self.updated_at
 
     @property
@@ -195,6 +197,7 @@ class JobView:
             "attempts": self.attempts,
             "requeues": self.requeues,
             "is_ready": self.is_ready,
+            "is_blocked": self.is_blocked,
             **{name: format_iso(getattr(self, name)) for name in timestamps},
             "waited_seconds": None if self.waited is None else self.waited.total_seconds(),
             "ran_seconds": None if self.ran is None else self.ran.total_seconds(),

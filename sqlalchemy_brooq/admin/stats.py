@@ -37,6 +37,7 @@ class TopicCounts:
     topic: str
     ready: int | None = 0
     scheduled: int | None = 0
+    blocked: int | None = 0
     in_flight: int | None = 0
     failed: int | None = 0
     """Ready and scheduled jobs whose last attempt failed."""
@@ -198,7 +199,7 @@ def _count_by_topic(
 ) -> tuple[defaultdict[str, dict[str, Any]], dict[str, None]]:
     """Query the fields of `TopicCounts` and *extra*. Return the values by topic, and the fields that timed out."""
     queries: dict[tuple[str, ...], Executable] = {
-        ("ready", "scheduled", "failed"): stats_sql.waiting(topics),
+        ("ready", "scheduled", "blocked", "failed"): stats_sql.waiting(topics),
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),

@@ -37,11 +37,21 @@ from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.producer.api import enqueue
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
 
 _JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")
-_STATS_COLUMNS: Final = ("TOPIC", "READY>", "SCHEDULED>", "IN FLIGHT>", "FAILED>", "DEAD>", "OLDEST>", "DONE/H>")
+_STATS_COLUMNS: Final = (
+    "TOPIC",
+    "READY>",
+    "SCHEDULED>",
+    "BLOCKED>",
+    "IN FLIGHT>",
+    "FAILED>",
+    "DEAD>",
+    "OLDEST>",
+    "DONE/H>",
+)
 _WIDTH_SAMPLE_SIZE: Final = 200
 """Number of jobs that determine the column widths. The rest are streamed."""
 _STDIN_TIMEOUT: Final = 1.0
@@ -190,7 +200,8 @@ def _print_jobs(jobs: Iterator[JobView], limit: int) -> None:
 def _job_row(job: JobView) -> list[str]:
     age = _time_in_state(job)
     sign = "+" if age < timedelta(0) else ""
-    return [str(job.id), job.topic, job.state.value, str(job.attempts), sign + output.format_age(abs(age))]
+    state = BLOCKED if job.is_blocked else job.state.value
+    return [str(job.id), job.topic, state, str(job.attempts), sign + output.format_age(abs(age))]
 
 
 def _time_in_state(job: JobView) -> timedelta:
@@ -244,6 +255,8 @@ def _job_fields(job: JobView) -> dict[str, object]:
 def _describe_age(job: JobView) -> str:
     age = _time_in_state(job)
     duration = output.format_value(abs(age))
+    if job.is_blocked:
+        return f"blocked for {duration}"
     if job.state in CLAIMABLE:
         return f"ready in {duration}" if age < timedelta(0) else f"ready for {duration}"
     return f"for {duration}" if job.state in HELD else f"{duration} ago"
@@ -268,7 +281,8 @@ def stats_command(
     """Count jobs by topic.
 
     READY jobs are waiting for a free slot, and OLDEST is the longest such wait. SCHEDULED jobs are not due yet. FAILED
-    is how many of those two are retries. DONE/H is the number of jobs done in the last hour.
+    is how many of those two are retries. DONE/H is the number of jobs done in the last hour. BLOCKED jobs are waiting
+    for their parents.
 
     A count that exceeds --timeout is shown as "?", or as a lower bound such as "7+".
     """
@@ -290,7 +304,17 @@ def _stats_row(stats: TopicStats) -> list[str]:
     oldest = None if stats.ready is None else "-"
     if stats.oldest_ready_seconds is not None:
         oldest = output.format_age(timedelta(seconds=stats.oldest_ready_seconds))
-    cells = (stats.topic, stats.ready, stats.scheduled, stats.in_flight, stats.failed, dead, oldest, done)
+    cells = (
+        stats.topic,
+        stats.ready,
+        stats.scheduled,
+        stats.blocked,
+        stats.in_flight,
+        stats.failed,
+        dead,
+        oldest,
+        done,
+    )
     return ["?" if cell is None else str(cell) for cell in cells]
 
 
@@ -429,7 +453,7 @@ def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[t
     click.echo(_summarize(action, result))
     problems = [str(JobNotFound(job_id)) for job_id in result.missing] if by_id else []
     if by_id and result.unfit and action == "replay":
-        problems.append("only done, dead and canceled jobs can be replayed")
+        problems.append("only done, dead and canceled jobs can be replayed, unless a required parent has failed")
     if by_id and result.cleared:
         problems.append("a job whose payload was cleared (keep_payload=False) cannot be replayed")
     if result.held:
@@ -442,7 +466,11 @@ def _summarize(action: _Action, result: BulkResult) -> str:
     if action == "cancel":
         skipped = {"already finished": result.already, "changed state": result.unfit}
     else:
-        skipped = {"already replayed": result.already, "not finished": result.unfit, "payload cleared": result.cleared}
+        skipped = {
+            "already replayed": result.already,
+            "not replayable": result.unfit,
+            "payload cleared": result.cleared,
+        }
     skipped |= {"locked": result.held, "not found": len(result.missing)}
     details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)
     return f"{action}ed {pluralize(result.changed, 'job')}{details}"

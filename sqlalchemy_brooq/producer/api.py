@@ -21,13 +21,13 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
-from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import Job, require_postgresql, use_tables, validate_topic
+from sqlalchemy_brooq.errors import BrooqError, JobNotFound
+from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.replays import replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.util import short_repr
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncSessionLike: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
@@ -60,6 +60,7 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
 
     Raises:
         InvalidJob: The job is invalid; no SQL was sent. This is a `PayloadError` if ``jsonb`` cannot store the payload.
+        JobNotFound: One of the job's parents does not exist. Nothing was written.
         TypeError: *session* or *job* has the wrong type.
     """
     target = resolve_session("enqueue", session)
@@ -92,6 +93,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
 
     Raises:
         InvalidJob: A job is invalid.
+        JobNotFound: A parent does not exist.
         TypeError: *session*, *jobs* or one of the jobs has the wrong type.
     """
     target = resolve_session("enqueue_many", session)
@@ -106,7 +108,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
         for connection, group in orm.group_by_connection(target, rows).items():
             written = insert.insert_transient(connection, list(group.values()), changes[connection])
             inserted[connection] += written
-            by_index.update(zip(group, written, strict=True))
+            by_index.update(zip(group, written, strict=False))  # the rest are their ancestors
         return [by_index[index] for index in range(len(batch))]
 
     try:
@@ -168,6 +170,9 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
     headers, ``concurrency_key`` and ``scheduled_at``, but not ``expires``, ``debounce_key``, steps, errors or progress.
 
+    The new job has the same parents, and takes over the blocked children. Descendants that were canceled with
+    ``DependencyFailed`` are replayed too, once they have no failed parent left.
+
     Args:
         session: As for `enqueue`.
         job_id: The ``id`` of the job to replay, as a UUID or a string.
@@ -177,15 +182,17 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
 
     Raises:
         JobNotFound: There is no such job.
-        InvalidJob: The job is not done, dead or canceled, its payload was cleared, or *job_id* is not a UUID.
+        InvalidJob: The job is not done, dead or canceled, its payload was cleared, a parent in its ``depends_on``
+            has failed or was deleted, or *job_id* is not a UUID.
         BrooqError: The new job could be neither inserted nor found, for example because a trigger skips it.
         TypeError: *session* has the wrong type.
     """
     target = resolve_session("replay", session)
     job_id = parse_job_id(job_id)
     connection, _ = orm.locate(target, job_id)
-    topic, result = insert.insert_replay(connection, job_id)
-    _record(target, connection, PendingChanges({(topic, result.created): 1}))
+    changes = PendingChanges()
+    result = replay_one(connection, job_id, changes)
+    _record(target, connection, changes)
     return result
 
 
@@ -265,7 +272,9 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     dialect, changes = connection.dialect, PendingChanges()
     require_postgresql(dialect)
     topic = job.__dict__.get("topic", "")  # the attribute of a persistent job may be expired
-    autocommit = _defaults_to_read_committed.get(dialect) and notify.is_throttled(connection, topic)
+    autocommit = (
+        _defaults_to_read_committed.get(dialect) and notify.is_throttled(connection, topic) and not parents_of(job)
+    )
     autocommit = autocommit and not connection.engine.dispatch.begin  # a begin listener may use SET LOCAL
     with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED").begin():
         result = _enqueue_on_connection(connection, job, changes)
@@ -301,14 +310,6 @@ async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[A
     name = type(session).__name__
     hint = f": call {caller[1:]}() instead" if isinstance(session, Session | scoped_session | Connection) else ""
     raise TypeError(f"{caller}() takes an AsyncSession, async_scoped_session or AsyncConnection, not {name}{hint}")
-
-
-def parse_job_id(job_id: UUID | str) -> UUID:
-    """Return *job_id* as a UUID, or raise `InvalidJob`."""
-    try:
-        return job_id if isinstance(job_id, UUID) else UUID(job_id)
-    except (ValueError, AttributeError, TypeError):
-        raise InvalidJob(f"job id must be a UUID, got {short_repr(job_id)}") from None
 
 
 def _require_job(caller: str, job: object) -> None:

@@ -5,7 +5,6 @@ The functions work on a connection and know nothing about sessions.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
@@ -14,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import Column, Connection
+from sqlalchemy.dialects.postgresql import Insert
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
@@ -21,20 +21,25 @@ from sqlalchemy.util import await_only
 from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
-from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
+from sqlalchemy_brooq.db.sql.dependencies import with_new_edges
+from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import (
+    BLOCKED_UNTIL,
     DEFAULT_MAX_DELAY_FACTOR,
     JOB,
     MAPPER,
+    UNRESOLVED,
+    AfterParents,
     Job,
     NowPlus,
-    require_postgresql,
     validate_debounce,
     validate_topic,
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
+from sqlalchemy_brooq.producer import graph
 from sqlalchemy_brooq.producer.notify import PendingChanges
-from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, Enqueued
+from sqlalchemy_brooq.states import Enqueued
+from sqlalchemy_brooq.util.compat import json_serializer
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 MAX_TRIES: Final = 50
@@ -45,7 +50,7 @@ _COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
 _EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()) - sql.PARAMETER_TYPES.keys()
-_CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
+CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
 
 
 class InsertParams(NamedTuple):
@@ -62,6 +67,8 @@ class InsertParams(NamedTuple):
     meta: str | None
     extra: Mapping[str, Any]
     """The values that most jobs lack, such as ``concurrency_key``, and other columns that were set on the object."""
+    parents: Mapping[UUID, bool] | None = None
+    """The final ids of the job's parents, and whether each is required. `insert_graph` fills them in."""
 
     @property
     def unique_key(self) -> str | None:
@@ -112,6 +119,9 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         raise InvalidJob(f"id must be a UUID, got {job_id!r}")
     available_at, meta = values.get("available_at"), values.get("meta")
     delay = available_at.delay if isinstance(available_at, NowPlus) else None
+    extra = {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values, delay)
+    if isinstance(available_at, AfterParents):
+        available_at, extra["waits_for"] = BLOCKED_UNTIL, UNRESOLVED
     return InsertParams(
         job,
         job_id,
@@ -122,8 +132,34 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         delay,
         values.get("idempotency_key"),
         None if meta is None else encode_payload(meta, what="the meta"),
-        {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values, delay),
+        extra,
     )
+
+
+def insert_graph(
+    connection: Connection, rows: Sequence[InsertParams], changes: PendingChanges, **options: bool
+) -> list[tuple[InsertParams, InsertResult]]:
+    """Insert *rows* and their new ancestors, and count them in *changes*. The *options* are those of `insert_rows`.
+
+    Returns:
+        Each of *rows* with its result, followed by the ancestors.
+
+    Raises:
+        InvalidJob: An ancestor is invalid, or there is a cycle. Nothing was written.
+        JobNotFound: A parent does not exist. Nothing was written.
+    """
+    if any("waits_for" in row.extra for row in rows):
+        ancestors = graph.cascade(connection, [row.job for row in rows])
+        rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
+        graph.reject_cycles(row.job for row in rows)
+        results = _insert_parents_first(connection, rows, options)
+        changes.has_blocked = True
+    else:
+        results = insert_rows(connection, rows, **options)
+    inserted = list(zip(rows, results, strict=True))
+    for row, result in inserted:
+        changes.counts[row.topic, result.created] += 1
+    return inserted
 
 
 def insert_rows(
@@ -159,39 +195,11 @@ def insert_rows(
 
 
 def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: PendingChanges) -> list[Enqueued]:
-    """Insert jobs whose objects stay transient. Set their ``id`` and ``created``, and count them in *changes*."""
-    results = insert_rows(connection, rows, allow_copy=True)
-    # Backwards, so that an object that occurs twice keeps its first result.
-    for row, result in zip(reversed(rows), reversed(results), strict=True):
+    """Call `insert_graph` for jobs whose objects stay transient, and set their ``id`` and ``created``."""
+    inserted = insert_graph(connection, rows, changes, allow_copy=True)
+    for row, result in reversed(inserted):  # backwards, so that an object that occurs twice keeps its first result
         row.job.__dict__.update(id=result.id, created=result.created)  # a transient object needs no change tracking
-        changes.counts[row.topic, result.created] += 1
-    return [Enqueued(result.id, result.created) for result in results]
-
-
-def insert_replay(connection: Connection, job_id: UUID) -> tuple[str, Enqueued]:
-    """Insert the replay of a job, or find the existing one. Return its topic and the result."""
-    require_postgresql(connection.dialect)
-    meta: dict[str, Any] = {"replays": str(job_id)}
-    if (tracer := tracing.active) is not None:
-        meta = tracer.inject(meta)
-    replay_id = new_id()
-    lookup = {"job_id": job_id, "key": f"{REPLAY_KEY_PREFIX}{job_id}"}
-    for _ in range(MAX_TRIES):
-        topic = connection.scalar(sql.replay_job(), {**lookup, "id": replay_id, "meta": json.dumps(meta)})
-        if topic is not None:
-            return topic, Enqueued(replay_id, created=True)
-        row = connection.execute(sql.find_replay(), lookup).one_or_none()
-        if row is None:
-            raise JobNotFound(job_id)
-        if row.state not in TERMINAL:
-            raise InvalidJob(f"job {job_id} is {row.state}: only a job that is done, dead or canceled can be replayed")
-        if row.is_cleared:
-            raise InvalidJob(
-                f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue it anew"
-            )
-        if row.id is not None:
-            return row.topic, Enqueued(row.id, created=False)
-    raise BrooqError(f"could not insert or find the replay of job {job_id} {_CONFLICT_HINT}")
+    return [Enqueued(result.id, result.created) for _, result in inserted]
 
 
 def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
@@ -222,6 +230,26 @@ def _extra_values(values: Mapping[str, Any], delay: timedelta | None) -> dict[st
         if extra["max_delay"] is None and not isinstance(values.get("available_at"), datetime):
             extra["max_delay"] = DEFAULT_MAX_DELAY_FACTOR * (delay or timedelta(0))
     return extra
+
+
+def _insert_parents_first(
+    connection: Connection, rows: Sequence[InsertParams], options: Mapping[str, bool]
+) -> list[InsertResult]:
+    """Like `insert_rows`. A parent with a key may be a duplicate, so its children wait until its id is known."""
+    by_id: dict[UUID, InsertParams] = {}
+    parents = {row.id: graph.parent_ids(row.job, {}) for row in rows if by_id.setdefault(row.id, row) is row}
+    groups: list[dict[UUID, InsertParams]] = [{}]
+    for job_id in graph.parents_first(parents):
+        if any(parent in groups[-1] and by_id[parent].unique_key for parent in parents[job_id]):
+            groups.append({})
+        groups[-1][job_id] = by_id[job_id]
+    results: dict[UUID, InsertResult] = {}
+    final_ids: dict[UUID, UUID] = {}
+    for group in groups:
+        linked = [row._replace(parents=graph.parent_ids(row.job, final_ids)) for row in group.values()]
+        for job_id, result in zip(group, insert_rows(connection, linked, **options), strict=True):
+            results[job_id], final_ids[job_id] = result, result.id
+    return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
 
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
@@ -277,7 +305,7 @@ def _insert_or_find(
             rows = [row for row in rows if row.id not in results]
         if not rows:
             return results
-    raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {_CONFLICT_HINT}")
+    raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {CONFLICT_HINT}")
 
 
 def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
@@ -288,10 +316,21 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
         optional = sorted({name for row in rows for name in row.extra})
         arrays.update({name: [row.extra.get(name) for row in rows] for name in optional})
         statement = sql.insert_jobs(*optional, timestamps=timestamps)
-        return connection.execute(statement, {**arrays, "payloads": payloads}).all()
+        return _execute_with_edges(connection, statement, {**arrays, "payloads": payloads}, rows)
     row = rows[0]
+    if row.parents:
+        statement = sql.insert_job(*sorted(row.extra), timestamps=True)
+        return _execute_with_edges(connection, statement, _to_parameters(row), rows)
     result = connection.execute(sql.insert_job(*sorted(row.extra), timestamps=timestamps), _to_parameters(row))
     return result.all() if timestamps else [(row.id,)] * result.rowcount
+
+
+def _execute_with_edges(
+    connection: Connection, statement: Insert, parameters: dict[str, Any], rows: Sequence[InsertParams]
+) -> Sequence[Sequence[Any]]:
+    if edges := [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]:
+        parameters["edge_job_id"], parameters["edge_parent_id"], parameters["edge_required"] = zip(*edges, strict=True)
+    return connection.execute(with_new_edges(statement) if edges else statement, parameters).all()
 
 
 def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:

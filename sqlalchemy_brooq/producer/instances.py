@@ -11,7 +11,7 @@ from sqlalchemy.orm.attributes import flag_dirty, flag_modified, instance_state,
 from sqlalchemy.orm.collections import collection_adapter
 
 from sqlalchemy_brooq.db.sql.enqueue import LOOKUP_COLUMNS
-from sqlalchemy_brooq.models import JOB, LAST_TOPIC, MAPPER, Job, NowPlus
+from sqlalchemy_brooq.models import BLOCKED_UNTIL, JOB, LAST_TOPIC, MAPPER, UNRESOLVED, Job, NowPlus, parents_of
 from sqlalchemy_brooq.producer.insert import InsertResult
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly
@@ -29,6 +29,8 @@ def mark_inserted(session: Session, job: Job, result: InsertResult) -> None:
     *result* has no timestamps, they are loaded on first access.
     """
     values = job.__dict__
+    if parents_of(job):
+        values.update(available_at=BLOCKED_UNTIL, waits_for=UNRESOLVED)
     for name, default in _SERVER_DEFAULTS.items():
         if values.get(name) is None:
             values[name] = default

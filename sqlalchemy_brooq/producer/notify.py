@@ -23,7 +23,7 @@ from sqlalchemy.dialects.postgresql.base import PGDialect
 
 from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, sqlstate
 from sqlalchemy_brooq.db.sql.enqueue import notify
-from sqlalchemy_brooq.states import CANCEL_PREFIX
+from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 
 log = redact_tracebacks(logging.getLogger(__name__))
@@ -38,11 +38,12 @@ _PRUNE_THRESHOLD: Final = 1_000
 class PendingChanges:
     """What an open transaction or savepoint has enqueued and canceled. See `CommittedChanges` for the attributes."""
 
-    __slots__ = ("counts", "holders", "sent", "skipped")
+    __slots__ = ("counts", "has_blocked", "holders", "sent", "skipped")
 
     def __init__(self, counts: Mapping[tuple[str, bool], int] | None = None, holders: Iterable[str] = ()) -> None:
         self.counts = defaultdict(int, counts or {})
         self.holders = set(holders)
+        self.has_blocked = False
         self.sent: list[SentNotifications] = []
         self.skipped: set[str] = set()
 
@@ -55,6 +56,7 @@ class PendingChanges:
             for key, count in other.counts.items():
                 self.counts[key] += count
             self.holders |= other.holders
+            self.has_blocked |= other.has_blocked
             self.sent += other.sent
             self.skipped |= other.skipped
         return self
@@ -62,6 +64,8 @@ class PendingChanges:
     def wakeups(self) -> set[str]:
         """Return the ``NOTIFY`` payloads for these changes."""
         wakeups = {topic for topic, created in self.counts if created}
+        if self.has_blocked:
+            wakeups.add(RESOLVE_WAKEUP)
         cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
         return wakeups.union(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_PAYLOAD_BYTES)
 
@@ -73,6 +77,8 @@ class CommittedChanges(NamedTuple):
     """The number of enqueued jobs by ``(topic, created)``."""
     holders: frozenset[str]
     """The workers that hold the leases of the canceled jobs."""
+    has_blocked: bool = False
+    """Whether some of the new jobs have parents."""
 
     @property
     def topics(self) -> frozenset[str]:
@@ -148,7 +154,7 @@ def publish(changes: PendingChanges) -> None:
         return
     for sent in changes.sent:
         _throttle.record(sent)
-    committed = CommittedChanges(dict(changes.counts), frozenset(changes.holders))
+    committed = CommittedChanges(dict(changes.counts), frozenset(changes.holders), changes.has_blocked)
     for callback in _subscribers.copy().values():
         try:
             callback(committed)

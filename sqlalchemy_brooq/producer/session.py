@@ -22,7 +22,7 @@ from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_
 
 from sqlalchemy_brooq.db.sql.enqueue import DEBOUNCED_COLUMNS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, NowPlus, use_tables
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, AfterParents, Job, NowPlus, use_tables
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import insert, instances, notify
 from sqlalchemy_brooq.producer.notify import PendingChanges
@@ -260,12 +260,11 @@ def _insert_rows(session: Session, connection: Connection, rows: list[insert.Ins
     # Fetch no values that the running commit is about to expire.
     timestamps = not (state.committing and session.expire_on_commit and not session.twophase)
     load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
-    results = insert.insert_rows(connection, rows, timestamps=timestamps, load_existing=load_existing)
-    counts = state.changes[_current_transaction(session), connection].counts
+    changes = state.changes[_current_transaction(session), connection]
+    inserted = insert.insert_graph(connection, rows, changes, timestamps=timestamps, load_existing=load_existing)
     duplicates = {}
-    for row, result in zip(rows, results, strict=True):
+    for row, result in inserted:
         state.save(session, row.job)
-        counts[row.topic, result.created] += 1
         if result.created:
             instances.mark_inserted(session, row.job, result)
         else:
@@ -325,7 +324,7 @@ def _validate_dirty(session: Session) -> None:
 def _flush_can_insert(job: Job) -> bool:
     """Return whether a regular INSERT is enough: the job has no key, no relative time and no row yet."""
     has_key = job.idempotency_key or job.debounce_key or job.concurrency_key
-    is_relative = any(isinstance(value, NowPlus) for value in vars(job).values())
+    is_relative = any(isinstance(value, NowPlus | AfterParents) for value in vars(job).values())
     return not has_key and not is_relative and job.created is None
 
 
@@ -393,7 +392,7 @@ def _insert_added(session: Session, *_: object) -> None:
     try:
         _validate_dirty(session)
         _insert(session, jobs)
-    except InvalidJob:
+    except (InvalidJob, JobNotFound):
         state.committing = False  # the transaction continues
         raise
     if jobs:

@@ -18,7 +18,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Summa
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from sqlalchemy_brooq.states import TERMINAL, JobState, OutcomeLabel
+from sqlalchemy_brooq.states import BLOCKED, TERMINAL, JobState, OutcomeLabel
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 T = TypeVar("T")
@@ -139,8 +139,8 @@ class SampleKind(Enum):
         """Return the series that this query can produce for *topics*."""
         if self.is_age:
             return [(topic,) for topic in topics]
-        states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else frozenset(JobState) - TERMINAL
-        return [(topic, state.value) for topic in topics for state in states]
+        states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else {*JobState, BLOCKED} - TERMINAL
+        return [(topic, str(state)) for topic in topics for state in states]
 
 
 class Sample(NamedTuple):

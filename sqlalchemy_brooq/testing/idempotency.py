@@ -21,7 +21,7 @@ from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.common import has_written, set_lock_timeout, transaction_start
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.errors import RegistrationError
-from sqlalchemy_brooq.models import JOB, Job
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.queue import Queue
@@ -267,6 +267,8 @@ class _TableInfo:
             for key in inspector.get_foreign_keys(table, schema)
             for column, referred in zip(key["constrained_columns"], key["referred_columns"], strict=True)
         }
+        if table == DEPENDENCY.name:  # it has no foreign keys
+            self.references = dict.fromkeys(self.primary_key, ((schema, JOB.name), "id"))
         self.generated = {column["name"] for column in columns if self._is_generated(column)} - self.references.keys()
         self.timestamps = {column["name"] for column in columns if isinstance(column["type"], DateTime)}
 

@@ -19,7 +19,7 @@ from sqlalchemy.util import await_only
 
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.errors import LifecycleError
-from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.models import Job, parse_job_id
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.producer.session import get_connection
@@ -96,7 +96,7 @@ def run_job(
     Raises:
         JobNotFound: There is no job with this ID.
         RegistrationError: The queue has no handler for the job's topic.
-        LifecycleError: The job has finished, or another transaction has it locked. Other errors are those of `drain`.
+        LifecycleError: The job has finished, is blocked by a parent or is locked. Other errors are those of `drain`.
     """
     return _run_job(api.resolve_session("run_job", session), queue, engines, job, is_async=False)
 
@@ -153,7 +153,7 @@ def worker_factory(
 def ensure_enqueued(target: Session | Connection, job: Job | UUID | str) -> UUID:
     """Return the ID of *job*, enqueuing it first if it is new."""
     if not isinstance(job, Job):
-        return api.parse_job_id(job)
+        return parse_job_id(job)
     identity = inspect(job).identity
     return identity[0] if identity is not None else api.enqueue(target, job).id
 

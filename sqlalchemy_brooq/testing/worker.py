@@ -29,6 +29,7 @@ from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
+from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
@@ -42,6 +43,7 @@ from sqlalchemy_brooq.worker.events import EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.resolver import Batch
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 
@@ -144,6 +146,7 @@ class InlineWorker:
     def run_job(self, job_id: UUID) -> AttemptRecord:
         """Run one attempt of a job, whether it is ready or not."""
         self._reap()
+        self._resolve()
         state, topic = self.find(job_id)
         if state is None:
             raise JobNotFound(job_id)
@@ -154,7 +157,7 @@ class InlineWorker:
         self._store.job_id = job_id
         self._run_next()
         if not self._records:
-            raise LifecycleError(f"job {job_id} is locked by another transaction")
+            raise LifecycleError(f"job {job_id} is waiting for its parents, or locked by another transaction")
         return self._records[-1]
 
     def expire_lease(self, job_id: UUID) -> None:
@@ -173,8 +176,20 @@ class InlineWorker:
         while self._reaper.run_once() == 0.0:  # no delay means that there is another batch
             pass
 
+    def _resolve(self) -> None:
+        """Release and cancel blocked jobs, including the descendants of canceled ones."""
+        with short_transaction(self.engine) as connection:
+            batch, count = Batch(connection), -1
+            while len(batch.canceled) > count and connection.execute(probe()).one().is_due:
+                cursor, count = None, len(batch.canceled)
+                while cursor := batch.run(cursor):
+                    pass
+        for job in batch.canceled:
+            self._reporter.canceled(job, job.last_error)
+
     def _run_next(self) -> bool:
         """Claim a job and run it. Return whether there was one."""
+        self._resolve()
         self._planner.wants_job = True
         self._dispatcher.run_once()
         if self._claimed:

@@ -114,7 +114,7 @@ def _apply_to_one(action: Action, job_id: UUID) -> schemas.Changes:
     if changes.cleared:
         raise Conflict("The job cannot be replayed because its payload was cleared.")
     if changes.unfit:
-        raise Conflict("Only done, dead or canceled jobs can be replayed.")
+        raise Conflict("Only done, dead or canceled jobs can be replayed, unless a required parent has failed.")
     if changes.held:
         raise Conflict("The job is locked by another transaction. Try again.")
     return changes

@@ -240,6 +240,7 @@ class Topic(BaseModel):
     topic: str
     ready: int | None
     scheduled: int | None
+    blocked: int | None
     in_flight: int | None
     failed: int | None
     oldest_ready_seconds: float | None
@@ -307,6 +308,7 @@ class Job(BaseModel):
     attempts: int
     requeues: int
     is_ready: bool = Field(description="Whether a worker may claim the job now.")
+    is_blocked: bool = Field(description="Whether the job waits for its parents.")
     created_at: _Timestamp
     available_at: _Timestamp
     claimed_at: _Timestamp | None

@@ -52,6 +52,8 @@ def iter_events(job: JobView) -> Iterator[Event]:
 
     if job.is_ready:
         yield Event("Ready", job.available_at, f"waiting for a worker ({format_duration(job.waited)})")
+    elif job.is_blocked:
+        yield Event("Blocked", detail="waiting for its parents", is_upcoming=True)
     elif job.state in CLAIMABLE:
         title = "Scheduled" if job.claimed_at is None else "Next attempt"
         yield Event(title, job.available_at, f"in {format_duration(job.available_at - job.asked_at)}", is_upcoming=True)
@@ -106,7 +108,7 @@ def _split_lifetime(job: JobView) -> Iterator[Segment]:
     end = job.updated_at if job.state in TERMINAL else job.asked_at
     if job.claimed_at is None:
         ready_at = min(max(job.available_at, job.created_at), end)
-        yield Segment("scheduled", "scheduled", ready_at - job.created_at)
+        yield Segment("scheduled", "blocked" if job.is_blocked else "scheduled", ready_at - job.created_at)
         yield Segment("waiting", "waiting", end - ready_at)
         return
     if job.state not in CLAIMABLE and job.waited is not None:

@@ -35,7 +35,7 @@ _MESSAGES: Final = {
     "replayed": "Job replayed. This is the new job.",
     "already-replayed": "The job was already replayed. This is the existing replay.",
     "cleared": "The job cannot be replayed because its payload was cleared.",
-    "unfinished": "Only finished jobs can be replayed.",
+    "unfinished": "Only finished jobs can be replayed, unless a required parent has failed.",
     "locked": "The job is locked by another transaction. Try again.",
 }
 

@@ -204,6 +204,8 @@ class AttemptTracker:
         self.worker = worker
         self.reporter = reporter
         self.outcomes = OutcomeBuffer()
+        self.wake_resolver: Callable[[], None] = lambda: None
+        """Called when the outcome of an awaited job was committed."""
         self._lock = threading.Lock()
         # An ordered set. It is not keyed by job ID, because a worker may hold two attempts at the same job.
         self._attempts: dict[Attempt, None] = {}

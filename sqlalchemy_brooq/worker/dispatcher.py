@@ -100,6 +100,8 @@ class Dispatcher(Service):
                 self._tracker.outcomes.put_back(batch)
             raise
 
+        if result.awaited:
+            self._tracker.wake_resolver()
         unwritten = {batch[index] for index in result.unwritten}
         written = [attempt for attempt in batch if attempt not in unwritten] if unwritten else batch
         self._tracker.remove(written)

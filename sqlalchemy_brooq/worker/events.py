@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
-from sqlalchemy_brooq.states import JOB_EXPIRED, Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
+from sqlalchemy_brooq.states import Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
 from sqlalchemy_brooq.telemetry.logs import job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
@@ -89,11 +89,10 @@ class EventReporter:
             message = "reaper: requeued %d with an expired lease: %s; held by %s"
             log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
 
-    def expired(self, jobs: Sequence[ReapedJob]) -> None:
-        """Report waiting jobs that were canceled because of their ``expires_at``."""
-        for job in jobs:
-            self._metrics.settled.labels(job.topic, OutcomeLabel.CANCELED).inc()
-            self._emit(JobEvent(Event.CANCELED, job.id, job.topic, job.attempts, JOB_EXPIRED.error))
+    def canceled(self, job: ReapedJob, error: str | None) -> None:
+        """Report a waiting job that was canceled, because it has expired or a parent has failed."""
+        self._metrics.settled.labels(job.topic, OutcomeLabel.CANCELED).inc()
+        self._emit(JobEvent(Event.CANCELED, job.id, job.topic, job.attempts, error))
 
     def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs that were requeued because the response to their claim was lost."""

@@ -130,7 +130,8 @@ class Reaper(Service):
         if jobs:
             self._reporter.reaped(jobs)
         expired = self._store.cancel_expired(REAP_BATCH_SIZE)
-        self._reporter.expired(expired)
+        for job in expired:
+            self._reporter.canceled(job, JOB_EXPIRED.error)
         return 0.0 if max(len(jobs), len(expired)) >= REAP_BATCH_SIZE else self.period
 
 

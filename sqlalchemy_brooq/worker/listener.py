@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.sql.enqueue import notify
-from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
+from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
@@ -108,5 +108,7 @@ class Listener(Service):
         self._last_activity = time.monotonic()
         if payload in self._dispatchers.handlers:
             self._dispatchers.check_for_jobs()
+        elif payload == RESOLVE_WAKEUP:
+            self._dispatchers.tracker.wake_resolver()
         elif payload == self._cancel_payload:
             self._on_cancel()

@@ -11,7 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final
+from uuid import UUID
 
+from sqlalchemy import Connection, Table
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.config import Config
@@ -21,7 +23,7 @@ from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.catalog import table_identity
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
+from sqlalchemy_brooq.db.sql.common import prefer_indexes, set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.db.sql.schedules import lateness
 from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
@@ -35,6 +37,8 @@ MAX_BATCHES: Final = 100
 """The maximum number of batches that retention deletes per TTL and iteration."""
 CATCH_UP_DELAY: Final = 1.0
 """Seconds between iterations while expired jobs remain."""
+SWEEP_BATCH_SIZE: Final = 50_000
+"""The number of dependencies, and of steps, that are checked for a missing job per retention period."""
 PROGRESS_LOG_INTERVAL: Final = 30.0
 LOCK_TIMEOUT: Final = "100ms"
 """How long a deletion waits for a lock, for example on a row that references the job."""
@@ -81,6 +85,7 @@ class Retention(Service):
         self._states_by_ttl = states_by_ttl(config)
         self._cursors: dict[timedelta, Mapping[str, Any]] = {}  # of the unfinished scans, by TTL
         self._scan_at = 0.0
+        self._swept_until: dict[Table, UUID | None] = {}
         self._logged_causes: set[str] = set()
         self.period = self._interval + MAINTENANCE_TIMEOUT
         self.enabled = bool(self._states_by_ttl)
@@ -92,6 +97,7 @@ class Retention(Service):
         if not self._cursors or logged_at >= self._scan_at:  # the backlog of one TTL must not hold up the others
             self._cursors = dict.fromkeys(self._states_by_ttl, retention_sql.START_CURSOR) | self._cursors
             self._scan_at = logged_at + self._interval
+            self._sweep()
         for ttl in list(self._cursors):
             for rows in self._delete_batches(ttl):
                 self._on_success()  # a long iteration is healthy as long as it makes progress
@@ -104,6 +110,14 @@ class Retention(Service):
         if totals:
             self._log_deleted(totals.total(), ", ".join(f"{topic}: {count}" for topic, count in sorted(totals.items())))
         return self._catch_up_delay if self._cursors else self._interval
+
+    def _sweep(self) -> None:
+        """Delete the dependencies and steps of jobs that were deleted by hand."""
+        with self._transactions() as connection:
+            connection.execute(prefer_indexes())
+            for table in retention_sql.OWNED_TABLES:
+                parameters = {"after_id": self._swept_until.get(table) or UUID(int=0), "batch": SWEEP_BATCH_SIZE}
+                self._swept_until[table] = connection.scalar(retention_sql.sweep(table), parameters)
 
     def _delete_batches(self, ttl: timedelta) -> Iterator[Rows]:
         """Yield the deleted rows of each batch, advancing the cursor of *ttl*."""
@@ -131,15 +145,11 @@ class Retention(Service):
     def _delete_batch(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
         """Delete a batch with one statement. Return the deleted rows and, in order, the rows that were tried."""
         with self._transactions() as connection:
-            connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-            deleted = visited = connection.execute(retention_sql.purge(states), parameters).all()
-            if len(deleted) < self._batch_size:  # a trigger can keep rows without an error, by returning NULL
-                visited = [*deleted, *connection.execute(retention_sql.candidates(states), parameters)]
-        return deleted, sorted(visited, key=lambda row: (row.updated_at, row.id))[: self._batch_size]
+            visited = _lock_candidates(connection, states, parameters)
+            return _purge(connection, visited), visited
 
     def _delete_individually(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
         """Delete the unprotected jobs of a batch. Return the deleted rows and all rows that were tried."""
-        statement = retention_sql.purge_one(states)
         deleted: list[Any] = []
         visited: list[Any] = []
         lock_timeouts = 0
@@ -147,12 +157,11 @@ class Retention(Service):
         def delete(single: list[Any]) -> None:
             visited.extend(single)
             with connection.begin_nested():
-                deleted.extend(connection.execute(statement, {"ttl": parameters["ttl"], "id": single[0].id}))
+                deleted.extend(_purge(connection, single))
 
         with self._transactions() as connection:
-            connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
             connection.execute(retention_sql.check_constraints_immediately())
-            singles = [[row] for row in connection.execute(retention_sql.candidates(states), parameters)]
+            singles = [[row] for row in _lock_candidates(connection, states, parameters)]
             for row, error in errors.isolate_rejected_rows(singles, delete, _is_protected):
                 self._log_skipped(row, error)
                 lock_timeouts += errors.sqlstate(error) == errors.LOCK_NOT_AVAILABLE
@@ -254,6 +263,16 @@ def states_by_ttl(config: Config) -> dict[timedelta, set[JobState]]:
         if ttl := getattr(config, f"retention_ttl_{state}"):
             groups.setdefault(ttl, set()).add(state)
     return groups
+
+
+def _lock_candidates(connection: Connection, states: Collection[JobState], parameters: dict[str, Any]) -> Rows:
+    connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+    connection.execute(prefer_indexes())
+    return connection.execute(retention_sql.candidates(states), parameters).all()
+
+
+def _purge(connection: Connection, jobs: Rows) -> Rows:
+    return connection.execute(retention_sql.purge(), {"job_id": [job.id for job in jobs]}).all() if jobs else []
 
 
 def _is_protected(error: Exception) -> bool:

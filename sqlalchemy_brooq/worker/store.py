@@ -76,6 +76,8 @@ class DispatchResult(NamedTuple):
     """The error for each claim whose payload could not be decoded."""
     sent_at: float | None = None
     """The monotonic time at which the statement was sent, if known."""
+    awaited: bool = False
+    """Whether a blocked job watches one of the settled jobs."""
 
 
 class ClaimStatus(NamedTuple):
@@ -217,10 +219,11 @@ class JobStore:
             parameters |= {"lease": self._lease, "want": request.want, **request_parameters(request)}
         rows = self._execute(statement, worker=self._worker, **parameters)
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
-        # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only "missing" is set.
+        awaited = bool(settlements) and rows[0].awaited
+        # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
-        return DispatchResult(unwritten, *self._load_claims(rows), self._connection.sent_at)
+        return DispatchResult(unwritten, *self._load_claims(rows), self._connection.sent_at, awaited)
 
     def _load_claims(self, rows: Rows) -> tuple[list[Claim], dict[Claim, Exception]]:
         """Return a claim for each row, and the errors of those whose payload could not be decoded."""

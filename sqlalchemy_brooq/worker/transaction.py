@@ -26,6 +26,7 @@ from sqlalchemy_brooq.db.sql.common import has_written, is_blocking_lock_holder,
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.producer.graph import new_ancestors
 from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
@@ -207,6 +208,7 @@ class AttemptTransaction:
         self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
         jobs = [job for job in claim_state(self._claim).chained if instance_state(job).key is None]
+        jobs += new_ancestors(jobs)
         for job in jobs:
             job.meta = {**(job.meta or {}), "chained_by": str(self._claim.id)}
         if any(job.idempotency_key for job in jobs):
@@ -246,10 +248,13 @@ class AttemptTransaction:
     def _try_commit(self, outcome: Outcome) -> bool:
         """Write *outcome* and commit, unless the lease is lost. Return False to retry a locked row."""
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
-        if self._write(outcome):
+        missing, awaited = self._write(outcome)
+        if not missing:
             attempt.mark_unconfirmed(outcome)
             self._guarded.commit()
             self._committed = True
+            if awaited:
+                self._tracker.wake_resolver()
             return True
         status = connection.execute(store.CLAIM_STATUSES, store.claim_parameters(self._tracker.worker, [claim])).first()
         if status is None or not status.held:
@@ -262,16 +267,16 @@ class AttemptTransaction:
         attempt.last_response_at = time.monotonic()
         return False
 
-    def _write(self, outcome: Outcome) -> bool:
-        """Update the job's row, dropping progress or a result that is rejected. Return whether it was updated."""
+    def _write(self, outcome: Outcome) -> Sequence[Any]:
+        """Update the job's row, dropping progress or a result that is rejected. Return the row of ``settle``."""
         connection = self._guarded.connection
         statement, parameters = store.prepare_settle([store.Settlement(self._claim, outcome)])
         parameters["worker"] = self._tracker.worker
         if (simpler := outcome.simplified()) is None:
-            return not connection.execute(statement, parameters).scalar_one()
+            return connection.execute(statement, parameters).one()
         try:
             with connection.begin_nested():
-                return not connection.execute(statement, parameters).scalar_one()
+                return connection.execute(statement, parameters).one()
         except DBAPIError as error:
             if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise

@@ -32,6 +32,7 @@ from sqlalchemy_brooq.worker.lifetime import Lifetime, RunOptions
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
+from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Around, Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
 from sqlalchemy_brooq.worker.service import Service, ServiceHealth, WorkerConnections
@@ -112,6 +113,7 @@ class Worker:
             options, self._executor, self._tracker, config.shutdown_grace, self._services_busy, self._jobs_left
         )
         self._services = {service.name: service for service in self._create_services() if service.enabled}
+        self._tracker.wake_resolver = self._services[Resolver.name].wake
 
     def _create_services(self) -> list[Service]:
         """Return the background services in the order in which they start."""
@@ -123,6 +125,7 @@ class Worker:
             Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
             ProgressWriter(self._store("reaper"), tracker),
             Scheduler(connections.get("reaper"), self._schedules, self._timeout(), burst=self._options.burst),
+            Resolver(connections.get("reaper"), config, tracker.reporter, self.check_for_jobs),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             Listener(connections, config, self._dispatchers, self.check_leases),
@@ -181,6 +184,10 @@ class Worker:
     def check_for_jobs(self) -> None:
         """Claim ready jobs without waiting for the next poll."""
         self._dispatchers.check_for_jobs()
+
+    def check_blocked(self) -> None:
+        """Examine the parents of new jobs without waiting for the next poll."""
+        self._tracker.wake_resolver()
 
     def check_leases(self) -> None:
         """Detect lost leases without waiting for the next renewal."""

@@ -74,6 +74,7 @@ def test_jobs_json(engine: Engine, database_url: URL) -> None:
         "attempts": 1,
         "requeues": 0,
         "is_ready": False,
+        "is_blocked": False,
         "locked_by": "w1",
         "idempotency_key": "k",
         "payload": {"n": 1.5},
@@ -260,9 +261,9 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
 
     lines = invoke("stats", url=database_url).out.splitlines()
     assert [line.split() for line in lines] == [
-        ["TOPIC", "READY", "SCHEDULED", "IN", "FLIGHT", "FAILED", "DEAD", "OLDEST", "DONE/H"],
-        ["t", "3", "1", "0", "1", "0", "15m", "0"],
-        ["u", "0", "0", "1", "0", "1", "-", "2"],
+        ["TOPIC", "READY", "SCHEDULED", "BLOCKED", "IN", "FLIGHT", "FAILED", "DEAD", "OLDEST", "DONE/H"],
+        ["t", "3", "1", "0", "0", "1", "0", "15m", "0"],
+        ["u", "0", "0", "0", "1", "0", "1", "-", "2"],
     ]
     only_u = invoke_json(database_url, "stats", "--topic", "u")
     assert only_u == [
@@ -270,6 +271,7 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "topic": "u",
             "ready": 0,
             "scheduled": 0,
+            "blocked": 0,
             "in_flight": 1,
             "failed": 0,
             "dead": 1,
@@ -584,6 +586,6 @@ def test_replay_of_unfinished_job_fails(engine: Engine, database_url: URL) -> No
     result = invoke("replay", str(pending), str(dead), str(MISSING_ID), url=database_url)
 
     assert result.code == 1
-    assert result.out.startswith("replayed 1 job; 1 not finished; 1 not found\n")
+    assert result.out.startswith("replayed 1 job; 1 not replayable; 1 not found\n")
     assert "only done, dead and canceled jobs can be replayed" in result.err
     assert str(MISSING_ID) in result.err

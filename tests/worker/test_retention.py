@@ -16,13 +16,15 @@ import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import URL, Engine, create_engine, event, text
 
+from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.connection import PrivateConnection
-from sqlalchemy_brooq.db.sql.retention import START_CURSOR, candidates, purge, purge_one
+from sqlalchemy_brooq.db.sql.retention import START_CURSOR, candidates, purge
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.worker import maintenance
 from sqlalchemy_brooq.worker.maintenance import Retention, states_by_ttl
-from tests.support.queues import MakeQueue, count_by_state, fast_config, transactions_on
+from tests.support.graphs import edges, end, statuses
+from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
 from tests.support.waiting import eventually
 
 TTL = timedelta(days=30)
@@ -242,13 +244,11 @@ def test_ttl_boundary_is_exclusive(engine: Engine) -> None:
     with engine.begin() as connection:
         first, second = connection.execute(text("SELECT id FROM job ORDER BY id")).scalars()
         connection.execute(text("UPDATE job SET updated_at = now() - CAST(:ttl AS interval)"), parameters)
-        assert connection.execute(purge(TERMINAL), parameters).all() == []
-        assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": first}).all() == []
+        assert connection.execute(candidates(TERMINAL), parameters).all() == []
 
         connection.execute(text("UPDATE job SET updated_at = updated_at - interval '1 microsecond'"))
-        assert connection.execute(purge_one([JobState.DEAD]), {"ttl": TTL, "id": first}).all() == []
-        assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": first}).scalars().all() == ["t"]
-        assert connection.execute(candidates(TERMINAL), parameters).scalars().all() == [second]
+        assert connection.execute(candidates([JobState.DEAD]), parameters).all() == []
+        assert connection.execute(candidates(TERMINAL), parameters).scalars().all() == [first, second]
 
 
 def test_purge_skips_locked_rows(engine: Engine) -> None:
@@ -258,9 +258,40 @@ def test_purge_skips_locked_rows(engine: Engine) -> None:
     with engine.begin() as other, engine.connect() as connection:
         other.execute(text("UPDATE job SET topic = 'held' WHERE id = :id"), {"id": protected})
         connection.execute(text("SET LOCAL lock_timeout = '10ms'"))
-        assert connection.execute(purge_one(TERMINAL), {"ttl": TTL, "id": protected}).all() == []
-        assert connection.execute(purge(TERMINAL), parameters).scalars().all() == ["t"]
-        assert connection.execute(text("SELECT id FROM job WHERE id = :id"), {"id": free}).all() == []
+        assert connection.execute(candidates(TERMINAL), parameters).scalars().all() == [free]
+
+
+def test_parents_are_kept_while_a_child_needs_them(engine: Engine) -> None:
+    done, dead = insert_old_jobs(engine, "done", 1) + insert_old_jobs(engine, "dead", 1)
+    (child,) = add_jobs(engine, Job("t", depends_on=[done], after=[dead]))
+
+    for state, expected in (("pending", ["done", "dead"]), ("dead", ["done", "deleted"]), ("done", ["deleted"] * 2)):
+        end(engine, state, child)
+        make_retention(engine).run_once()
+        assert statuses(engine, done, dead) == expected
+
+
+def test_purge_checks_for_children_again(engine: Engine) -> None:
+    parents = insert_old_jobs(engine, "done", 1)
+    add_jobs(engine, Job("t", depends_on=parents))
+
+    with engine.begin() as connection:
+        assert connection.execute(purge(), {"job_id": parents}).all() == []
+
+
+def test_dependencies_and_steps_do_not_outlive_their_job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "SWEEP_BATCH_SIZE", 1)
+    kept, by_hand, _ = add_jobs(engine, *(Job(topic, after=[Job("t")]) for topic in ("kept", "by-hand", "old")))
+    retention = make_retention(engine)
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO brooq_step SELECT job_id, 'step', '1' FROM brooq_dependency"))
+        connection.execute(text("UPDATE job SET state = 'done', updated_at = '2000-01-01' WHERE topic = 'old'"))
+        connection.execute(text("DELETE FROM job WHERE topic = 'by-hand'"))
+
+    for expected in ({kept, by_hand}, {kept}):
+        retention.run_once()
+        assert {child for child, *_ in edges(engine)} == expected
+        assert count_rows(engine, "brooq_step") == len(expected)
 
 
 def test_batches_resume_from_cursor(engine: Engine) -> None:
@@ -270,7 +301,7 @@ def test_batches_resume_from_cursor(engine: Engine) -> None:
     def record(
         _connection: object, _cursor: object, statement: str, parameters: Mapping[str, UUID], *_: object
     ) -> None:
-        if "DELETE" in statement:
+        if "FOR UPDATE" in statement:
             cursors.append(parameters["after_id"])
 
     event.listen(engine, "before_cursor_execute", record)
@@ -355,7 +386,7 @@ def test_states_are_grouped_by_nonzero_ttl() -> None:
 
 def test_purge_rejects_active_states() -> None:
     with pytest.raises(ValueError, match="terminal rows only"):
-        purge([JobState.FAILED])
+        candidates([JobState.FAILED])
 
 
 def test_worker_deletes_expired_jobs(engine: Engine, make_queue: MakeQueue) -> None:

@@ -107,7 +107,10 @@ CLAIMED: Final = (
 
 
 def settle(*, only_done: bool = False) -> Executable:
-    """Write a batch of outcomes; returns one array with the 1-based positions of those that were not written.
+    """Write a batch of outcomes; returns one row: (missing, awaited).
+
+    ``missing`` has the 1-based positions of the outcomes that were not written. ``awaited`` is true if a blocked job
+    watches one of the others.
 
     Parameters: ``worker``, and an array ``outcome_<column>`` per column of `OUTCOME`. Outcomes are sorted by ID, with
     plain successes last, so that these only need entries in the ``id`` and ``claimed_at`` arrays.
@@ -115,8 +118,8 @@ def settle(*, only_done: bool = False) -> Executable:
     Args:
         only_done: Take only the columns of `DONE_OUTCOME`. Most batches need no more, and this statement is cheaper.
     """
-    missing, _ = _settle_cte(only_done=only_done)
-    return select(missing)
+    summary, _ = _settle_cte(only_done=only_done)
+    return summary
 
 
 def claim(picked: AnySelect | None = None) -> Executable:
@@ -134,7 +137,7 @@ def claim(picked: AnySelect | None = None) -> Executable:
 
 def claim_one(*, ready: bool) -> Executable:
     """Like `claim`, for the waiting job ``job_id``. If *ready*, a job that is scheduled or paused is not claimed."""
-    is_due = [JOB.c.available_at <= func.now(), not_paused(JOB.c.topic)] if ready else []
+    is_due = [JOB.c.available_at <= func.now(), not_paused(JOB.c.topic)] if ready else [JOB.c.waits_for.is_(None)]
     conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), not_expired(), *is_due)
     return claim(select(JOB.c.id).where(*conditions).with_for_update(skip_locked=True, key_share=True))
 
@@ -142,14 +145,14 @@ def claim_one(*, ready: bool) -> Executable:
 def settle_and_claim(*, only_done: bool = False) -> Executable:
     """Combine `settle` and `claim`, which saves a round trip and a commit.
 
-    Each row has the columns of `claim`, followed by the array of `settle`. If no job was claimed, there is one row with
+    Each row has the columns of `claim`, followed by those of `settle`. If no job was claimed, there is one row with
     NULL in the columns of `claim`.
     """
-    missing, settled = _settle_cte(only_done=only_done)
+    result, settled = _settle_cte(only_done=only_done)
     claimed = _claim_cte(candidates())
-    summary = select(missing).subquery("summary")
+    summary = result.subquery("summary")
     return (
-        select(*claimed.c, summary.c.missing)
+        select(*claimed.c, *summary.c)
         .select_from(summary.outerjoin(claimed, true()))
         .order_by(*_execution_order(claimed))
         .add_cte(settled)
@@ -227,14 +230,15 @@ def ready_priorities() -> AnySelect:
     )
 
 
-def _settle_cte(*, only_done: bool) -> tuple[ColumnElement[Any], CTE]:
-    """Return the numbers of the outcomes that were not written, and the CTE that writes the others."""
+def _settle_cte(*, only_done: bool) -> tuple[AnySelect, CTE]:
+    """Return the result of `settle`, and the CTE that writes the outcomes."""
     outcome = select(unnest_params("outcome", DONE_OUTCOME if only_done else OUTCOME, numbered=True)).cte("outcome")
     locked = lock_held(outcome)
     values = _done_values(locked.c) if only_done else _settle_values(locked.c)
-    settled = update_joined(locked).values(values).returning(locked.c.n).cte("settled")
+    settled = update_joined(locked).values(values).returning(locked.c.n, JOB.c.awaited).cte("settled")
     unwritten = select(outcome.c.n).where(~exists().where(settled.c.n == outcome.c.n))
-    return func.array(unwritten.scalar_subquery()).label("missing"), settled
+    missing = func.array(unwritten.scalar_subquery()).label("missing")
+    return select(missing, exists().where(settled.c.awaited).label("awaited")), settled
 
 
 def _done_values(outcome: Any) -> dict[str, Any]:

@@ -188,9 +188,20 @@ def unnest_params(name: str, columns: Mapping[str, TypeEngine[Any]], *, numbered
     return rows.render_derived()
 
 
+def job_column(name: str, job_id: ColumnElement[Any]) -> ColumnElement[Any]:
+    """Return a column of another job, or NULL if it is missing. Unlike a join, this is one key lookup per row."""
+    other = JOB.alias()
+    return select(other.c[name]).where(other.c.id == job_id).scalar_subquery()
+
+
 def in_array(target: ColumnElement[Any], values: AnySelect) -> ColumnElement[bool]:
     """Return ``target = ANY(ARRAY(values))``. For a join, the planner may scan a whole table that has no statistics."""
     return target == func.any(func.array(values.scalar_subquery()))
+
+
+JOB_IDS: Final = select(unnest_params("job", {"id": UUID_ARRAY}).c.id)
+"""Selects the elements of the array parameter ``job_id``."""
+IN_BATCH: Final = in_array(JOB.c.id, JOB_IDS)
 
 
 def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:
@@ -202,6 +213,14 @@ def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetim
 def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:
     """Like `clamp_timestamp`, but preserve NULL."""
     return case((timestamp.is_(None), null()), else_=clamp_timestamp(timestamp))
+
+
+@cache
+def prefer_indexes() -> Executable:
+    """Make the transaction use index scans whatever the statistics say, and end it if the worker freezes."""
+    settings = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
+    settings["idle_in_transaction_session_timeout"] = "5s"
+    return select(*(func.set_config(name, value, True) for name, value in settings.items()))
 
 
 def set_statement_timeout() -> Executable:

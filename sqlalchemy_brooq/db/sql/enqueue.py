@@ -1,4 +1,4 @@
-"""Statements for producers: insert, find, cancel and replay jobs, and notify workers.
+"""Statements for producers: insert, find and cancel jobs, and notify workers.
 
 They run in the application's transaction, on any driver. Multiple jobs are passed as one array per column, so the SQL
 does not depend on their number.
@@ -18,7 +18,8 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB, Insert, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
 from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving
-from sqlalchemy_brooq.db.sql.jobs import IS_CLEARED, cancel_where, insert_replays
+from sqlalchemy_brooq.db.sql.jobs import cancel_where
+from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
 from sqlalchemy_brooq.states import CHANNEL, Event
 
@@ -51,7 +52,7 @@ LOOKUP_COLUMNS: Final = ("id", "topic", "idempotency_key")
 
 
 @cache
-def insert_job(*extra: str, timestamps: bool) -> Executable:
+def insert_job(*extra: str, timestamps: bool) -> Insert:
     """Insert one job. This takes the server a third less time than `insert_jobs` with a single job.
 
     Parameters: those of `PARAMETER_TYPES`, and one for each column in *extra*.
@@ -86,7 +87,7 @@ def debounce_job(*extra: str) -> Executable:
 
 
 @cache
-def insert_jobs(*optional: str, timestamps: bool) -> Executable:
+def insert_jobs(*optional: str, timestamps: bool) -> Insert:
     """Insert the jobs whose id and key don't exist yet; returns the ids of the inserted rows, in any order.
 
     If another transaction has inserted the same key and not committed yet, the statement waits for it.
@@ -118,7 +119,7 @@ def copy_jobs(schema: str | None) -> str:
 def delete_unclaimed() -> Executable:
     """Delete jobs that no worker has claimed yet. Parameter: the array ``id``."""
     given = _unnest(("id",))
-    return sa.delete(JOB).where(JOB.c.id.in_(select(given.c.id)), JOB.c.claimed_at.is_(None))
+    return delete_jobs(JOB.c.id.in_(select(given.c.id)), JOB.c.claimed_at.is_(None))
 
 
 @cache
@@ -152,29 +153,6 @@ def cancel_job() -> Executable:
 def find_job() -> Executable:
     """Select (updated_at, state) of a job. Parameter: ``job_id``."""
     return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == JOB_ID)
-
-
-@cache
-def replay_job() -> Executable:
-    """Insert a copy of a terminal job; returns its topic, or no row if it is not terminal or already replayed.
-
-    Parameters: ``job_id``, and ``id``, ``key`` and ``meta`` of the new job.
-    """
-    original = select(JOB).where(JOB.c.id == JOB_ID)
-    key, meta = bind("key", type_=Text), cast(bind("meta", type_=Text), JSONB)
-    return insert_replays(original, id=bind("id", type_=Uuid), idempotency_key=key, meta=meta).returning(JOB.c.topic)
-
-
-@cache
-def find_replay() -> Executable:
-    """Select (topic, state, id, is_cleared) of a job: ``id`` is that of its replay, or NULL.
-
-    Parameters: ``job_id`` and ``key``, the idempotency key of the replay.
-    """
-    replay = JOB.alias("replay")
-    same = (replay.c.topic == JOB.c.topic) & (replay.c.idempotency_key == bind("key", type_=Text))
-    statement = select(JOB.c.topic, JOB.c.state, replay.c.id, IS_CLEARED.label("is_cleared"))
-    return statement.outerjoin_from(JOB, replay, same).where(JOB.c.id == JOB_ID)
 
 
 @cache

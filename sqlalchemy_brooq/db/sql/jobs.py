@@ -8,22 +8,38 @@ from functools import cache
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, tuple_, update
-from sqlalchemy.dialects.postgresql import JSONB, Insert, insert
+from sqlalchemy import (
+    and_,
+    bindparam,
+    case,
+    cast,
+    exists,
+    false,
+    func,
+    literal_column,
+    or_,
+    select,
+    true,
+    tuple_,
+    update,
+)
+from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, Update
-from sqlalchemy.types import Interval, Text, Uuid
+from sqlalchemy.types import Interval, Text
 
 from sqlalchemy_brooq.db.sql.common import (
+    IN_BATCH,
     TIMESTAMP,
     AnySelect,
+    blocked,
     clamp_nullable,
     entering,
     in_array,
     in_states,
     json_object,
     leased,
-    unnest_params,
 )
+from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, with_copied_edges
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import (
     CLAIMABLE,
@@ -57,7 +73,6 @@ _COPIED_META: Final = ("headers", "scheduled_at")
 _REPLAY: Final = JOB.alias("replay")
 _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
 _IS_REPLAY: Final = and_(_REPLAY.c.topic == JOB.c.topic, _REPLAY.c.idempotency_key == _REPLAY_KEY)
-_IN_BATCH: Final = in_array(JOB.c.id, select(unnest_params("job", {"id": Uuid()}).c.id))
 
 
 def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
@@ -154,7 +169,7 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
     cancelable, _ = TRANSITIONS[Event.CANCELED]
     locked = (
         select(JOB.c.id)
-        .where(_IN_BATCH, in_states(cancelable & frozenset(states)))
+        .where(IN_BATCH, in_states(cancelable & frozenset(states)))
         .order_by(JOB.c.id)
         .with_for_update(skip_locked=True, key_share=True)
         .cte("locked")
@@ -163,37 +178,30 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
     return cancel_where(in_array(JOB.c.id, select(locked.c.id))).returning(JOB.c.id, JOB.c.locked_by)
 
 
-def insert_replays(originals: AnySelect, **values: ColumnElement[Any]) -> Insert:
-    """Insert a copy of each finished job in *originals*, unless its key exists. *values* sets the other columns.
-
-    Jobs whose payload was cleared are skipped. The payload is copied on the server, because decoding it in Python could
-    change a number.
-    """
-    values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
-    inherited = json_object(**{key: JOB.c.meta[key] for key in _COPIED_META})
-    values["meta"] = func.jsonb_strip_nulls(inherited, type_=JSONB).concat(values["meta"])
-    # With fifo, the copy must follow the jobs that this transaction has already enqueued.
-    created_at = case((JOB.c.concurrency_key.is_(None), func.now()), else_=func.statement_timestamp())
-    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")}
-    rows = originals.with_only_columns(*values.values()).where(in_states(TERMINAL), ~IS_CLEARED)
-    return insert(JOB).from_select(list(values), rows, include_defaults=False).on_conflict_do_nothing()
-
-
 @cache
 def replay_batch() -> Executable:
-    """Replay the jobs in the array ``copy_job_id`` with the IDs in ``copy_id``; returns (id, topic) of the new jobs."""
-    copy = unnest_params("copy", {"job_id": Uuid(), "id": Uuid()}, numbered=True)
-    originals = select(JOB).where(JOB.c.id == copy.c.job_id).order_by(copy.c.n)
-    meta = func.jsonb_build_object("replays", JOB.c.id)
-    replays = insert_replays(originals, id=copy.c.id, idempotency_key=_REPLAY_KEY, meta=meta)
-    return replays.returning(JOB.c.id, JOB.c.topic)
+    """Insert the `COPIES` of finished jobs, with their parents; returns (id, topic, waits_for, concurrency_key).
+
+    Jobs that have a replay, a cleared payload or a failed parent are skipped. The payload is copied on the server,
+    because decoding it in Python could change a number.
+    """
+    meta = json_object(replays=JOB.c.id, **{key: JOB.c.meta[key] for key in _COPIED_META})
+    values: dict[str, Any] = {"id": COPIES.c.id, "idempotency_key": _REPLAY_KEY, "meta": func.jsonb_strip_nulls(meta)}
+    values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
+    # With fifo, the copy must follow the jobs that this transaction has already enqueued.
+    created_at = case((JOB.c.concurrency_key.is_(None), func.now()), else_=func.statement_timestamp())
+    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values()
+    is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
+    rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
+    replays = insert(JOB).from_select(list(values), rows, include_defaults=False).on_conflict_do_nothing()
+    return with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for", "concurrency_key"]))
 
 
 @cache
 def job_statuses() -> AnySelect:
-    """Select (id, state, replay_id, is_cleared) of the jobs in the array ``job_id``. ``replay_id`` may be NULL."""
-    statement = select(JOB.c.id, JOB.c.state, _REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"))
-    return statement.outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(_IN_BATCH)
+    """Select (id, topic, state, replay_id, is_cleared, failure) of the jobs in the array ``job_id``."""
+    obstacles = _REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"), failure().label("failure")
+    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(IN_BATCH)
 
 
 def _select_jobs(private: Collection[str], *, pretty: bool = False) -> AnySelect:
@@ -202,6 +210,7 @@ def _select_jobs(private: Collection[str], *, pretty: bool = False) -> AnySelect
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
         *(clamp_nullable(column).label(column.name) for column in timestamps),
         func.now().label("asked_at"),
+        blocked().label("is_blocked"),
     )
     for name in sorted(set(private)):
         # JSON is selected as text, because decoding it could change a number.

@@ -9,24 +9,34 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import cast, func, literal_column, select
+from sqlalchemy import case, cast, func, literal_column, select
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
 from sqlalchemy.types import Float
 
-from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_nullable, clamp_timestamp, in_states, leased, state_literal
+from sqlalchemy_brooq.db.sql.common import (
+    AnySelect,
+    blocked,
+    clamp_nullable,
+    clamp_timestamp,
+    in_states,
+    leased,
+    state_literal,
+)
+from sqlalchemy_brooq.db.sql.dependencies import is_needed
 from sqlalchemy_brooq.db.sql.jobs import match_topics
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, JobState
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, PRIORITIES, TERMINAL, JobState
 
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
 
 
 def waiting(topics: Collection[str] = ()) -> AnySelect:
-    """Count claimable jobs: (topic, ready, scheduled, failed). Failed jobs also count as ready or scheduled."""
+    """Count waiting jobs: (topic, ready, scheduled, blocked, failed). Failed jobs also count as ready or scheduled."""
     is_ready = JOB.c.available_at <= func.now()
-    ready, scheduled = func.count().filter(is_ready).label("ready"), func.count().filter(~is_ready).label("scheduled")
-    return _by_topic(topics, ready, scheduled, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
+    groups = {"ready": is_ready, "scheduled": ~is_ready & ~blocked(), "blocked": blocked()}
+    counts = (func.count().filter(condition).label(name) for name, condition in groups.items())
+    return _by_topic(topics, *counts, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
 
 
 def in_flight(topics: Collection[str] = ()) -> AnySelect:
@@ -54,8 +64,9 @@ def latest_dead(limit: int) -> AnySelect:
 
 
 def active_counts() -> CompoundSelect[*tuple[Any, ...]]:
-    """Count unfinished jobs: (topic, state, jobs)."""
-    return _by_state(in_states(CLAIMABLE)).union_all(_by_state(leased()))
+    """Count unfinished jobs: (topic, state, jobs). Blocked jobs are counted separately from ``pending`` ones."""
+    state = case((blocked(), literal_column(f"'{BLOCKED}'")), else_=JOB.c.state)
+    return _by_state(in_states(CLAIMABLE), state).union_all(_by_state(leased()))
 
 
 def terminal_counts() -> AnySelect:
@@ -120,7 +131,7 @@ def oldest_finished() -> AnySelect:
 
 def due_for_deletion(state: JobState, ttl: timedelta, limit: int) -> AnySelect:
     """Count up to *limit* jobs that have been in *state* for longer than *ttl*."""
-    due = select(JOB.c.id).where(in_states({state}), JOB.c.updated_at < func.now() - ttl).limit(limit)
+    due = select(JOB.c.id).where(in_states({state}), JOB.c.updated_at < func.now() - ttl, ~is_needed()).limit(limit)
     return select(func.count()).select_from(due.subquery())
 
 
@@ -128,8 +139,8 @@ def _by_topic(topics: Collection[str], *columns: ColumnElement[Any]) -> AnySelec
     return select(JOB.c.topic, *columns).where(*match_topics(topics)).group_by(JOB.c.topic)
 
 
-def _by_state(condition: ColumnElement[bool]) -> AnySelect:
-    return _by_topic((), JOB.c.state, func.count().label("jobs")).where(condition).group_by(JOB.c.state)
+def _by_state(condition: ColumnElement[bool], state: ColumnElement[str] = JOB.c.state) -> AnySelect:
+    return _by_topic((), state.label("state"), func.count().label("jobs")).where(condition).group_by(state)
 
 
 def _count_state(state: JobState) -> ColumnElement[int]:

@@ -34,6 +34,7 @@ def advance_time() -> Executable:
     by = bindparam("by", type_=Interval)
     unlocked = select(JOB.c.id).with_for_update(skip_locked=True, key_share=True).cte("unlocked")
     timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
+    timestamps["available_at"] = case((JOB.c.waits_for.is_(None), timestamps["available_at"]), else_=JOB.c.available_at)
     return (
         update(JOB)
         .where(JOB.c.id == unlocked.c.id)

@@ -1,0 +1,108 @@
+"""Graphs of jobs: find the parents that are enqueued with a child, and put parents before their children.
+
+Nothing here is recursive, because a chain can be deeper than Python's stack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from graphlib import CycleError, TopologicalSorter
+from uuid import UUID
+
+from sqlalchemy import Connection
+from sqlalchemy.orm.attributes import instance_state
+
+from sqlalchemy_brooq.db.sql.dependencies import keep_parents
+from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
+from sqlalchemy_brooq.models import Job, parents_of
+
+
+def new_ancestors(jobs: Iterable[Job]) -> list[Job]:
+    """Return the ancestors of *jobs* that were never enqueued, and are not among *jobs*."""
+    found = list(jobs)
+    seen, given = set(found), len(found)
+    for job in found:  # also visits the appended ones
+        for parent in parents_of(job):
+            if isinstance(parent, Job) and parent not in seen and parent.created is None and _is_unsaved(parent):
+                seen.add(parent)
+                found.append(parent)
+    return found[given:]
+
+
+def cascade(connection: Connection, jobs: list[Job]) -> list[Job]:
+    """Return the ancestors to insert with *jobs*, and keep retention from deleting the parents that exist.
+
+    Raises:
+        JobNotFound: A parent neither exists nor can be inserted.
+    """
+    ancestors: list[Job] = []
+    known: set[UUID] = set()
+    while jobs:
+        new = new_ancestors(jobs)
+        ancestors += new
+        known.update(job.id for job in jobs + new)
+        stored = {
+            id_: parent for job in jobs + new for parent in parents_of(job) if (id_ := _id_of(parent)) not in known
+        }
+        known.update(connection.scalars(keep_parents(), {"job_id": list(stored)}) if stored else ())
+        jobs = []
+        for id_ in stored.keys() - known:
+            parent = stored[id_]
+            if not (isinstance(parent, Job) and _is_unsaved(parent)):
+                raise JobNotFound(id_)
+            jobs.append(parent)  # it was enqueued without a session, which would have reset it after the rollback
+        ancestors += jobs
+    return ancestors
+
+
+def reject_cycles(jobs: Iterable[Job]) -> None:
+    """Raise `InvalidJob` if *jobs* wait for each other. Jobs with the same topic and key are one job."""
+    by_id = {job.id: job for job in jobs}
+    nodes = {id_: (job.topic, job.idempotency_key or id_) for id_, job in by_id.items()}
+    sorter: TopologicalSorter[tuple[str, object]] = TopologicalSorter()
+    for id_, job in by_id.items():
+        sorter.add(nodes[id_], *(nodes[parent] for parent in map(_id_of, parents_of(job)) if parent in nodes))
+    try:
+        sorter.prepare()
+    except CycleError as error:
+        topic, _ = error.args[1][0]
+        raise InvalidJob(
+            f"dependency cycle: a job of topic {topic} would wait for itself; a job and its ancestors need different"
+            " ids and idempotency keys"
+        ) from None
+
+
+def parents_first(parents: Mapping[UUID, Iterable[UUID]]) -> list[UUID]:
+    """Return the keys of *parents* in their order, except that each job's parents are moved before it."""
+    unvisited = dict(parents)
+    ordered = []
+    stack = [(id_, False) for id_ in reversed(unvisited)]
+    while stack:
+        id_, is_visited = stack.pop()
+        if is_visited:
+            ordered.append(id_)
+        elif id_ in unvisited:
+            stack.append((id_, True))
+            stack += [(parent, False) for parent in reversed(list(unvisited.pop(id_)))]
+    return ordered
+
+
+def parent_ids(job: Job, final_ids: Mapping[UUID, UUID]) -> dict[UUID, bool]:
+    """Return whether each parent of *job* is required, by its ID. *final_ids* maps duplicates to their rows."""
+    ids: dict[UUID, bool] = {}
+    for parent, required in parents_of(job).items():  # the required ones come first
+        id_ = _id_of(parent)
+        ids.setdefault(final_ids.get(id_, id_), required)
+    return ids
+
+
+def _id_of(parent: Job | UUID) -> UUID:
+    """Return the ID of *parent*, without loading an expired object."""
+    if isinstance(parent, UUID):
+        return parent
+    identity = instance_state(parent).identity
+    return identity[0] if identity else parent.id
+
+
+def _is_unsaved(job: Job) -> bool:
+    return instance_state(job).key is None

@@ -1,0 +1,84 @@
+"""Replay finished jobs, and resume the workflows to which they belong."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import Connection
+
+from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
+from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
+from sqlalchemy_brooq.models import require_postgresql
+from sqlalchemy_brooq.producer.graph import parents_first
+from sqlalchemy_brooq.producer.insert import CONFLICT_HINT, MAX_TRIES
+from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.states import TERMINAL, Enqueued
+from sqlalchemy_brooq.util.uuid7 import new_id
+
+_MAX_STATEMENT_JOBS: Final = 500
+
+
+def replay_one(connection: Connection, job_id: UUID, changes: PendingChanges) -> Enqueued:
+    """Replay a job, find its existing replay, or raise the reason why it cannot have one."""
+    require_postgresql(connection.dialect)
+    for _ in range(MAX_TRIES):
+        if copies := replay_many(connection, [job_id], changes):
+            return Enqueued(copies[job_id], created=True)
+        job = connection.execute(jobs_sql.job_statuses(), {"job_id": [job_id]}).one_or_none()
+        if job is None:
+            raise JobNotFound(job_id)
+        if job.state not in TERMINAL:
+            raise InvalidJob(f"job {job_id} is {job.state}: only a job that is done, dead or canceled can be replayed")
+        if job.is_cleared:
+            raise InvalidJob(
+                f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue it anew"
+            )
+        if job.replay_id is not None:
+            changes.counts[job.topic, False] += 1
+            return Enqueued(job.replay_id, created=False)
+        if job.failure:
+            raise InvalidJob(f"job {job_id} cannot be replayed: {job.failure}; replay the parent or enqueue both anew")
+    raise BrooqError(f"could not insert or find the replay of job {job_id} {CONFLICT_HINT}")
+
+
+def replay_many(connection: Connection, ids: Sequence[UUID], changes: PendingChanges) -> dict[UUID, UUID]:
+    """Replay those of *ids* that can be, and the descendants that were canceled because of them.
+
+    Returns:
+        The ID of each new job, by the ID of its original.
+    """
+    copies: dict[UUID, UUID] = {}
+    keyed: list[UUID] = []
+    remaining, requested = list(ids), set(ids)
+    while remaining:
+        originals = {new_id(): job_id for job_id in dict.fromkeys(remaining[:_MAX_STATEMENT_JOBS])}
+        del remaining[:_MAX_STATEMENT_JOBS]
+        rows = connection.execute(jobs_sql.replay_batch(), _parameters(originals)).all()
+        inserted = {row.id: originals[row.id] for row in rows}
+        children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
+        # A child is skipped while it has a failed parent, so it gets another try after each of them.
+        remaining += sorted(child.id for child in children if child.has_failed_parent or child.id in requested)
+        for row in rows:
+            copies[originals[row.id]] = row.id
+            changes.counts[row.topic, True] += 1
+            changes.has_blocked |= bool(children or row.waits_for)
+        keyed += [row.id for row in rows if children and row.concurrency_key]
+    if keyed:
+        _move_descendants_back(connection, keyed)
+    return copies
+
+
+def _parameters(originals: dict[UUID, UUID]) -> dict[str, list[UUID]]:
+    return {"copy_id": list(originals), "copy_job_id": list(originals.values())}
+
+
+def _move_descendants_back(connection: Connection, copies: list[UUID]) -> None:
+    """Keep parents before their children in FIFO order. A blocked job holds its place, so they would deadlock."""
+    parents = defaultdict(list)
+    for job_id, parent_id in connection.execute(dependencies_sql.blocked_descendants(), {"job_id": copies}):
+        parents[job_id].append(parent_id)
+    connection.execute(dependencies_sql.move_to_back(), {"job_id": parents_first(parents)})

@@ -1,0 +1,185 @@
+"""The resolver releases a blocked job once all its parents have ended, or cancels it if a required one has failed.
+
+A blocked job watches one unfinished parent at a time: ``waits_for`` names it, and it is flagged ``awaited``. However
+that parent ends, even with plain SQL, PostgreSQL adds it to the partial index ``job_awaited``. That index is the
+resolver's work list, so no event can be lost, and jobs that merely wait cost nothing. A job watches its parents in
+descending ID order and never looks back, which keeps the work linear in their number.
+
+Every worker runs a resolver. None of them waits for a lock; a locked job is tried again in the next pass.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_rejected_rows
+from sqlalchemy_brooq.db.sql import dependencies as sql
+from sqlalchemy_brooq.db.sql.common import prefer_indexes
+from sqlalchemy_brooq.models import UNRESOLVED
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.states import LogEvent
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.service import Service
+
+BATCH_SIZE: Final = 200
+"""Blocked jobs per transaction."""
+REPAIR_BATCH_SIZE: Final = 1_000
+"""Blocked jobs per reaper period that are checked for a deleted parent."""
+MIN_DELAY: Final = 0.005
+MAX_DELAY: Final = 1.0
+"""Bounds of the seconds between two probes. The delay grows while nothing happens."""
+BACKOFF_FACTOR: Final = 2
+TIMEOUT: Final = 10.0
+_MIN_ID: Final = UUID(int=0)
+
+
+class Batch:
+    """Resolves some of the due jobs in the transaction of *connection*, and records what it did."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.topics: set[str] = set()
+        """The topics with a job that was released, or that a claim may have skipped while it was locked."""
+        self.canceled: list[Any] = []
+        self.rejected: dict[UUID, Exception] = {}
+
+    def run(
+        self, cursor: tuple[UUID, UUID] | None, lost: Sequence[UUID] = (), *, isolate: bool = False
+    ) -> tuple[UUID, UUID] | None:
+        """Resolve the jobs after *cursor*, and return the next cursor. A pass begins and ends with ``None``.
+
+        Args:
+            cursor: The ``waits_for`` and ``id`` of the last job of the previous batch.
+            lost: Watched parents that cannot appear in the work list.
+            isolate: Use savepoints to skip jobs that an application's trigger or constraint rejects.
+        """
+        connection = self._connection
+        after_parent, after_id = cursor or (_MIN_ID, _MIN_ID)
+        ended = connection.scalars(sql.ended_parents(), {"after_parent": after_parent, "batch": BATCH_SIZE}).all()
+        parents = sorted(id_ for id_ in {*ended, *lost, UNRESOLVED} if id_ >= after_parent)[:BATCH_SIZE]
+        after_ids = [after_id if id_ == after_parent else _MIN_ID for id_ in parents]
+        parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": BATCH_SIZE}
+        children = connection.execute(sql.lock_children(), parameters).all()
+        ids = [child.id for child in children]
+        if ids and isolate:
+            self.rejected.update(isolate_rejected_rows([ids], self._resolve_in_savepoint))
+        elif ids:
+            self._resolve(ids)
+        if ended:
+            connection.execute(sql.unflag_parents(), {"job_id": ended})
+        if len(children) == BATCH_SIZE:
+            return children[-1].waits_for, children[-1].id
+        return None if parents[-1] == UNRESOLVED else (parents[-1], UNRESOLVED)
+
+    def _resolve_in_savepoint(self, ids: list[UUID]) -> None:
+        with self._connection.begin_nested():
+            self._resolve(ids)
+
+    def _resolve(self, ids: list[UUID]) -> None:
+        execute = self._connection.execute
+        children = execute(sql.next_parents(), {"job_id": ids}).all()
+        if parents := {child.parent_id for child in children if child.parent_id}:
+            flagged = {parent.id: parent.topic for parent in execute(sql.flag_parents(), {"job_id": parents})}
+            watches = {child.id: child.parent_id for child in children if child.parent_id in flagged}
+            execute(sql.watch_parents(), {"watch_id": list(watches), "watch_parent_id": list(watches.values())})
+            self.topics.update(flagged.values())
+        if decided := [child.id for child in children if child.parent_id is None]:
+            canceled = execute(sql.cancel_children(), {"job_id": decided}).all()
+            self.topics.update(execute(sql.release_children(), {"job_id": decided}).scalars())
+            self.canceled += canceled
+
+
+class Resolver(Service):
+    """Runs a pass when woken, which a new child or the outcome of an awaited job does, or when a probe finds work.
+
+    Args:
+        connection: The connection to use.
+        config: The queue's settings.
+        reporter: Reports the canceled jobs.
+        on_ready: Wakes this worker's dispatcher, which may not receive notifications.
+    """
+
+    name = "resolver"
+    period = TIMEOUT
+
+    def __init__(
+        self, connection: PrivateConnection, config: Config, reporter: EventReporter, on_ready: Callable[[], None]
+    ) -> None:
+        super().__init__()
+        self._connection = connection
+        self._reporter = reporter
+        self._on_ready = on_ready
+        self._delay = self._max_delay = min(config.poll_interval.total_seconds(), MAX_DELAY)
+        self._repair_interval = config.reaper_period.total_seconds()
+        self._repair_at = 0.0
+        self._repair_cursor = _MIN_ID
+        self._rejected: set[UUID] = set()
+
+    def wake(self) -> None:
+        """Look for work now, and again soon: producers do not notify for commits that follow closely."""
+        self._delay = MIN_DELAY
+        super().wake()
+
+    def has_work(self) -> bool:
+        """Return whether a blocked job is new, or the parent that it watches has ended."""
+        return bool(self._probe().is_due)
+
+    def run_once(self) -> float:
+        """Resolve all due jobs that are not locked."""
+        self._delay = min(self._delay * BACKOFF_FACTOR, self._max_delay)
+        is_due, has_blocked = self._probe()
+        lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
+        cursor = self._run_batch(None, lost) if is_due or lost else None
+        while cursor and not self._stopping.wait(MIN_DELAY):  # let the other users of the connection have a turn
+            self._on_success()
+            cursor = self._run_batch(cursor, lost)
+        return self._delay
+
+    def _probe(self) -> Any:
+        return self._connection.fetch_all(sql.probe(), {}, timeout=TIMEOUT)[0]
+
+    def _find_lost_parents(self) -> list[UUID]:
+        """Check the next watched parents, and return those that were deleted by hand."""
+        parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
+        with self._connection.transaction(timeout=TIMEOUT) as connection:
+            connection.execute(prefer_indexes())
+            parents = connection.execute(sql.watched_parents(), parameters).all()
+        self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else _MIN_ID
+        self._repair_at = time.monotonic() + self._repair_interval
+        return [parent.id for parent in parents if not parent.awaited]
+
+    def _run_batch(
+        self, cursor: tuple[UUID, UUID] | None, lost: list[UUID], *, isolate: bool = False
+    ) -> tuple[UUID, UUID] | None:
+        try:
+            with self._connection.transaction(timeout=TIMEOUT) as connection:
+                connection.execute(prefer_indexes())
+                batch = Batch(connection)
+                next_cursor = batch.run(cursor, lost, isolate=isolate)
+                notify.send_unthrottled(connection, notify.PendingChanges(), batch.topics)
+        except DBAPIError as error:
+            if isolate or not is_row_rejected(error):
+                raise
+            return self._run_batch(cursor, lost, isolate=True)
+        self._report(batch)
+        return next_cursor
+
+    def _report(self, batch: Batch) -> None:
+        if batch.topics:
+            self._on_ready()
+        for job in batch.canceled:
+            self._reporter.canceled(job, job.last_error)
+            self.wake()  # it may have children
+        for job_id in batch.rejected.keys() - self._rejected:
+            self._rejected.add(job_id)
+            extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
+            log.error("could not resolve job %s: %s", job_id, format_error(batch.rejected[job_id]), extra=extra)
