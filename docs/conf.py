@@ -45,6 +45,7 @@ nitpick_ignore_regex = [
     ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.Outside)"),
     ("py:class", r"sqlalchemy_brooq\.worker\.signals\.StopSignals"),
     ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
+    ("py:class", r"(sqlalchemy_brooq\.(claim|models)\.)?~?(_Hook|_P(\.\w+)?)"),
     # Applications use strings for events.
     ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
     ("py:class", r"dataclasses\.InitVar"),

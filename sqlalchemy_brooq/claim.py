@@ -13,13 +13,16 @@ from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, ParamSpec, Protocol
 from uuid import UUID
 
-from sqlalchemy_brooq.errors import Interruption, LifecycleError
+from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended
 from sqlalchemy_brooq.models import Job, read_headers
 from sqlalchemy_brooq.states import Lease, Progress
+from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import fork_safe_lock
+
+_P = ParamSpec("_P")
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all claims, which is cheaper than creating a lock per job."""
@@ -177,9 +180,76 @@ class Claim:
             self._require_open("on_success()")
             self._state.callbacks += (callback,)
 
+    def step(self, name: str, function: Callable[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
+        """Call ``function(*args, **kwargs)`` and store its result. Later attempts get that result without a call.
+
+        A step runs at least once: if the worker dies before the result is stored, it runs again. Exceptions are not
+        stored.
+
+        Args:
+            name: Identifies the step within the job: 1 to 255 characters.
+            function: Returns a value that could be a payload.
+            args: Its positional arguments.
+            kwargs: Its keyword arguments.
+
+        Returns:
+            The JSON form of the result, also the first time: a tuple becomes a list, and a ``UUID`` a string.
+
+        Raises:
+            Interruption: The handler was interrupted before the step began, or the lease was lost during it.
+            LifecycleError: *name* was already used in this attempt, or the handler is transactional or async.
+            PayloadError: The result cannot be stored as JSON.
+        """
+        return self._steps().step(name, partial(function, *args, **kwargs))
+
+    async def astep(self, name: str, function: Callable[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
+        """`step` for an async handler. A sync *function* runs in a thread. Steps may run concurrently."""
+        return await self._steps().astep(name, partial(function, *args, **kwargs))
+
+    def sleep(self, name: str, duration: DurationLike) -> None:
+        """End this attempt without counting it, and run the handler again after *duration*.
+
+        The handler then restarts from the top. Finished steps and sleeps return at once; all other code runs again.
+
+        Args:
+            name: Identifies the sleep among the steps of the job.
+            duration: A ``timedelta``, or a string such as ``"1d"``. Only the value of the first call counts.
+
+        Raises:
+            Suspended: The sleep has not finished. Let this exception propagate.
+            LifecycleError: As for `step`.
+            ValueError: *duration* is invalid.
+        """
+        self._steps().sleep(name, duration)
+
+    async def asleep(self, name: str, duration: DurationLike) -> None:
+        """`sleep` for an async handler. It lets concurrent steps finish before it ends the attempt."""
+        await self._steps().asleep(name, duration)
+
+    def _steps(self) -> Steps:
+        state = self._state
+        with _lock:
+            self.check()
+            if state.closed or state.open_steps is None:
+                raise LifecycleError("steps and sleeps are only available while the handler runs, in its process")
+            state.steps = state.steps or state.open_steps(self)
+            return state.steps
+
     def _require_open(self, method: str) -> None:
         if self._state.closed:
             raise LifecycleError(f"{method} was called after the handler of {self.topic} {self.id} had returned")
+
+
+class Steps(Protocol):
+    """The worker's implementation of the `Claim` methods with these names."""
+
+    suspended: Suspended | None
+    """The exception of the sleep that has ended the attempt."""
+
+    def step(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
+    async def astep(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
+    def sleep(self, name: str, duration: DurationLike) -> None: ...  # noqa: D102
+    async def asleep(self, name: str, duration: DurationLike) -> None: ...  # noqa: D102
 
 
 @dataclass(slots=True)
@@ -199,6 +269,9 @@ class ClaimState:
     cause: Interruption | None = None
     wakeup: threading.Event | None = None
     """Created by the first call to `Claim.wait`."""
+    open_steps: Callable[[Claim], Steps] | None = None
+    steps: Steps | None = None
+    """Created by the first step or sleep."""
     chained: tuple[Job, ...] = ()
     callbacks: tuple[Callable[[Any], Any], ...] = ()
     closed: bool = False

@@ -86,8 +86,23 @@ class JobNotFound(BrooqError, LookupError):
     """The id that was not found."""
 
     def __init__(self, job_id: UUID) -> None:
-        super().__init__(f"no job has the id {job_id}: it never existed, was rolled back, or has been deleted")
+        super().__init__(f"no job has the id {job_id}: it never existed, was not committed, or has been deleted")
         self.job_id = job_id
+
+
+class JobUnsuccessful(BrooqError):
+    """The job that `Queue.result` waited for is dead or canceled."""
+
+    job_id: UUID
+    """The job's id."""
+    state: str
+    """``dead`` or ``canceled``."""
+    last_error: str | None
+    """The job's ``last_error``."""
+
+    def __init__(self, job_id: UUID, state: str, last_error: str | None) -> None:
+        super().__init__(f"job {job_id} is {state}" + (f": {last_error}" if last_error else ""))
+        self.job_id, self.state, self.last_error = job_id, state, last_error
 
 
 class SchemaMismatch(BrooqError, RuntimeError):
@@ -191,6 +206,14 @@ class LeaseLost(Interruption):
 
 class Shutdown(Interruption):
     """The worker is stopping, and its grace period has expired."""
+
+
+class Suspended(BaseException):
+    """Raised by `Claim.sleep` to end the attempt. Like an `Interruption`, it passes through ``except Exception``."""
+
+    def __init__(self, delay: timedelta) -> None:
+        super().__init__(delay)
+        self.delay = delay
 
 
 def delay_of(error: BaseException) -> timedelta | None:

@@ -1,12 +1,13 @@
-"""Registration and validation of handlers and event callbacks."""
+"""Registration and validation of handlers, middleware and event callbacks."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import Field, replace
+from fnmatch import fnmatchcase
 from types import MappingProxyType, SimpleNamespace
 from typing import Any, ClassVar, Final, Protocol, TypeVar, get_type_hints, overload
 
@@ -22,13 +23,14 @@ from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.worker.attempt import Handler
 from sqlalchemy_brooq.worker.events import Callback, Callbacks
+from sqlalchemy_brooq.worker.middleware import Middleware
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 TASK_HINT: Final = "for a function with ordinary arguments, use @queue.task"
 
 
 class Registry:
-    """The handlers and event callbacks of a queue."""
+    """The handlers, middleware and event callbacks of a queue."""
 
     def __init__(self) -> None:
         self._has_async_engine: bool | None = None  # until the queue is bound
@@ -36,6 +38,7 @@ class Registry:
         """The classes with which transactional handlers annotate their sessions."""
         self._options: dict[str, HandlerOptions] = {}
         self._callbacks: dict[Event, list[Callback]] = {}
+        self._middleware: list[tuple[Middleware, str]] = []  # with its topic pattern
         self.handlers: Mapping[str, Handler] = MappingProxyType({})
         """The handlers by topic. The mapping is replaced, never mutated."""
         self.schedules: dict[str, Declaration] = {}
@@ -73,7 +76,7 @@ class Registry:
         except TypeError as error:
             raise RegistrationError(f"invalid handler for {topic!r}: {error}") from error.__cause__
         is_async = _is_async(vars(call)["__wrapped__"] if is_task else function)
-        handler = Handler(topic, call, resolved, is_async, is_task)
+        handler = _with_middleware(Handler(topic, call, resolved, is_async, is_task), self._middleware)
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:
             timing = {name: getattr(options, name) for name in SCHEDULE_OPTIONS}
@@ -90,6 +93,21 @@ class Registry:
         if schedule.name in self.schedules:
             raise RegistrationError(f"schedule {schedule.name!r} is already declared: give one of them another name")
         self.schedules[schedule.name] = to_declaration(schedule, job_options)
+
+    def add_middleware(self, function: Middleware, topics: str, *, outermost: bool) -> None:
+        """Wrap the present and future handlers that match *topics*, or raise `RegistrationError`."""
+        if not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)):
+            raise RegistrationError(f"middleware must be a generator function that yields once, got {function!r}")
+        try:
+            get_signature(function).bind("claim")
+        except TypeError as error:
+            raise RegistrationError(f"middleware {qualified_name(function)} must accept (claim): {error}") from None
+        if not isinstance(topics, str):
+            raise ConfigError([f"topics must be a pattern such as 'mail.*', got {topics!r}"])
+        if (entry := (function, topics)) not in self._middleware:
+            entries = [entry, *self._middleware] if outermost else [*self._middleware, entry]
+            handlers = {topic: _with_middleware(handler, entries) for topic, handler in self.handlers.items()}
+            self.handlers, self._middleware = MappingProxyType(handlers), entries
 
     def add_callback(self, event: str, callback: Callback) -> None:
         """Register *callback* for *event*.
@@ -136,6 +154,17 @@ class Registry:
         if problems:
             raise ConfigError(problems)
         self.handlers = MappingProxyType(handlers)
+
+
+def _with_middleware(handler: Handler, entries: Sequence[tuple[Middleware, str]]) -> Handler:
+    matching = tuple(function for function, pattern in entries if fnmatchcase(handler.topic, pattern))
+    for function in matching:
+        if inspect.isasyncgenfunction(function) and not handler.is_async:
+            raise RegistrationError(
+                f"async middleware {qualified_name(function)} cannot wrap the sync handler of {handler.topic!r}:"
+                " make the middleware sync, or limit it with topics="
+            )
+    return replace(handler, middleware=matching)
 
 
 def _check_engine(handler: Handler, has_async_engine: bool | None) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -23,22 +24,24 @@ from sqlalchemy.util import greenlet_spawn
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.db.connection import check_out, short_transaction, wait_for_database
+from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
+from sqlalchemy_brooq.producer.results import ResultPoller
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
 from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.eventloop import resolve_future, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.lifetime import RunOptions
-from sqlalchemy_brooq.worker.runner import Around
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
@@ -60,7 +63,6 @@ class Queue:
         session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
             ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``. By default, sessions have the class with
             which transactional handlers annotate them, such as SQLModel's ``Session``.
-        around: Returns a context manager to enter around each handler, such as Flask's ``app.app_context``.
         registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
             driver, the default copies its URL, ``connect_args`` and event listeners; starting raises `LifecycleError`
@@ -76,7 +78,6 @@ class Queue:
         config: Config | None = None,
         *,
         session_factory: Callable[[], Any] | None = None,
-        around: Around | None = None,
         registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
     ) -> None:
@@ -84,7 +85,6 @@ class Queue:
         # Given together with an engine, these two belong to it, and must not carry over to the next one.
         self._session_factory, self._worker_engine = (None, None) if engine else (session_factory, worker_engine)
         self.handler_registry = Registry()  # internal, for the test helpers and the commands
-        self.around = around
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
         self.metrics.count_enqueued(notify.subscribe)
@@ -290,6 +290,35 @@ class Queue:
                 raise RegistrationError(f"schedule {schedule.name!r} must be declared before start()")
             self.handler_registry.add_schedule(schedule, {})
 
+    @overload
+    def middleware(self, function: Function, /, *, topics: str = "*", outermost: bool = False) -> Function: ...
+    @overload
+    def middleware(self, *, topics: str = "*", outermost: bool = False) -> Callable[[Function], Function]: ...
+    def middleware(self, function: Any = None, /, *, topics: str = "*", outermost: bool = False) -> Any:
+        """Decorate a generator function that wraps each attempt. The first one registered is outermost.
+
+        It runs in the handler's thread or asyncio task, outside the transaction of a transactional handler. The
+        handler's exception is raised at the ``yield``. Middleware can replace it, unless it is an interruption or a
+        sleep, but cannot suppress it.
+
+        Args:
+            function: Takes the `Claim` and yields once. An async generator can only wrap async handlers. Registering
+                it again for the same *topics* has no effect.
+            topics: A shell-style pattern, such as ``"mail.*"``.
+            outermost: Wrap the middleware that is already registered, as integrations do.
+
+        Raises:
+            RegistrationError: *function* is not such a generator, it is async and matches a sync handler, or the queue
+                was started.
+        """
+        if function is None:
+            return partial(self.middleware, topics=topics, outermost=outermost)
+        with self._lock:
+            if self._was_started():
+                raise RegistrationError("middleware must be registered before start()")
+            self.handler_registry.add_middleware(function, topics, outermost=outermost)
+        return function
+
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
         """Call *callback* with a `JobEvent` whenever *event* occurs in this queue's worker.
 
@@ -374,6 +403,35 @@ class Queue:
     async def acancel(self, job_id: UUID | str) -> bool:
         """`cancel` for a queue with an ``AsyncEngine``."""
         return await greenlet_spawn(_cancel, self.database.require_async("acancel", "cancel").sync_engine, job_id)
+
+    def result(self, job_id: UUID | str, timeout: DurationLike = "30s") -> Any:
+        """Wait until a job is done, through any retries, and return its JSON result (``None`` without ``keep_result``).
+
+        This polls at intervals of 5 to 500 ms, and holds no connection in between. The job may run in any worker.
+
+        Args:
+            job_id: The id of a committed job.
+            timeout: A ``timedelta``, or a string such as ``"30s"``.
+
+        Raises:
+            JobUnsuccessful: The job is dead or canceled.
+            JobNotFound: There is no such job, or it is not committed yet.
+            TimeoutError: The job has not ended in time. It is not canceled.
+            LifecycleError: The queue has an ``AsyncEngine``: use `aresult`.
+        """
+        poller = ResultPoller(self.database.require_sync("result", "aresult"), job_id, timeout)
+        while (delay := poller.poll()) is not None:
+            time.sleep(delay)
+        return poller.result
+
+    async def aresult(self, job_id: UUID | str, timeout: DurationLike = "30s") -> Any:  # noqa: ASYNC109
+        """Like `result`, without blocking the event loop, for either kind of engine."""
+        engine = self.database.engine
+        poller = ResultPoller(sync_engine(engine), job_id, timeout)
+        run: Any = greenlet_spawn if isinstance(engine, AsyncEngine) else asyncio.to_thread
+        while (delay := await run(poller.poll)) is not None:  # noqa: ASYNC110
+            await asyncio.sleep(delay)
+        return poller.result
 
     # -- running the worker
 
@@ -528,7 +586,6 @@ class Queue:
                 handlers,
                 self.metrics,
                 loop=loop,
-                around=self.around,
                 callbacks=callbacks,
                 options=self.run_options,
                 schedules=self.handler_registry.schedules,
@@ -558,6 +615,7 @@ class Queue:
             # Only now, because health() must keep working while the handlers drain.
             self._worker = self._loop = None
             self.metrics.workers.dec(self.config.workers)
+            self.database.close()  # idle connections; the engine stays usable
 
     def _wait_for_database(self, signals: StopSignals) -> bool:
         """Run the startup checks on another thread, because connecting can hang. Return False on a signal."""

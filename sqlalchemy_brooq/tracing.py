@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from sqlalchemy_brooq.models import Job, on_enqueue
+
 if TYPE_CHECKING:  # the extra "otel" may not be installed
     from opentelemetry.trace import TracerProvider
 
@@ -19,7 +21,7 @@ active: JobTracer | None = None
 
 
 def enable(tracer_provider: TracerProvider | None = None) -> None:
-    """Turn tracing on: enqueued jobs store the current span, and each attempt gets a span.
+    """Turn tracing on: new jobs store the current span, and each attempt gets a span.
 
     A second call replaces the provider.
 
@@ -37,9 +39,15 @@ def enable(tracer_provider: TracerProvider | None = None) -> None:
             raise
         raise ImportError("tracing requires OpenTelemetry: pip install 'sqlalchemy-brooq[otel]'") from error
     active = JobTracer(tracer_provider)
+    on_enqueue(_store_span)
 
 
 def disable() -> None:
     """Turn tracing off. The spans of running handlers are still ended."""
     global active  # noqa: PLW0603 - see enable()
     active = None
+
+
+def _store_span(job: Job) -> None:
+    if (tracer := active) is not None:
+        tracer.inject(job)

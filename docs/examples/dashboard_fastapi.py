@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 from wsgiref.types import WSGIEnvironment
 
-from a2wsgi import WSGIMiddleware
 from fastapi import FastAPI
 from fastapi.responses import RedirectResponse
 from itsdangerous import BadSignature, URLSafeSerializer
@@ -19,7 +18,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from werkzeug.http import parse_cookie
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.web import Grant, Role, create_app
+from sqlalchemy_brooq.contrib.fastapi import mount_dashboard
+from sqlalchemy_brooq.web import Grant, Role
 
 STAFF = {"ada": Role.WRITE, "bob": Role.READ}
 
@@ -46,5 +46,4 @@ def authorize_staff(environ: WSGIEnvironment) -> Grant | None:
 
 
 # The dashboard is a WSGI application. It runs in threads and does not block the event loop.
-dashboard = create_app(queue, authorize=authorize_staff, masks=["password", "card.number"])
-app.mount("/queue", WSGIMiddleware(dashboard))  # type: ignore[arg-type]
+mount_dashboard(app, queue, "/queue", authorize=authorize_staff, masks=["password", "card.number"])

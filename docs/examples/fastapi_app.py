@@ -1,9 +1,8 @@
-"""A FastAPI application that enqueues in the transaction of the request, and works its jobs off in the same event
-loop.
+"""A FastAPI application that enqueues in the transaction of the request, and runs its jobs in the same event loop.
 
-    export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
-    brooq-worker migrate
-    uvicorn fastapi_app:app
+export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
+brooq-worker migrate
+uvicorn fastapi_app:app
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.fastapi import mount_dashboard
 
 
 class Base(DeclarativeBase):
@@ -46,9 +46,9 @@ queue = brooq.Queue(engine, brooq.Config(workers=20), session_factory=sessions)
 
 
 # The change commits together with the outcome, so it happens exactly once.
-@queue.handler("order.confirm", transactional=True)
-async def confirm(claim: brooq.Claim, session: AsyncSession) -> None:
-    order = await session.get_one(Order, claim.payload["order"])
+@queue.task("order.confirm", transactional=True)
+async def confirm(session: AsyncSession, order_id: int) -> None:
+    order = await session.get_one(Order, order_id)
     order.confirmation = f"thank you, {order.customer}"
 
 
@@ -62,6 +62,7 @@ async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
+mount_dashboard(app, queue, token=os.environ.get("QUEUE_API_TOKEN"))
 
 
 @app.post("/orders", status_code=202)
@@ -71,7 +72,7 @@ async def take_order(new: NewOrder) -> dict[str, int]:
         order = Order(customer=new.customer)
         session.add(order)
         await session.flush()  # now the order has an id
-        session.add(brooq.Job("order.confirm", {"order": order.id}, idempotency_key=f"order-{order.id}"))
+        session.add(confirm.using(idempotency_key=f"order-{order.id}").job(order.id))
         if not order.customer:
             raise HTTPException(422)  # the session is rolled back: neither order nor job
     return {"id": order.id}

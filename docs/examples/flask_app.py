@@ -1,10 +1,10 @@
 """A Flask application that enqueues through ``db.session``, in the transaction of the request.
 
 export DATABASE_URL=postgresql+psycopg://shop@localhost/shop
-brooq-worker migrate
+flask --app flask_app brooq migrate
 flask --app flask_app create-tables
 flask --app flask_app run
-brooq-worker run flask_app:queue    # beside it: the worker, in a process of its own
+flask --app flask_app brooq run    # the worker, in another terminal
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.flask import init_app
 
 
 class Base(DeclarativeBase):
@@ -37,24 +38,20 @@ class Order(db.Model):
     confirmation: Mapped[str | None]
 
 
-with app.app_context():
-    queue = brooq.Queue(
-        db.engine,
-        around=app.app_context,  # handlers can use `current_app` and `db.session`, like a request
-        session_factory=db.session.session_factory,  # separate sessions, with the binds of `db.session`
-    )
+queue = brooq.Queue()
+init_app(queue, app, db)
 
 
-@queue.handler("order.confirm", transactional=True)
-def confirm(claim: brooq.Claim, session: Session) -> None:
-    order = session.get_one(Order, claim.payload["order"])
+@queue.task("order.confirm", transactional=True)
+def confirm(session: Session, order_id: int) -> None:
+    order = session.get_one(Order, order_id)
     order.confirmation = f"{current_app.config['SHOP']} thanks {order.customer}"
-    claim.chain(brooq.Job("email.send", {"order": order.id}))  # is enqueued only if this commits
+    brooq.current_claim().chain(send.job(order.id))  # is enqueued only if this commits
 
 
-@queue.handler("email.send")
-def send(claim: brooq.Claim) -> None:
-    order = db.session.get_one(Order, claim.payload["order"])
+@queue.task("email.send")
+def send(order_id: int) -> None:
+    order = db.session.get_one(Order, order_id)
     print(f"to {order.customer}: {order.confirmation}", flush=True)
 
 
@@ -69,7 +66,7 @@ def take_order() -> ResponseReturnValue:
     order = Order(customer=request.get_json()["customer"])
     db.session.add(order)
     db.session.flush()  # now the order has an id
-    db.session.add(brooq.Job("order.confirm", {"order": order.id}, idempotency_key=f"order-{order.id}"))
+    db.session.add(confirm.using(idempotency_key=f"order-{order.id}").job(order.id))
     if not order.customer:
         abort(422)  # the session is rolled back: neither order nor job
     db.session.commit()

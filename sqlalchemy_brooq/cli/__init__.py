@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -24,7 +25,7 @@ from sqlalchemy_brooq.cli.run import config_command, demo_command, run_command
 from sqlalchemy_brooq.cli.schedules import schedules_command
 from sqlalchemy_brooq.cli.web import web_command
 
-__all__ = ["main"]
+__all__ = ["execute", "main"]
 
 
 class _Group(click.Group):
@@ -45,6 +46,18 @@ def main() -> None:
     # Jobs can contain characters that the locale cannot encode.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:
+    """Run a ``brooq-worker`` command from the command line of a framework, and raise ``SystemExit``.
+
+    Args:
+        arguments: The command and its options, such as ``["run", "--burst"]``.
+        prog_name: Replaces ``brooq-worker`` in usage messages.
+        target: The default for ``MODULE:QUEUE``. The database of that queue replaces ``DATABASE_URL``.
+    """
+    defaults = {name: {"target": target, "targets": [target]} for name in main.commands}
+    main(arguments, prog_name=prog_name, default_map=defaults, obj=target)
 
 
 main.add_command(run_command)

@@ -317,6 +317,10 @@ def _read_text(path: Path) -> str:
 def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) -> Iterator[Engine]:
     """Yield an engine for the values of `database_options`, and dispose of it afterwards."""
     load_dotenv(Path())
+    context = click.get_current_context(silent=True)
+    if not url and context and context.obj:  # the target of `execute`
+        yield with_schema(load_queue(context.obj, Path()).worker_engine(), schema)
+        return
     resolved = resolve_url(url)
     defaults = {"connect_timeout": str(CONNECT_TIMEOUT), "application_name": "brooq-worker"}
     resolved = resolved.set(query={**defaults, **resolved.query})

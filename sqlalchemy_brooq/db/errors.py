@@ -9,6 +9,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
+from sqlalchemy.exc import DBAPIError, OperationalError
+
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
 
 _T = TypeVar("_T")
@@ -46,6 +48,12 @@ def sqlstate(error: BaseException) -> str | None:
     # psycopg2 calls it pgcode.
     code: str | None = getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)
     return code
+
+
+def is_transient(error: DBAPIError) -> bool:
+    """Return whether a statement failed because of an outage or a conflict, so that a retry may succeed."""
+    state = sqlstate(error)
+    return isinstance(error, OperationalError) if state is None else state.startswith(_TRANSIENT_CLASSES)
 
 
 def is_from_function(error: BaseException) -> bool:

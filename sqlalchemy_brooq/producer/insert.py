@@ -18,7 +18,6 @@ from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
 
-from sqlalchemy_brooq import tracing
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.db.sql.dependencies import with_new_edges
@@ -88,12 +87,6 @@ class InsertResult(NamedTuple):
     """All columns of the existing row, if they were requested or the row was debounced."""
 
 
-def attach_span(job: Job) -> None:
-    """Store the current span in *job*, if tracing is enabled."""
-    if (tracer := tracing.active) is not None:
-        tracer.stamp(job)
-
-
 def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
     """Return the values to insert for *job*, and validate those that may have changed since it was created.
 
@@ -105,8 +98,6 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         InvalidJob: The job has no topic, its id is not a UUID, or it has a value for a column of a subclass.
         PayloadError: The payload or meta cannot be serialized, or ``jsonb`` cannot store it.
     """
-    if tracing.active and instance_state(job).session_id is None:  # a pending job keeps the span of session.add()
-        attach_span(job)
     values = job.__dict__
     if type(job) is not Job:
         for name, column in _subclass_columns(instance_state(job).mapper).items():

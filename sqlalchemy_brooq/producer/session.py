@@ -351,7 +351,6 @@ def _is_within(inner: SessionTransaction | None, outer: SessionTransaction) -> b
 def _on_add(session: Session, instance: object) -> None:
     if not isinstance(instance, Job):
         return
-    insert.attach_span(instance)
     state = get_state(session)
     if not state.has_flush_listener and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in

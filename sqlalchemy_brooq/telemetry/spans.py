@@ -7,10 +7,9 @@ quotes, and errors in the application's SDK never affect a job.
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from opentelemetry import trace
 from opentelemetry.context import Context, attach
@@ -38,21 +37,10 @@ class JobTracer:
         self._tracer = trace.get_tracer("sqlalchemy_brooq", tracer_provider=provider)
         self._error_logged = False
 
-    def stamp(self, job: Job) -> None:
-        """Store the current span in the ``meta`` of a new job, replacing any earlier one."""
-        values = job.__dict__  # bypass attribute instrumentation: the job has no row to track yet
-        meta = values.get("meta")
-        if meta is None or isinstance(meta, dict):
-            updated = self.inject(meta or {})
-            if updated or meta:
-                values["meta"] = updated or None
-
-    def inject(self, meta: dict[str, Any]) -> dict[str, Any]:
-        """Return a copy of *meta* with the current span in place of the stored one."""
-        carrier = {name: value for name, value in meta.items() if name not in PROPAGATOR.fields}
+    def inject(self, job: Job) -> None:
+        """Store the current span in the headers of a new job."""
         with self.suppress_errors():
-            PROPAGATOR.inject(carrier)
-        return carrier
+            PROPAGATOR.inject(job.headers)
 
     def start_span(self, claim: Claim) -> JobSpan | None:
         """Start the span of an attempt and make it current. Return ``None`` if OpenTelemetry fails.
@@ -68,7 +56,7 @@ class JobTracer:
             "brooq.attempt": claim.attempt,
         }
         with self.suppress_errors():
-            links = _extract_links(claim_state(claim).meta)
+            links = _extract_links(claim)
             span = self._tracer.start_span(
                 f"process {claim.topic}", Context(), trace.SpanKind.CONSUMER, attributes=attributes, links=links
             )
@@ -91,40 +79,32 @@ class JobSpan:
     """The span of one attempt."""
 
     def __init__(self, span: trace.Span, tracer: JobTracer) -> None:
-        self._span: trace.Span | None = span
+        self._span = span
         self._tracer = tracer
-        self.traceback: str | None = None
 
-    def end(self, outcome: Outcome | None) -> None:
-        """End the span. *outcome* is ``None`` if the lease was lost. Later calls have no effect."""
-        span, self._span = self._span, None
-        if span is None:
-            return
+    def end(self, outcome: Outcome | None, traceback: str | None = None) -> None:
+        """End the span. *outcome* is ``None`` if the lease was lost."""
+        span = self._span
         with self._tracer.suppress_errors():
             label = OutcomeLabel.LOST if outcome is None else outcome.label
             span.set_attribute("brooq.outcome", label.value)
             if outcome is not None and outcome.event in (Event.FAILED, Event.DEAD):
-                self._record_error(span, outcome.error or "")
+                self._record_error(span, outcome.error or "", traceback)
             span.end()
 
-    def _record_error(self, span: trace.Span, error: str) -> None:
+    def _record_error(self, span: trace.Span, error: str, traceback: str | None) -> None:
         name, _, message = error.partition(": ")
         attributes = {"exception.type": name, "exception.message": message}
-        if self.traceback is not None:
-            attributes["exception.stacktrace"] = self.traceback
+        if traceback is not None:
+            attributes["exception.stacktrace"] = traceback
         span.set_attribute("error.type", name)
         span.add_event("exception", attributes)
         span.set_status(trace.Status(trace.StatusCode.ERROR, error))
 
 
-def _extract_links(meta: str | None) -> list[trace.Link]:
-    """Return a link to the span stored in *meta*, if any. Plain SQL may have put arbitrary JSON there."""
-    try:
-        values = json.loads(meta) if meta else None
-    except (ValueError, RecursionError):
-        return []
-    if not isinstance(values, dict):
-        return []
+def _extract_links(claim: Claim) -> list[trace.Link]:
+    """Return a link to the span that enqueued the job, if any. Jobs from before brooq0002 have it in ``meta``."""
+    values = {**claim_state(claim).read_meta(), **claim.headers}
     carrier = {name: values[name] for name in PROPAGATOR.fields if isinstance(values.get(name), str)}
     context = trace.get_current_span(PROPAGATOR.extract(carrier, Context())).get_span_context()
     return [trace.Link(context)] if context.is_valid else []

@@ -21,21 +21,29 @@ from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.common import has_written, set_lock_timeout, transaction_start
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.errors import RegistrationError
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, Job
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
-from sqlalchemy_brooq.testing.worker import CRASHED, InlineWorker
+from sqlalchemy_brooq.testing.worker import CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.store import SETTLE, SETTLE_DONE
+from sqlalchemy_brooq.worker.store import LOAD_STEPS, SAVE_STEP, SETTLE, SETTLE_DONE
 
 # A crash before one of these statements would be no different from a crash before the next one.
 _SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout(), transaction_start(), has_written())
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
+_LABELS: Final = {
+    SETTLE_DONE: "(writing the outcome)",
+    SETTLE: "(writing the outcome)",
+    LOAD_STEPS: "(reading the steps)",
+    SAVE_STEP: "(storing a step)",
+}
+_MAX_ATTEMPTS: Final = 100
+"""Ends a run whose handler sleeps or snoozes forever."""
 
 _ATTEMPT_COLUMNS: Final = frozenset(
     {"attempts", "requeues", "available_at", "claimed_at", "locked_by", "locked_until", "updated_at"}
@@ -67,7 +75,8 @@ def crash_everywhere(
     """Crash *handler* before each of its statements, run it again each time, and compare the results.
 
     The result of a run is the contents of all tables to which it has written. Each run starts with the same data, and
-    is rolled back afterwards. Generated IDs and timestamps of the test may differ.
+    is rolled back afterwards. Generated IDs and timestamps of the test may differ. A job that sleeps is followed to
+    its end, with crashes before each step is stored and after each sleep has begun.
 
     Args:
         handler: The function that the queue has registered for the job's topic.
@@ -179,7 +188,7 @@ class NotIdempotent(AssertionError):  # noqa: N818
 
 class _RunResult(NamedTuple):
     statements: list[str]
-    """The statements of the first attempt, including the one before which it crashed."""
+    """The statements of all attempts, including the one before which it crashed."""
     tables: _Snapshot
     outside: Outside | None
 
@@ -221,24 +230,34 @@ class _CrashTest:
         def on_statement(_connection: Connection, sql: str, statement: Any) -> None:
             if statement in _SKIPPED_STATEMENTS or sql.startswith(_SKIPPED_PREFIXES):
                 return
-            line = "(writing the outcome)" if statement in (SETTLE, SETTLE_DONE) else " ".join(sql.split())
+            line = _LABELS.get(statement) or " ".join(sql.split())
             executed.append(_truncate(line, _MAX_STATEMENT_LENGTH))
             if len(executed) - 1 == crash_at:
                 worker.shared.crash()
 
         if self._outside is not None:
             self._outside.clear()
-        worker = self._make_worker(lambda worker, _attempt: before_execute(worker.engine, on_statement))
+        worker = self._make_worker(_no_fault)
         with worker.shared.discard_writes():
-            record = worker.run_job(self._job_id)
+            record = self._run_to_end(lambda worker, _attempt: before_execute(worker.engine, on_statement))
             if crash_at is None and record.state is not JobState.DONE:
                 raise AssertionError(f"the job does not succeed even without a crash: {record!r}\n{record.trace or ''}")
-            if record.outcome == CRASHED:
-                successor = self._make_worker(_no_fault)
-                successor.expire_lease(self._job_id)
-                successor.run_job(self._job_id)
             with short_transaction(worker.engine) as connection:
                 return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._outside))
+
+    def _run_to_end(self, hook: AttemptHook) -> AttemptRecord:
+        """Run the job, again after each crash and sleep, and return the last attempt."""
+        for _ in range(_MAX_ATTEMPTS):
+            worker = self._make_worker(hook)
+            record = worker.run_job(self._job_id)
+            if record.outcome == CRASHED:
+                worker.expire_lease(self._job_id)
+            elif record.state is JobState.PENDING and record.delay is not None:
+                with short_transaction(worker.engine) as connection:
+                    connection.execute(statements.advance_steps(), {"by": record.delay})
+            else:
+                break
+        return record
 
 
 def _no_fault(_worker: InlineWorker, _attempt: Attempt) -> AbstractContextManager[None]:
@@ -290,7 +309,7 @@ class _SnapshotComparator:
 
     def __init__(self, connection: Connection, job_id: str, ignore: Collection[str]) -> None:
         self._job_id = job_id
-        self._ignore = frozenset(ignore)
+        self._ignore = {*ignore, STEP.name}  # a repeated step may return another value
         self._initial = _take_snapshot(connection)
         self._tables = {name: _TableInfo(inspect(connection), *name) for name in self._initial}
         self._started, self._now = connection.execute(statements.clock()).one()

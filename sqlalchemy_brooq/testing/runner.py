@@ -109,7 +109,7 @@ async def arun_job(
 
 
 def advance(session: SessionLike, by: DurationLike) -> None:
-    """Advance time for all jobs: those scheduled within *by* become ready, and leases expire.
+    """Advance time for all jobs: those scheduled within *by* become ready, sleeps end, and leases expire.
 
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
     before the next `drain`.
@@ -178,6 +178,7 @@ def _advance(target: Session | Connection, by: DurationLike, *, is_async: bool) 
     with _synchronized(target, is_async=is_async) as connection:
         connection.execute(statements.advance_time(), {"by": duration})
         schedules.fire_skipped(target, connection, duration)
+        connection.execute(statements.advance_steps(), {"by": duration})
 
 
 @contextmanager

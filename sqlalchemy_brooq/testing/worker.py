@@ -23,6 +23,7 @@ from uuid import UUID
 from sqlalchemy import Engine, Executable
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
@@ -124,8 +125,8 @@ class InlineWorker:
             partial(_make_session, sessions),
             partial(_make_session, async_sessions) if async_sessions else None,
             json_serializer(self.engine.dialect),
-            queue.around,
-            run_blocking=_call_inline,
+            self._store,
+            run_blocking=partial(_call_inline, asyncio.Lock()),
         )
         self._executor = Executor(self.tracker, runner, HandlerLoop(), slots=1)
 
@@ -340,5 +341,6 @@ async def _run_task(start: StartTask) -> None:
     await start(asyncio.get_running_loop())
 
 
-async def _call_inline(function: Callable[[], None]) -> None:
-    function()
+async def _call_inline(lock: asyncio.Lock, function: Callable[[], Any]) -> Any:
+    async with lock:  # concurrent steps share the test's connection
+        return await greenlet_spawn(function)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
@@ -25,10 +25,8 @@ from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.middleware import Middleware
 from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE
-
-if TYPE_CHECKING:  # OpenTelemetry is optional
-    from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 _MAX_BATCH_CHARS: Final = 2**23
 """Total length of the results at which a batch of outcomes is full."""
@@ -46,6 +44,8 @@ class Handler:
     options: ResolvedOptions
     is_async: bool
     is_task: bool = False
+    middleware: tuple[Middleware, ...] = ()
+    """The middleware that matches the topic, outermost first."""
 
 
 class Stage(Enum):
@@ -86,7 +86,8 @@ class Attempt:
     """Delivers an interruption to the running handler. Without it, the handler has to check its claim."""
     task: asyncio.Task[None] | None = None
     """The task of an async handler. Cleared afterwards to avoid a reference cycle."""
-    span: JobSpan | None = None
+    fenced_out: bool = False
+    """Whether the fence rejected the attempt's transaction."""
     abort_handler: Callable[[], object] | None = None
     """Aborts the connection of the attempt's transaction while application code uses it. See `disconnect`."""
     abort: Callable[[], object] | None = None

@@ -99,13 +99,22 @@ def is_interruption(error: BaseException) -> bool:
     return isinstance(error, Interruption | CancelledError)
 
 
+def sleep_delay(error: BaseException) -> timedelta | None:
+    """Return the delay if *error* comes from `Claim.sleep`, or is a group that contains nothing but sleeps."""
+    if isinstance(error, BaseExceptionGroup):
+        delays = [delay for member in error.exceptions if (delay := sleep_delay(member)) is not None]
+        return min(delays) if len(delays) == len(error.exceptions) else None
+    return error.delay if isinstance(error, errors.Suspended) else None
+
+
 def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     if find_exception(error, errors.CancelJob):
         return Outcome(Event.CANCELED, error=format_error(error))
     if find_exception(error, errors.FailJob):
         return Outcome(Event.DEAD, error=format_error(error))
-    if signal := find_exception(error, errors.Snooze):
-        return snooze(signal.delay)
+    signal = find_exception(error, errors.Snooze)
+    if (delay := signal.delay if signal else sleep_delay(error)) is not None:
+        return snooze(delay)
     if find_exception(error, errors.PreserveAttempt):
         delay = _retry_delay(attempts - requeues, options, error)
         return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))

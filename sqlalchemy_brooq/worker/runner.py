@@ -6,31 +6,41 @@ import contextlib
 import ctypes
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import payload, tracing
-from sqlalchemy_brooq.claim import claim_state, running_claim
-from sqlalchemy_brooq.errors import Interruption, InvalidPayload, PayloadError, Signal, delay_of, find_exception
+from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
+from sqlalchemy_brooq.errors import (
+    Interruption,
+    InvalidPayload,
+    LifecycleError,
+    PayloadError,
+    Signal,
+    delay_of,
+    find_exception,
+)
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.eventloop import run_in_thread
+from sqlalchemy_brooq.worker.middleware import MiddlewareCall
+from sqlalchemy_brooq.worker.steps import AttemptSteps, RunBlocking
+from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.transaction import AttemptTransaction
 
-Around = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
+if TYPE_CHECKING:  # OpenTelemetry is optional
+    from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 _MAX_RESULT_CHARS: Final = 2**23
 """Maximum length of a result as JSON. A larger one would delay the other outcomes in its batch."""
-_SUPPRESSED_MESSAGE: Final = "the 'around' context manager must not suppress the handler's exception"
 
 
 class Runner:
@@ -41,7 +51,7 @@ class Runner:
         sessions: The session factory for sync handlers.
         async_sessions: The session factory for async handlers, if the application's engine is async.
         serializer: The engine's ``json_serializer``, for results.
-        around: Returns a context manager to enter around each handler.
+        store: Stores the steps of handlers.
         run_blocking: Runs a blocking function on behalf of an async handler.
     """
 
@@ -51,57 +61,65 @@ class Runner:
         sessions: Callable[[], Session],
         async_sessions: Callable[[], AsyncSession] | None,
         serializer: payload.Serializer | None,
-        around: Around | None = None,
-        run_blocking: Callable[[Callable[[], None]], Awaitable[None]] = run_in_thread,
+        store: JobStore,
+        run_blocking: RunBlocking = run_in_thread,
     ) -> None:
         self._tracker = tracker
         self._sessions = sessions
         self._async_sessions = async_sessions
         self._serializer = serializer
-        self._around = around
+        self._store = store
         self._run_blocking = run_blocking
 
     def run_sync(self, attempt: Attempt) -> None:
         """Run a sync handler in the calling thread and settle the attempt."""
+        span = self._enter_context(attempt)
         try:
-            _enter_context(attempt)
-            outcome = self._execute(attempt) if self._around is None else self._execute_in(self._around, attempt)
+            outcome = self._execute_in_middleware(attempt) if attempt.handler.middleware else self._execute(attempt)
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
-            self._on_error(attempt, error)
+            self._on_error(attempt, error, span)
         else:
-            self._on_success(attempt, outcome)
+            self._on_success(attempt, outcome, span)
 
     async def run_async(self, attempt: Attempt, on_finished: Callable[[Attempt], object]) -> None:
         """Run an async handler, settle the attempt, and call *on_finished*."""
+        span = self._enter_context(attempt)
         try:
-            _enter_context(attempt)
-            around = self._around
-            outcome = await (self._aexecute(attempt) if around is None else self._aexecute_in(around, attempt))
+            execute = self._aexecute_in_middleware if attempt.handler.middleware else self._aexecute
+            outcome = await execute(attempt)
         except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the loop
-            self._on_error(attempt, error)
+            self._on_error(attempt, error, span)
         else:
-            self._on_success(attempt, outcome)
+            self._on_success(attempt, outcome, span)
         finally:
             attempt.task = None
             on_finished(attempt)
 
-    def _execute_in(self, around: Around, attempt: Attempt) -> Outcome | None:
-        manager = around()
-        if not isinstance(manager, AbstractContextManager):
-            raise TypeError(f"around must return a sync context manager for a sync handler, got {manager!r}")
-        with manager:
-            return self._execute(attempt)
-        raise RuntimeError(_SUPPRESSED_MESSAGE)
+    def _enter_context(self, attempt: Attempt) -> JobSpan | None:
+        """Make the claim current, and start its span. This is not middleware, because a span records the outcome."""
+        running_claim.set(attempt.claim)
+        claim_state(attempt.claim).open_steps = self._open_steps
+        tracer = tracing.active
+        return None if tracer is None else tracer.start_span(attempt.claim)
 
-    async def _aexecute_in(self, around: Around, attempt: Attempt) -> Outcome | None:
-        manager = around()
-        if isinstance(manager, AbstractAsyncContextManager):
-            async with manager:
-                return await self._aexecute(attempt)
-        else:
-            with manager:
-                return await self._aexecute(attempt)
-        raise RuntimeError(_SUPPRESSED_MESSAGE)
+    def _open_steps(self, claim: Claim) -> AttemptSteps:
+        # If claims referred to their attempts, every job would leave a reference cycle.
+        attempt = next((attempt for attempt in self._tracker.all() if attempt.claim is claim), None)
+        if attempt is None or attempt.handler.options.transactional:
+            raise LifecycleError("steps and sleeps need a running handler that is not transactional")
+        return AttemptSteps(attempt, self._tracker, self._store, self._encode, self._run_blocking)
+
+    def _execute_in_middleware(self, attempt: Attempt) -> Outcome | None:
+        with contextlib.ExitStack() as stack:
+            for middleware in attempt.handler.middleware:
+                stack.enter_context(MiddlewareCall(middleware, attempt.claim))
+            return self._execute(attempt)
+
+    async def _aexecute_in_middleware(self, attempt: Attempt) -> Outcome | None:
+        async with contextlib.AsyncExitStack() as stack:
+            for middleware in attempt.handler.middleware:
+                await stack.enter_async_context(MiddlewareCall(middleware, attempt.claim))
+            return await self._aexecute(attempt)
 
     def _execute(self, attempt: Attempt) -> Outcome | None:
         """Call the handler and return its outcome, or ``None`` if an `AttemptTransaction` has settled it."""
@@ -148,6 +166,8 @@ class Runner:
 
     def _outcome_for(self, attempt: Attempt, result: Any) -> Outcome:
         """Return the outcome for a handler's return value. A value that cannot be stored is logged and dropped."""
+        if (steps := claim_state(attempt.claim).steps) and steps.suspended:
+            raise steps.suspended  # it was swallowed, for example by gather(return_exceptions=True)
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError("the handler returned a coroutine that was never awaited; declare it with 'async def'")
@@ -164,22 +184,23 @@ class Runner:
             raise PayloadError(f"the result must be at most {_MAX_RESULT_CHARS} characters of JSON, got {len(encoded)}")
         return encoded
 
-    def _on_success(self, attempt: Attempt, outcome: Outcome | None) -> None:
+    def _on_success(self, attempt: Attempt, outcome: Outcome | None, span: JobSpan | None) -> None:
         if outcome is not None and attempt.conclude():
             self._tracker.settle(attempt, outcome)
-        if attempt.span is not None:
-            attempt.span.end(attempt.outcome)
+        if span is not None:
+            span.end(None if attempt.fenced_out else attempt.outcome)
 
-    def _on_error(self, attempt: Attempt, error: BaseException) -> None:
+    def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:
         claim, options = attempt.claim, attempt.handler.options
         # Inspecting the exception runs application code such as __str__, which may block or raise. Do it before
         # concluding the attempt, while the watchdog can still time it out.
         try:
-            outcome = retry.decide(
+            outcome = attempt.outcome or retry.decide(
                 claim.attempt, claim.requeues, options, error, claim.cause, retryable=attempt.transaction_failed
             )
             interrupted = retry.is_interruption(error)
             deliberate = isinstance(error, InvalidPayload) or find_exception(error, Signal) is not None
+            deliberate = deliberate or retry.sleep_delay(error) is not None
             delay = delay_of(error)
         except BaseException:  # noqa: BLE001
             outcome = retry.failure(claim.attempt, claim.requeues, options, error)
@@ -190,28 +211,21 @@ class Runner:
         if outcome is not None and outcome.error and not isinstance(error, InvalidPayload):
             outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
 
+        claim_state(claim).closed = True  # tasks that the handler has left behind must not start further steps
         concluded = attempt.conclude()
         if concluded:
             if outcome is None:
                 self._tracker.mark_lost(attempt)
             else:
                 self._tracker.settle(attempt, outcome)
-        # An error that "around" raises after the attempt's transaction has committed is logged too.
+        # An error in or after the commit of the attempt's transaction is logged too.
         if concluded or not (attempt.given_up or interrupted):
             if trace is not None:
                 self._tracker.reporter.raised(claim, error, trace)
             if delay is not None and delay > options.backoff_max:
                 self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
-        if attempt.span is not None:
-            attempt.span.traceback = trace
-            attempt.span.end(attempt.outcome)
-
-
-def _enter_context(attempt: Attempt) -> None:
-    """Associate the log records and spans of the current context with the attempt's job."""
-    running_claim.set(attempt.claim)
-    if (tracer := tracing.active) is not None:
-        attempt.span = tracer.start_span(attempt.claim)
+        if span is not None:
+            span.end(attempt.outcome, trace)
 
 
 @contextlib.contextmanager

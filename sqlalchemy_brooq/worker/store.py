@@ -24,6 +24,7 @@ from sqlalchemy_brooq.db.errors import (
 )
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql import steps as steps_sql
 from sqlalchemy_brooq.db.sql.common import JOB_ID
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
@@ -46,6 +47,8 @@ CLAIM_STATUSES: Final = claim_sql.claim_statuses()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 RELEASE: Final = leases_sql.release()
+LOAD_STEPS: Final = steps_sql.load_steps()
+SAVE_STEP: Final = steps_sql.save_step()
 WRITE_PROGRESS: Final = leases_sql.write_progress()
 # The statements of `JobStore._sweep`: update a batch, select its IDs, and update one job.
 _ONE_JOB: Final = JOB.c.id == JOB_ID
@@ -139,7 +142,7 @@ class JobStore:
         self._worker = worker
         self._lease = lease
         self._timeout = timeout
-        self._decode = deserializer or json.JSONDecoder().decode
+        self.decode = deserializer or json.JSONDecoder().decode
         self._quarantine: dict[UUID, float] = {}  # rejected jobs, and when to retry them
 
     def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
@@ -210,6 +213,20 @@ class JobStore:
         rows = self._sweep("cancel", CANCEL_EXPIRED, limit)
         return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in rows]
 
+    def load_steps(self, claim: Claim) -> Rows:
+        """Return the stored steps of a job."""
+        return self._execute(LOAD_STEPS, job_id=claim.id)
+
+    def save_step(self, claim: Claim, name: str, value: str) -> Any:
+        """Store a step with the JSON *value*. Return its row, or ``None`` if the job is locked or the lease is lost."""
+        fence = {"id": claim.id, "worker": self._worker, "claimed_at": claim.claimed_at}
+        return next(iter(self._execute(SAVE_STEP, step=name, json=value, **fence)), None)
+
+    @property
+    def lease(self) -> timedelta:
+        """The lease duration."""
+        return self._lease
+
     def _execute(self, statement: Executable, **parameters: Any) -> Rows:
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
@@ -229,7 +246,7 @@ class JobStore:
         """Return a claim for each row, and the errors of those whose payload could not be decoded."""
         claims: list[Claim] = []
         errors: dict[Claim, Exception] = {}
-        decode, worker = self._decode, self._worker
+        decode, worker = self.decode, self._worker
         for (
             id_,
             topic,

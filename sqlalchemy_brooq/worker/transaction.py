@@ -29,7 +29,6 @@ from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
 from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Outcome
-from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.log import log
@@ -77,7 +76,7 @@ class AttemptTransaction:
     """The transaction in which one attempt is settled.
 
     Exceptions raised before the attempt is concluded propagate, and count as the handler's. Later ones fail the
-    attempt here.
+    attempt here, and propagate only to be seen by middleware and logged.
     """
 
     _guarded: GuardedSession
@@ -158,8 +157,9 @@ class AttemptTransaction:
                 attempt.transaction_failed = not self._in_handler
                 raise
             if not self._committed:  # a task can be canceled during a successful commit
-                self._fail(error)
-                return
+                # If the commit succeeded and only its response was lost, the fence rejects this second outcome.
+                self._tracker.fail(attempt, error)
+                raise
         if self._outcome is None:  # the watchdog or the heartbeat concluded the attempt first
             return
         if self._committed:
@@ -168,18 +168,9 @@ class AttemptTransaction:
             return
         # The fence did not match. Usually the lease is lost, and this failure will not be written either. But if the
         # handler changed its own row, that has now been rolled back and the job still needs an outcome.
-        if attempt.span is not None:
-            attempt.span.end(None)
+        attempt.fenced_out = True
         message = "the handler modified its own job row and was rolled back; raise brooq.CancelJob to cancel the job"
         self._tracker.fail(attempt, TransactionMisused(message))
-
-    def _fail(self, error: BaseException) -> None:
-        # If the commit succeeded and only its response was lost, the fence rejects this second outcome.
-        trace = format_traceback(error)
-        if self._attempt.span is not None:
-            self._attempt.span.traceback = trace
-        self._tracker.reporter.raised(self._claim, error, trace)
-        self._tracker.fail(self._attempt, error)
 
     def _begin(self) -> None:
         self._guarded.begin(self._watch_ping)

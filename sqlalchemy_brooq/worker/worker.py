@@ -33,7 +33,7 @@ from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
 from sqlalchemy_brooq.worker.resolver import Resolver
-from sqlalchemy_brooq.worker.runner import Around, Runner
+from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
 from sqlalchemy_brooq.worker.service import Service, ServiceHealth, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
@@ -63,7 +63,6 @@ class Worker:
         handlers: The handlers by topic.
         metrics: The queue's metrics.
         loop: The application's event loop for async handlers. By default, the worker creates its own.
-        around: Returns a context manager to enter around each handler.
         callbacks: The callbacks registered with `Queue.on`.
         schedules: The schedules that the queue declares, by name.
         options: What to serve, and for how long.
@@ -77,7 +76,6 @@ class Worker:
         metrics: Metrics,
         *,
         loop: asyncio.AbstractEventLoop | None = None,
-        around: Around | None = None,
         callbacks: Callbacks | None = None,
         schedules: Mapping[str, Declaration] | None = None,
         options: RunOptions | None = None,
@@ -98,7 +96,9 @@ class Worker:
         self._hooks = Hooks(callbacks or {}, metrics)
         self._tracker = AttemptTracker(self.name, EventReporter(metrics, self._hooks))
         serializer = json_serializer(self._engine.dialect)
-        runner = Runner(self._tracker, database.sessions(self._engine), database.async_sessions(), serializer, around)
+        runner = Runner(
+            self._tracker, database.sessions(self._engine), database.async_sessions(), serializer, self._store("reaper")
+        )
         self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)
 
         capacity = config.workers + config.prefetch

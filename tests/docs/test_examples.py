@@ -95,11 +95,11 @@ def test_flask_queue_session_is_separate_from_db_session(
         with flask_queue.begin() as session:
             assert type(session) is type(db.session())
             assert session is not db.session()
-            session.add_all([order(customer="Ada"), Job("email.send", {"order": 1})])
+            session.add_all([order(customer="Ada"), Job("email.send", {"order_id": 1})])
         assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (1, 1)
         assert len(db.session.new) == 1
         with pytest.raises(ZeroDivisionError), flask_queue.begin() as session:
-            session.add_all([order(customer="Bob"), Job("email.send", {"order": 2})])
+            session.add_all([order(customer="Bob"), Job("email.send", {"order_id": 2})])
             _ = 1 / 0
         db.session.commit()
 
@@ -168,7 +168,7 @@ def test_abegin_uses_session_factory(example: ModuleType, engine: Engine) -> Non
             order = example.Order(customer="Ada")
             session.add(order)
             await session.flush()
-            job = Job("order.confirm", {"order": order.id})
+            job = Job("order.confirm", {"order_id": order.id})
             session.add(job)
         assert job.state == "pending"  # the factory's sessions don't expire
         with pytest.raises(ZeroDivisionError):

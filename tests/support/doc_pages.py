@@ -45,7 +45,7 @@ from tests.support.processes import ROOT
 from tests.support.psql import libpq_variables, psql_directory
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-PROGRAMS: Final = {"alembic": "alembic", "brooq-worker": "sqlalchemy_brooq", "pytest": "pytest"}
+PROGRAMS: Final = {"alembic": "alembic", "brooq-worker": "sqlalchemy_brooq", "flask": "flask", "pytest": "pytest"}
 """Commands available in shell blocks, and their modules."""
 SERVERS: Final = {"uvicorn": "127.0.0.1:8000", "flask": "127.0.0.1:5000"}
 """Web servers and their default addresses."""
@@ -179,7 +179,7 @@ class PageRunner:
         assert before.count(old) == 1, f"{block.location}: {named[1]} has these lines {before.count(old)} times"
         path.write_text(before.replace(old, new))
 
-    def _command(self, block: Block) -> None:
+    def _command(self, block: Block) -> None:  # noqa: C901 - one case per kind of command
         for line in block.text.splitlines():
             words = shlex.split(line, comments=True)
             match words:
@@ -191,12 +191,14 @@ class PageRunner:
                     self._url = render_url(self._database)
                 case ["brooq-worker", "run", *arguments] if not {"--help", "--burst"} & set(arguments):
                     self._start_worker(arguments)
-                case [server, *arguments] if server in SERVERS:
+                case ["flask", "--app", _, "brooq", "run"]:
+                    self._start_worker(words, command=(sys.executable, "-m"))
+                case [server, *arguments] if server in SERVERS and "brooq" not in arguments:
                     self._start_server(server, arguments)
                 case ["brooq-worker", "web", *arguments] if "--help" not in arguments:
                     self._start_dashboard(arguments)
                 # "check" and "config" import the application.
-                case _ if {"|", ">", "alembic", "check", "config", "curl", "psql", "pytest"} & set(words):
+                case _ if {"|", ">", "alembic", "check", "config", "curl", "flask", "psql", "pytest"} & set(words):
                     self._set_output(self._shell(line, f"{block.location}: {line}"))
                 case ["brooq-worker", *arguments]:
                     result = invoke(*arguments, url=self._database, cwd=self._directory)
@@ -240,9 +242,11 @@ class PageRunner:
                 program.chmod(0o755)
         return directory
 
-    def _start_worker(self, arguments: list[str]) -> None:
+    def _start_worker(self, arguments: list[str], command: tuple[str, ...] = (*COMMAND, "run")) -> None:
         self._stop_worker()
-        worker = RunningWorker(*arguments, cwd=self._directory, DATABASE_URL=self._url, PYTHONPATH=self._python_path)
+        worker = RunningWorker(
+            *arguments, command=command, cwd=self._directory, DATABASE_URL=self._url, PYTHONPATH=self._python_path
+        )
         self._worker = self._stack.enter_context(worker)
         worker.announcement()
 

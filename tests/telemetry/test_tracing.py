@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4
@@ -180,16 +179,16 @@ def until_interrupted(harness: QueueHarness, claim: brooq.Claim) -> None:
     claim.check()
 
 
-def test_span_covers_around(make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any) -> None:
+def test_span_covers_middleware(make_harness: MakeHarness, exporter: InMemorySpanExporter, provider: Any) -> None:
     seen: list[int] = []
 
-    @contextmanager
-    def around() -> Iterator[None]:
+    def middleware(claim: brooq.Claim) -> Iterator[None]:
         seen.append(get_current_span().get_span_context().span_id)
         yield
         raise LookupError
 
-    harness = make_harness(max_attempts=1, queue_options={"around": around})
+    harness = make_harness(max_attempts=1)
+    harness.queue.middleware(middleware)
     harness.ordinary("t", lambda _: None)
     harness.add(Job("t"))
     harness.start()

@@ -28,7 +28,6 @@ from tests.support.entry_points import (
     SESSION_ENTRY_POINTS,
     TRANSACTION_KINDS,
     EntryPoint,
-    create_job_in_state,
     open_transaction,
 )
 from tests.support.queues import MakeQueue
@@ -45,32 +44,32 @@ def test_job_stores_current_span(
     with open_transaction(place, engine) as producer, caller:
         job_id = entry_point(producer, Job("t", idempotency_key=key)).id
 
-    assert meta(engine, job_id) == {"traceparent": caller.traceparent}
+    assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
 
 
 @pytest.mark.parametrize("write", [lambda session, _job: session.flush(), brooq.enqueue], ids=["flush", "enqueue"])
 @pytest.mark.parametrize("key", [None, "k"])
-def test_span_is_captured_at_add_not_at_flush(
+def test_span_is_captured_at_construction_not_at_flush(
     session: Session, engine: Engine, provider: TracerProvider, caller: Caller, key: str | None, write: Any
 ) -> None:
-    job = Job("t", idempotency_key=key)
     with caller:
-        session.add(job)
+        job = Job("t", idempotency_key=key)
     with Caller(provider):
+        session.add(job)
         write(session, job)
         session.commit()
 
-    assert meta(engine, job.id) == job.meta == {"traceparent": caller.traceparent}
+    assert meta(engine, job.id) == job.meta == {"headers": {"traceparent": caller.traceparent}}
 
 
 def test_job_added_during_flush_stores_span(session: Session, engine: Engine, caller: Caller) -> None:
-    late = Job("late")
+    with caller:
+        late = Job("late")
     event.listen(session, "after_flush", lambda *_: session.add(late), once=True)
     session.add(Job("t"))
-    with caller:
-        session.commit()
+    session.commit()
 
-    assert meta(engine, late.id) == {"traceparent": caller.traceparent}
+    assert meta(engine, late.id) == {"headers": {"traceparent": caller.traceparent}}
 
 
 @pytest.mark.parametrize("key", [None, "k"])
@@ -79,7 +78,7 @@ def test_enqueue_many_stores_span(engine: Engine, caller: Caller, many: int, key
     with engine.begin() as connection, caller:
         brooq.enqueue_many(connection, (Job("t", idempotency_key=key and f"{key}{n}") for n in range(many)))
 
-    assert [job.meta for job in committed_jobs(engine)] == [{"traceparent": caller.traceparent}] * many
+    assert [job.meta for job in committed_jobs(engine)] == [{"headers": {"traceparent": caller.traceparent}}] * many
 
 
 def test_async_entry_points_store_span(async_engine_url: URL, engine: Engine, caller: Caller) -> None:
@@ -97,7 +96,7 @@ def test_async_entry_points_store_span(async_engine_url: URL, engine: Engine, ca
         asyncio.run(enqueue())
 
     assert {job.topic for job in committed_jobs(engine)} == {"alone", "enqueue", "many", "add"}
-    assert all(job.meta == {"traceparent": caller.traceparent} for job in committed_jobs(engine))
+    assert all(job.meta == {"headers": {"traceparent": caller.traceparent}} for job in committed_jobs(engine))
 
 
 def test_queue_enqueue_stores_span(engine: Engine, make_queue: MakeQueue, caller: Caller) -> None:
@@ -105,15 +104,17 @@ def test_queue_enqueue_stores_span(engine: Engine, make_queue: MakeQueue, caller
     with caller:
         job_id = queue.enqueue(Job("t")).id
 
-    assert meta(engine, job_id) == {"traceparent": caller.traceparent}
+    assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
 
 
-def test_replay_stores_current_span(engine: Engine, caller: Caller) -> None:
-    first = create_job_in_state(engine, "dead")
-    with Session(engine) as session, session.begin(), caller:
-        second = brooq.replay(session, first).id
+def test_replay_keeps_original_span(engine: Engine, provider: TracerProvider, caller: Caller) -> None:
+    with caller:
+        job = Job("t")
+    with Session(engine) as session, session.begin(), Caller(provider):
+        brooq.cancel(session, brooq.enqueue(session, job).id)
+        second = brooq.replay(session, job.id).id
 
-    assert meta(engine, second) == {"replays": str(first), "traceparent": caller.traceparent}
+    assert meta(engine, second)["headers"]["traceparent"] == caller.traceparent
 
 
 def test_tracestate_and_sampling_flag_are_stored(engine: Engine, provider: Any) -> None:
@@ -121,7 +122,7 @@ def test_tracestate_and_sampling_flag_are_stored(engine: Engine, provider: Any) 
     with engine.begin() as connection, use_span(NonRecordingSpan(context)):
         job_id = brooq.enqueue(connection, Job("t")).id
 
-    assert meta(engine, job_id) == {"traceparent": f"00-{TRACE}-{SPAN}-00", "tracestate": "vendor=x"}
+    assert meta(engine, job_id) == {"headers": {"traceparent": f"00-{TRACE}-{SPAN}-00", "tracestate": "vendor=x"}}
 
 
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
@@ -154,7 +155,7 @@ def test_baggage_is_not_stored(engine: Engine, caller: Caller) -> None:
     finally:
         detach(token)
 
-    assert meta(engine, job_id) == {"traceparent": caller.traceparent}
+    assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
 
 
 def test_duplicate_keeps_original_span(engine: Engine, provider: TracerProvider, caller: Caller) -> None:
@@ -162,21 +163,16 @@ def test_duplicate_keeps_original_span(engine: Engine, provider: TracerProvider,
         with engine.begin() as connection, span:
             job_id = brooq.enqueue(connection, Job("t", idempotency_key="k")).id
 
-    assert meta(engine, job_id) == {"traceparent": caller.traceparent}
+    assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
 
 
-def test_job_added_again_after_rollback_stores_new_span(
-    session: Session, engine: Engine, provider: TracerProvider, caller: Caller
-) -> None:
-    job, other, bare = Job("t"), Caller(provider), Job("bare")
+def test_job_added_again_after_rollback_keeps_its_span(session: Session, engine: Engine, caller: Caller) -> None:
     with caller:
-        session.add_all([job, bare])
-        session.flush()
+        job = Job("t")
+    session.add(job)
+    session.flush()
     session.rollback()
-    session.add(bare)
-    with other:
-        session.add(job)
+    session.add(job)
     session.commit()
 
-    assert meta(engine, job.id) == {"traceparent": other.traceparent}
-    assert meta(engine, bare.id) is None
+    assert meta(engine, job.id) == {"headers": {"traceparent": caller.traceparent}}

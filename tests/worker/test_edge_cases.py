@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import threading
 from collections.abc import Iterator
@@ -13,7 +12,6 @@ from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker import dispatcher, planner
-from tests.support.handlers import register, sync_and_async
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -40,21 +38,6 @@ def test_extreme_column_values_do_not_block_worker(engine: Engine, make_queue: M
 
     eventually(all_settled(engine))
     assert count_by_state(engine) == {"done": 6}
-
-
-@sync_and_async
-def test_around_suppressing_exception_fails_attempt(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, max_attempts=1, options={"around": lambda: contextlib.suppress(ValueError)})
-
-    def handle(claim: brooq.Claim) -> None:
-        raise ValueError("swallowed")
-
-    register(queue, "t", kind, handle)
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert "must not suppress" in job_row(engine, job_id)["last_error"]
 
 
 class RaisingFilter(logging.Filter):

@@ -124,7 +124,7 @@ def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     loop.close()
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
-    runner = Runner(tracker, cast(Any, None), None, None)
+    runner = Runner(tracker, cast(Any, None), None, None, cast(Any, None))
     executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=3000)
     handler = Handler("t", unreachable_handler, HandlerOptions().resolve(Config()), is_async=True)
     claims = [Claim(new_id(), "t", None, 1, 0, 0, NOW, NOW, NOW, "w", NOW) for _ in range(3000)]

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -251,16 +250,16 @@ def test_sync_async_callback_mismatch_fails_attempt(make_harness: MakeHarness, *
     assert row["last_error"].startswith("TypeError: on_success()")
 
 
-def test_callbacks_run_inside_around(make_harness: MakeHarness) -> None:
+def test_callbacks_run_inside_middleware(make_harness: MakeHarness) -> None:
     entered: list[bool] = []
 
-    @contextmanager
-    def around() -> Any:
+    def middleware(claim: brooq.Claim) -> Any:
         entered.append(True)
         yield
         entered.clear()
 
-    harness = make_harness(queue_options={"around": around})
+    harness = make_harness()
+    harness.queue.middleware(middleware)
     seen: list[bool] = []
 
     def handle(claim: brooq.Claim) -> None:
@@ -274,13 +273,15 @@ def test_callbacks_run_inside_around(make_harness: MakeHarness) -> None:
     assert seen == [True]
 
 
-def test_around_error_after_commit_is_only_logged(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
-    @contextmanager
-    def around() -> Any:
+def test_middleware_error_after_commit_is_only_logged(
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    def middleware(claim: brooq.Claim) -> Any:
         yield
         raise ValueError("while leaving")
 
-    harness = make_harness(queue_options={"around": around})
+    harness = make_harness()
+    harness.queue.middleware(middleware)
     harness.transactional("t", lambda _, session: write_effect(session, 1))
     (job_id,) = harness.add(brooq.Job("t"))
     harness.start()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel
@@ -12,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.fastapi import lifespan
 
 
 class Base(DeclarativeBase):
@@ -41,28 +40,21 @@ sessions = async_sessionmaker(engine, expire_on_commit=False)
 queue = brooq.Queue(engine, session_factory=sessions)
 
 
-@queue.handler("order.confirm", transactional=True)
-async def confirm(claim: brooq.Claim, session: AsyncSession) -> None:
-    order = await session.get_one(Order, claim.payload["order"])
+@queue.task("order.confirm", transactional=True)
+async def confirm(session: AsyncSession, order_id: int) -> None:
+    order = await session.get_one(Order, order_id)
     order.confirmation = f"thank you, {order.customer}"
-    claim.chain(brooq.Job("order.count", {"order": order.id}))
+    brooq.current_claim().chain(count.job(order.id))
 
 
-@queue.handler("order.count")
-async def count(claim: brooq.Claim) -> None:
+@queue.task("order.count")
+async def count(order_id: int) -> None:
     async with sessions.begin() as session:
-        order = await session.get_one(Order, claim.payload["order"])
+        order = await session.get_one(Order, order_id)
         order.is_counted = True
 
 
-@asynccontextmanager
-async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
-    async with queue:
-        yield
-    await engine.dispose()
-
-
-app = FastAPI(lifespan=lifespan)
+app = FastAPI(lifespan=lifespan(queue))
 
 
 @app.post("/orders", status_code=202)
@@ -71,7 +63,7 @@ async def create_order(new: NewOrder) -> dict[str, int]:
         order = Order(customer=new.customer)
         session.add(order)
         await session.flush()  # now the order has an id
-        session.add(brooq.Job("order.confirm", {"order": order.id}, idempotency_key=f"order-{order.id}"))
+        session.add(confirm.using(idempotency_key=f"order-{order.id}").job(order.id))
         if not order.customer:
             raise HTTPException(422)  # the session is rolled back: neither order nor job
     return {"id": order.id}

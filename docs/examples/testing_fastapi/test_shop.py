@@ -7,7 +7,6 @@ from fastapi.testclient import TestClient
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import (
     acrash_everywhere,
     adrain,
@@ -20,7 +19,7 @@ from sqlalchemy_brooq.testing import (
 
 def test_order_is_confirmed_and_counted(client: TestClient, brooq_session: Session) -> None:
     number = client.post("/orders", json={"customer": "Ada"}).json()["id"]
-    assert_enqueued(brooq_session, "order.confirm", {"order": number}, key=f"order-{number}")
+    assert_enqueued(brooq_session, "order.confirm", {"order_id": number}, key=f"order-{number}")
 
     records = drain(brooq_session, shop.queue)
 
@@ -46,7 +45,7 @@ def test_confirming_is_idempotent(brooq_session: Session) -> None:
     brooq_session.add(order)
     brooq_session.flush()
 
-    crash_everywhere(shop.confirm, brooq_session, shop.queue, Job("order.confirm", {"order": order.id}))
+    crash_everywhere(shop.confirm, brooq_session, shop.queue, shop.confirm.job(order.id))
 
 
 @pytest.mark.anyio
@@ -57,4 +56,4 @@ async def test_order_with_async_client(async_client: httpx.AsyncClient, session:
 
     assert (await async_client.get(f"/orders/{number}")).json()["is_counted"]
     order = await session.get_one(shop.Order, number)
-    await acrash_everywhere(shop.count, session, shop.queue, Job("order.count", {"order": order.id}))
+    await acrash_everywhere(shop.count, session, shop.queue, shop.count.job(order.id))

@@ -12,6 +12,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.flask import init_app
 
 
 class Base(DeclarativeBase):
@@ -32,25 +33,25 @@ class Order(db.Model):
     is_reminded: Mapped[bool] = mapped_column(default=False)
 
 
-with app.app_context():
-    queue = brooq.Queue(db.engine, around=app.app_context, session_factory=db.session.session_factory)
+queue = brooq.Queue()
+init_app(queue, app, db)
 
 
-@queue.handler("payment.charge", max_attempts=3)
-def charge(claim: brooq.Claim) -> None:
-    order = db.session.get_one(Order, claim.payload["order"])
+@queue.task("payment.charge", max_attempts=3)
+def charge(order_id: int) -> None:
+    order = db.session.get_one(Order, order_id)
     try:
         # Each attempt has the same key, so a retry does not charge again.
-        payments.charge(order.customer, key=str(claim.id))
+        payments.charge(order.customer, key=str(brooq.current_claim().id))
     except TimeoutError as error:
         raise brooq.RetryLater(timedelta(seconds=30)) from error
     order.is_paid = True
     db.session.commit()
 
 
-@queue.handler("order.remind", transactional=True)
-def remind(claim: brooq.Claim, session: Session) -> None:
-    order = session.get_one(Order, claim.payload["order"])
+@queue.task("order.remind", transactional=True)
+def remind(session: Session, order_id: int) -> None:
+    order = session.get_one(Order, order_id)
     if order.is_paid:
         raise brooq.CancelJob("it is paid")
     order.is_reminded = True
@@ -61,8 +62,8 @@ def create_order() -> ResponseReturnValue:
     order = Order(customer=request.get_json()["customer"])
     db.session.add(order)
     db.session.flush()  # now the order has an id
-    db.session.add(brooq.Job("payment.charge", {"order": order.id}, idempotency_key=f"order-{order.id}"))
-    db.session.add(brooq.Job("order.remind", {"order": order.id}, delay="7d"))
+    db.session.add(charge.using(idempotency_key=f"order-{order.id}").job(order.id))
+    db.session.add(remind.using(delay="7d").job(order.id))
     if not order.customer:
         abort(422)  # the session is rolled back: neither order nor jobs
     db.session.commit()

@@ -6,7 +6,6 @@ import shop
 from flask.testing import FlaskClient
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import (
     advance,
     assert_enqueued,
@@ -19,7 +18,7 @@ from sqlalchemy_brooq.testing import (
 
 def test_order_is_paid(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
     number = client.post("/orders", json={"customer": "Ada"}).get_json()["id"]
-    job = assert_enqueued(brooq_session, "payment.charge", {"order": number}, key=f"order-{number}")
+    job = assert_enqueued(brooq_session, "payment.charge", {"order_id": number}, key=f"order-{number}")
 
     drain(brooq_session, shop.queue)
 
@@ -76,6 +75,4 @@ def test_charging_is_idempotent(brooq_session: Session, charged: dict[str, str])
     brooq_session.add(order)
     brooq_session.flush()
 
-    crash_everywhere(
-        shop.charge, brooq_session, shop.queue, Job("payment.charge", {"order": order.id}), outside=charged
-    )
+    crash_everywhere(shop.charge, brooq_session, shop.queue, shop.charge.job(order.id), outside=charged)

@@ -150,6 +150,12 @@ def cancel_job() -> Executable:
 
 
 @cache
+def find_outcome() -> Executable:
+    """Select (state, result, last_error) of a job. Parameter: ``job_id``."""
+    return select(JOB.c.state, JOB.c.result, JOB.c.last_error).where(JOB.c.id == JOB_ID)
+
+
+@cache
 def find_job() -> Executable:
     """Select (updated_at, state) of a job. Parameter: ``job_id``."""
     return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == JOB_ID)

@@ -6,11 +6,11 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy import bindparam, case, cast, column, func, literal, select, table, update
-from sqlalchemy.sql.expression import Executable
+from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
 from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, processing
-from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import Event
 
 _MICROSECOND: Final = literal(timedelta(microseconds=1), Interval())
@@ -44,6 +44,11 @@ def advance_time() -> Executable:
             locked_until=JOB.c.locked_until - by - _MICROSECOND,
         )
     )
+
+
+def advance_steps() -> Update:
+    """Subtract the interval ``by`` from the timestamps of all steps, from which sleeps are measured."""
+    return update(STEP).values(created_at=STEP.c.created_at - bindparam("by", type_=Interval))
 
 
 def job_state() -> AnySelect:

@@ -1,0 +1,62 @@
+"""Flask and Flask-SQLAlchemy: an application context for each attempt, and the ``flask brooq`` commands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+import click
+from flask import Flask, current_app
+from flask.cli import with_appcontext
+
+import sqlalchemy_brooq as brooq
+
+if TYPE_CHECKING:
+    from flask_sqlalchemy import SQLAlchemy
+
+__all__ = ["current_queue", "init_app"]
+
+_apps: Final[WeakKeyDictionary[brooq.Queue, Flask]] = WeakKeyDictionary()
+
+
+def init_app(queue: brooq.Queue, app: Flask, db: SQLAlchemy, **options: Any) -> None:
+    """Bind *queue* to the database of *app*, run its jobs in an application context, and add ``flask brooq``.
+
+    Call it after ``db.init_app(app)``. Another call, as with one application per test, replaces the application.
+
+    Args:
+        queue: A queue that is not running. Its other middleware runs inside the application context too.
+        app: The application.
+        db: The extension. The queue uses its default engine, or that of ``brooq.metadata.info["bind_key"]``.
+        options: Further arguments for `Queue.bind`.
+    """
+
+    def app_context(_claim: brooq.Claim) -> Iterator[None]:
+        with _apps[queue].app_context():
+            yield
+
+    options.setdefault("session_factory", db.session.session_factory)
+    with app.app_context():
+        queue.bind(db.engines[brooq.metadata.info.get("bind_key")], **options)
+    if queue not in _apps:
+        queue.middleware(app_context, outermost=True)
+    _apps[queue] = app
+    app.extensions["brooq"] = queue
+    app.cli.add_command(_command)
+
+
+def current_queue() -> brooq.Queue:
+    """Return the queue of the current application."""
+    queue: brooq.Queue = current_app.extensions["brooq"]
+    return queue
+
+
+@click.command("brooq", add_help_option=False, context_settings={"ignore_unknown_options": True})
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+@with_appcontext
+def _command(arguments: tuple[str, ...]) -> None:
+    """Run and manage background jobs."""
+    from sqlalchemy_brooq.cli import execute  # a web process does not need the commands
+
+    execute(arguments, prog_name="flask brooq", target=f"{__name__}:current_queue")

@@ -1,0 +1,95 @@
+"""The Flask integration."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from flask import Flask, current_app, g
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import Engine, NullPool
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.flask import init_app
+from sqlalchemy_brooq.testing import drain, rolled_back
+from tests.support.commands import environment, render_url
+from tests.support.queues import add_jobs, count_by_state, count_rows
+from tests.support.scripts import EXAMPLES
+from tests.support.waiting import WAIT_TIMEOUT
+
+db = SQLAlchemy(engine_options={"poolclass": NullPool})
+
+
+def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
+    app = Flask(name)
+    app.config["SQLALCHEMY_DATABASE_URI"] = url
+    db.init_app(app)
+    init_app(queue, app, db)
+    return app
+
+
+def test_each_test_can_have_its_own_app(engine: Engine) -> None:
+    queue = brooq.Queue()
+    seen: list[str] = []
+
+    @queue.middleware
+    def uses_context(claim: brooq.Claim) -> Iterator[None]:
+        g.name = g.get("name", "") + current_app.name
+        yield
+
+    @queue.task
+    def work() -> None:
+        seen.append(g.name)
+
+    @queue.task
+    async def awork() -> None:
+        work()
+
+    for name in ("first", "second"):
+        with create_app(queue, engine.url, name).app_context(), rolled_back(queue) as session:
+            db.session.add_all([work.job(), awork.job()])
+            db.session.commit()
+            drain(session, queue)
+
+    assert seen == ["first", "first", "second", "second"]
+    assert count_rows(engine, "job") == 0
+
+
+@pytest.mark.usefixtures("clean_environment")
+def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) -> None:
+    runner = create_app(brooq.Queue(config=brooq.Config(workers=37)), empty_engine.url).test_cli_runner()
+
+    assert runner.invoke(args="brooq migrate").exit_code == 0
+    (job_id,) = add_jobs(empty_engine, brooq.Job("mail"))
+    assert str(job_id) in runner.invoke(args="brooq jobs --json").output
+    assert "37" in runner.invoke(args="brooq config").output
+    assert "mail" in runner.invoke(args="brooq check").output
+    assert "flask brooq run" in runner.invoke(args="brooq run --help").output
+    assert runner.invoke(args="brooq show nonsense").exit_code == 2
+
+
+def test_app_starts_on_sqlite() -> None:
+    result = create_app(brooq.Queue(), "sqlite://").test_cli_runner().invoke(args="brooq stats")
+
+    assert result.exit_code == 1
+    assert "requires PostgreSQL" in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--processes", "1"]], ids=["alone", "supervised"])
+def test_flask_brooq_run(engine: Engine, options: list[str]) -> None:
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE orders AS SELECT 1 AS id, 'Ada' AS customer, '' AS confirmation")
+    add_jobs(engine, brooq.Job("order.confirm", {"order_id": 1}))
+    subprocess.run(
+        [sys.executable, "-m", "flask", "--app", "flask_app", "brooq", "run", "--burst", *options],
+        cwd=EXAMPLES,
+        env=environment({"DATABASE_URL": render_url(engine.url)}),
+        timeout=WAIT_TIMEOUT,
+        check=True,
+    )
+
+    assert count_by_state(engine) == {"done": 2}

@@ -1,0 +1,270 @@
+"""Durable steps and sleeps."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import time
+from datetime import timedelta
+from signal import SIGKILL
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, event, text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job, testing
+from sqlalchemy_brooq.testing import advance, crash_before_settle, crash_everywhere, drain, lose_lease, run_job
+from sqlalchemy_brooq.worker.store import SAVE_STEP
+from tests.support.commands import render_url
+from tests.support.queues import SHORT_LEASE, MakeQueue, count_rows
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    return make_queue(engine, max_attempts=1)
+
+
+def test_retry_gets_stored_json(session: Session, queue: brooq.Queue) -> None:
+    calls: list[str] = []
+    results = []
+
+    @queue.handler("t", max_attempts=2)
+    def handle(claim: Claim) -> None:
+        results.append([claim.step("a", calls.append, "a"), claim.step("b", dict, name=(1, 2), function=uuid4())])
+        claim.step("c", lambda: 1 / (claim.attempt - 1))
+
+    job = Job("t")
+    assert [run_job(session, queue, job).outcome for _ in range(2)] == ["failed", "done"]
+    assert results == [[None, {"name": [1, 2], "function": str(results[0][1]["function"])}]] * 2
+    assert calls == ["a"]
+    run_job(session, queue, brooq.replay(session, job.id).id)
+    assert calls == ["a", "a"]
+
+
+def test_misuse(session: Session, queue: brooq.Queue) -> None:
+    async def blocking(claim: Claim) -> None:
+        claim.step("a", int)
+
+    cases: dict[str, Any] = {
+        "used twice": lambda claim: (claim.step("a", int), claim.sleep("a", "1s")),
+        "step name": lambda claim: claim.step("", int),
+        "PayloadError": lambda claim: claim.step("a", object),
+        "ValueError": lambda claim: claim.sleep("a", "soon"),
+        "is async": lambda claim: claim.step("a", asyncio.sleep, 0),
+        "block the event loop": blocking,
+        "transactional": lambda claim, session: claim.sleep("a", "1s"),
+    }
+    for number, (message, handler) in enumerate(cases.items()):
+        queue.register(f"t{number}", handler, transactional=message == "transactional")
+        assert message in str(run_job(session, queue, Job(f"t{number}")).error)
+
+
+def test_lost_lease_records_no_step(session: Session, queue: brooq.Queue) -> None:
+    calls: list[str] = []
+    queue.register("t", lambda claim: [claim.step(name, calls.append, name) for name in "ab"])
+    with lose_lease():
+        assert run_job(session, queue, Job("t")).outcome == "lost"
+
+    assert session.scalar(text("SELECT count(*) FROM brooq_step")) == 0
+    assert calls == ["a"]
+
+
+def test_sleep_survives_crash_before_outcome(
+    session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    durations = iter(["1d", "2d", timedelta(days=-1)])  # as if computed from a deadline
+    queue.register("t", lambda claim: claim.sleep("nap", next(durations)))
+    job = Job("t")
+    with crash_before_settle():
+        run_job(session, queue, job)
+    advance(session, "10h")
+
+    assert [record.delay for record in drain(session, queue)] == [timedelta(hours=14)]
+    assert (job.state, job.attempts - job.requeues, job.last_error) == ("pending", 0, None)
+    advance(session, "13h")
+    assert drain(session, queue) == []
+    advance(session, "1h")
+    assert [record.outcome for record in drain(session, queue)] == ["done"]
+    assert "raised" not in caplog.text
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_concurrent_steps_are_matched_by_name(database_url: URL, make_queue: MakeQueue, driver: str) -> None:
+    queue = make_queue(create_async_engine(database_url.set(drivername=f"postgresql+{driver}")))
+    calls, results = [], []
+
+    async def work(name: str) -> str:
+        calls.append(name)
+        return name
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        names = "abc" if claim.attempt == 1 else "cba"
+        results.append("".join(await asyncio.gather(*(claim.astep(name, work, name) for name in names))))
+
+    async def main() -> None:
+        async with testing.arolled_back(queue) as session:
+            with crash_before_settle():
+                await testing.arun_job(session, queue, Job("t"))
+            await testing.aadvance(session, "1h")
+            await testing.adrain(session, queue)
+            assert (results, sorted(calls)) == (["abc", "cba"], ["a", "b", "c"])
+            await testing.acrash_everywhere(handle, session, queue, Job("t"))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("style", ["gather", "return_exceptions", "group"])
+def test_sleeps_beside_a_step(session: Session, queue: brooq.Queue, style: str) -> None:
+    calls = []
+
+    async def slow() -> None:
+        calls.append("slow")
+        await asyncio.sleep(0.05)
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        nested = claim.astep("outer", claim.asleep, "short", "1h")
+        branches = [claim.astep("slow", slow), claim.asleep("long", "3h"), nested]
+        if style == "group":
+            async with asyncio.TaskGroup() as group:
+                for branch in branches:
+                    group.create_task(branch)
+        else:
+            await asyncio.gather(*branches, return_exceptions=style != "gather")
+
+    session.add(Job("t"))
+    for hours in (1, 2):
+        assert [record.delay for record in drain(session, queue)] == [timedelta(hours=hours)]
+        advance(session, f"{hours}h")
+    assert [record.outcome for record in drain(session, queue)] == ["done"]
+    assert calls == ["slow"]
+
+
+def test_crash_everywhere_follows_sleeps(session: Session, queue: brooq.Queue) -> None:
+    sent: list[str] = []
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        claim.step("token", uuid4)
+        claim.sleep("nap", "1d")
+        claim.step("mail", sent.append, "mail")
+
+    report = crash_everywhere(handle, session, queue, Job("t"), outside=sent, check=False)
+
+    assert [bool(place.differences) for place in report.places] == [False] * 5 + [True, False]
+    assert report.places[5].statement == "(storing a step)"
+
+
+@pytest.mark.parametrize("wakeup", ["listen", "poll"])
+def test_steps_need_no_pooled_connection(engine: Engine, make_queue: MakeQueue, wakeup: str) -> None:
+    small = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
+    queue = make_queue(small, max_attempts=1, wakeup=wakeup)
+
+    @queue.task(interrupt="raise")
+    def work() -> Any:
+        with small.connect():
+            brooq.current_claim().sleep("nap", "10ms")
+            return brooq.current_claim().step("a", int, "7")
+
+    job_id = queue.enqueue(work.job()).id
+    with queue:
+        assert make_queue(engine).result(job_id) == 7
+    small.dispose()
+
+
+def test_locked_job_delays_step_but_not_the_loop(engine: Engine, queue: brooq.Queue) -> None:
+    tries: list[bool] = []
+    event.listen(engine, "after_execute", lambda _c, statement, _m, _p, _o, _r: tries.append(statement is SAVE_STEP))
+
+    @queue.task
+    async def work() -> Any:
+        with engine.begin() as connection:
+            connection.execute(text("SELECT FROM job FOR NO KEY UPDATE"))
+            step = asyncio.create_task(brooq.current_claim().astep("a", int, "7"))
+            while sum(tries) < 2 and not step.done():
+                await asyncio.sleep(0.01)
+            assert count_rows(engine, "brooq_step") == 0
+        return await step
+
+    queue.start()
+    assert queue.result(queue.enqueue(work.job()).id) == 7
+
+
+def test_lost_connection_repeats_no_step(engine: Engine, queue: brooq.Queue) -> None:
+    calls: list[str] = []
+
+    @event.listens_for(engine, "after_execute", named=True)
+    def lose_response(conn: Any, clauseelement: Any, **_: Any) -> None:
+        if clauseelement is SAVE_STEP and "lost" not in calls:
+            calls.append("lost")
+            conn.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+
+    queue.register("t", lambda claim: claim.step("a", calls.append, "a"))
+    queue.start()
+    queue.result(queue.enqueue(Job("t")).id)
+
+    assert calls == ["a", "lost"]
+
+
+@pytest.mark.slow
+def test_tight_loop_of_steps_keeps_its_lease(engine: Engine, make_queue: MakeQueue) -> None:
+    with engine.begin() as connection:  # a slow disk: the job is nearly always locked
+        connection.execute(text("ALTER TABLE brooq_step ADD CHECK (pg_sleep(0.2) IS NOT NULL)"))
+    queue = make_queue(engine, lease=SHORT_LEASE)
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        end = time.monotonic() + 1.5 * SHORT_LEASE.total_seconds()
+        while claim.attempt == 1 and time.monotonic() < end:
+            claim.step(str(uuid4()), int)
+
+    job_id = queue.enqueue(Job("t")).id
+    queue.start()
+    queue.result(job_id)
+
+    assert job_row(engine, job_id)["attempts"] == 1
+
+
+KILLED_WORKER = """
+import os, sys, sqlalchemy, sqlalchemy_brooq as brooq
+queue = brooq.Queue(sqlalchemy.create_engine(sys.argv[1]))
+
+@queue.handler("t")
+def handle(claim):
+    claim.step("a", str, "first")
+    try:
+        claim.sleep("nap", "1d")
+    finally:
+        os.kill(os.getpid(), 9)
+
+queue.run()
+"""
+
+
+@pytest.mark.slow
+def test_step_and_sleep_survive_sigkill(engine: Engine, queue: brooq.Queue) -> None:
+    seen = []
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        seen.append(claim.step("a", str, "second"))
+        claim.sleep("nap", "1d")
+
+    job_id = queue.enqueue(Job("t")).id
+    command = [sys.executable, "-c", KILLED_WORKER, render_url(engine.url)]
+    assert subprocess.run(command, check=False, timeout=WAIT_TIMEOUT).returncode == -SIGKILL
+    with engine.begin() as connection:
+        advance(connection, "10h")
+    queue.start()
+    eventually(lambda: seen and job_row(engine, job_id)["state"] == "pending")
+
+    row = job_row(engine, job_id)
+    assert timedelta(hours=13) < row["available_at"] - row["updated_at"] < timedelta(hours=14)
+    assert seen == ["first"]
