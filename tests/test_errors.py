@@ -24,6 +24,7 @@ ARGUMENTS: dict[type, tuple[Any, ...]] = {
     brooq.InvalidPayload: ("first", "second"),
     brooq.JobNotFound: (ID,),
     brooq.RetryLater: ("5s",),
+    brooq.Snooze: ("5s",),
     BindError: ("localhost", 80, "in use"),
 }
 EXPORTS = [getattr(brooq, name) for name in brooq.__all__]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from uuid import UUID
 
 import pytest
@@ -103,5 +102,5 @@ def test_state_groups() -> None:
 
 def test_outcome_defaults() -> None:
     assert Outcome(Event.DONE) == SUCCESS
-    assert (SUCCESS.delay, SUCCESS.refund, SUCCESS.error, SUCCESS.result) == (timedelta(0), False, None, None)
+    assert (SUCCESS.delay, SUCCESS.refund, SUCCESS.error, SUCCESS.result) == (None, False, None, None)
     assert JobEvent(Event.DONE, UUID(int=1), "t", 1).error is None

@@ -208,7 +208,7 @@ class Runner:
         expected = deliberate or (interrupted and claim.interrupted)
         trace = None if expected else format_traceback(error, attempt.handler.function)
         # The cause of an InvalidPayload may quote the payload.
-        if outcome is not None and outcome.error and not isinstance(error, InvalidPayload):
+        if outcome is not None and outcome.error and not (deliberate and isinstance(error, InvalidPayload)):
             outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
 
         claim_state(claim).closed = True  # tasks that the handler has left behind must not start further steps

@@ -25,8 +25,6 @@ from sqlalchemy_brooq.db.errors import (
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import steps as steps_sql
-from sqlalchemy_brooq.db.sql.common import JOB_ID
-from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE, ClaimRequest
@@ -50,10 +48,8 @@ RELEASE: Final = leases_sql.release()
 LOAD_STEPS: Final = steps_sql.load_steps()
 SAVE_STEP: Final = steps_sql.save_step()
 WRITE_PROGRESS: Final = leases_sql.write_progress()
-# The statements of `JobStore._sweep`: update a batch, select its IDs, and update one job.
-_ONE_JOB: Final = JOB.c.id == JOB_ID
-REAP: Final = (leases_sql.reap(), leases_sql.expired_leases(), leases_sql.reap(_ONE_JOB))
-CANCEL_EXPIRED: Final = (leases_sql.cancel_expired(), leases_sql.expired_jobs(), leases_sql.cancel_expired(_ONE_JOB))
+REAP: Final = leases_sql.Sweep.build(leases_sql.reap, leases_sql.expired_leases())
+CANCEL_EXPIRED: Final = leases_sql.Sweep.build(leases_sql.cancel_expired, leases_sql.expired_jobs())
 
 _VALUE_ERRORS: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
 """Raised when the server or the driver rejects a value in an outcome."""
@@ -291,7 +287,7 @@ class JobStore:
         ids = dict.fromkeys(row.id for row in candidates)  # branches may overlap
         return self._update_each("claim", ids, claim, request.want)
 
-    def _sweep(self, action: str, statements: Sequence[Executable], limit: int, **parameters: Any) -> Rows:
+    def _sweep(self, action: str, statements: leases_sql.Sweep, limit: int, **parameters: Any) -> Rows:
         """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
         update_batch, select_ids, update_one = (partial(self._execute, each, **parameters) for each in statements)
         try:

@@ -23,6 +23,7 @@ from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.states import SUCCESS, Event, JobState, Outcome
 from sqlalchemy_brooq.worker.planner import RoundRobin
 from sqlalchemy_brooq.worker.store import (
+    REAP,
     ClaimStatus,
     JobStore,
     ReapedJob,
@@ -629,7 +630,7 @@ def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
 
     (reaped,) = store.reap({"t": 2}, 10)
 
-    assert changed_columns(before, job_row(engine, job_id)) == {"state", "last_error", "updated_at"}
+    assert changed_columns(before, job_row(engine, job_id)) == {"state", "last_error", "errors", "updated_at"}
     assert reaped.state is JobState.DEAD
 
 
@@ -653,7 +654,7 @@ def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
     reap_parameters = {"job_id": target, "batch": 10, "requeue_topic": [], "requeue_limit": []}
 
     with engine.begin() as connection:
-        assert [job.id for job in connection.execute(leases_sql.reap_one(), reap_parameters)] == [target]
+        assert [job.id for job in connection.execute(REAP.update_one, reap_parameters)] == [target]
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "done", "dead", "canceled"])

@@ -269,6 +269,7 @@ class QueueModel(StoreRules):
             self.stop(index, cooperative=True)
         self.advance_time(ALL, ALL, advance_clock=True)
         self.reap(None, guarded=True, batch=1_000, leases=[])
+        self.reap(0, guarded=True, batch=1_000, leases=[])  # cancels the expired jobs
         while ready := len(self.ready(TOPICS)):
             self.settle_and_claim(0, ready, [], None)
             self.settle_and_claim(0, 0, [(ClaimSource.OWN, pick, "done") for pick in range(ready)], None)

@@ -93,7 +93,7 @@ def test_retry_later_is_capped_at_backoff_max(
     row = run_one(engine, make_queue, kind, raising(signal), until=("failed",), backoff_max="1h")
 
     assert row["available_at"] - row["updated_at"] == timedelta(hours=1)
-    assert row["last_error"] == "RetryLater: not yet"
+    assert row["last_error"] == "RetryLater: not yet; retry in 1:00:00 (backoff_max is 1h)"
     assert caplog.text.count("RetryLater(2h) was capped at the backoff_max of 1h") == 1
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import bindparam, case, cast, exists, func, null, select, true, update
 from sqlalchemy.dialects.postgresql import JSONB
@@ -13,6 +14,7 @@ from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.claim import claim_statuses
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
+    JOB_ID,
     LEASE,
     WORKER,
     AnySelect,
@@ -31,6 +33,19 @@ from sqlalchemy_brooq.states import JOB_EXPIRED, Event
 
 REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.state)
 """The columns returned for a requeued or expired job."""
+
+
+class Sweep(NamedTuple):
+    """A statement that finds and updates a batch of jobs, and two that do so one job at a time if it is rejected."""
+
+    update_batch: Executable
+    select_ids: Executable
+    update_one: Executable
+
+    @classmethod
+    def build(cls, update_where: Callable[..., Executable], select_ids: Executable) -> Sweep:
+        """Build both updates with *update_where*, which takes further conditions."""
+        return cls(update_where(), select_ids, update_where(JOB.c.id == JOB_ID))
 
 
 def renew() -> Executable:
