@@ -662,7 +662,7 @@ class Queue:
         if worker is None:
             return
         if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
-            worker.check_for_jobs()
+            worker.check_for_jobs(changes.topics)
         if changes.has_blocked:
             worker.check_blocked()
         if worker.name in changes.holders:

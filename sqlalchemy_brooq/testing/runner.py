@@ -47,7 +47,7 @@ def drain(
 
     The jobs run one by one in the calling thread, in the same order and with the same statements as in a worker. What
     handlers and the queue commit on connections of the queue's engine becomes a part of the session's transaction. A
-    failed job waits for its next attempt as usual; see `advance`.
+    failed job waits for its next attempt as usual; see `advance`. Pauses and FIFO order apply; rate limits do not.
 
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``. A session is flushed first. Afterwards
@@ -80,7 +80,7 @@ async def adrain(
 def run_job(
     session: SessionLike, queue: Queue, job: Job | UUID | str, *, engines: Sequence[AnyEngine] = ()
 ) -> AttemptRecord:
-    """Run one attempt of *job* in the transaction of *session*, whether the job is ready or not.
+    """Run one attempt of *job* in the transaction of *session*, even if it is not ready, paused or limited.
 
     Otherwise this is like `drain`. Jobs that the handler chains are enqueued, but not run.
 

@@ -20,12 +20,13 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from sqlalchemy import Engine, Executable
+from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.db.sql import claim as claim_sql
@@ -43,6 +44,7 @@ from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
+from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
 from sqlalchemy_brooq.worker.resolver import Batch
 from sqlalchemy_brooq.worker.runner import Runner
@@ -191,8 +193,10 @@ class InlineWorker:
     def _run_next(self) -> bool:
         """Claim a job and run it. Return whether there was one."""
         self._resolve()
-        self._planner.wants_job = True
-        self._dispatcher.run_once()
+        for _ in range(len(self._planner.turns)):
+            if not (self._claimed or len(self.tracker.outcomes)):
+                self._planner.wants_job = True
+                self._dispatcher.run_once()
         if self._claimed:
             self._run_attempt(self._claimed.popleft())
         elif len(self.tracker.outcomes):
@@ -281,6 +285,9 @@ class _InlineConnection:
         with short_transaction(self._engine) as connection:
             return connection.execute(statement, parameters).all()
 
+    def transaction(self, **_options: object) -> AbstractContextManager[Connection]:
+        return short_transaction(self._engine)
+
 
 class _InlineStore(JobStore):
     """A store whose claims can be restricted to one job."""
@@ -296,22 +303,45 @@ class _InlineStore(JobStore):
         return DispatchResult((), *self._load_claims(rows))
 
 
+class _InlineTopic(LimitedTopic):
+    """Claims without the rate limit, and without the lock, which would last as long as the test's transaction."""
+
+    def __init__(self, name: str, options: ResolvedOptions) -> None:
+        super().__init__(name, options)
+        if self.keys is not None:  # find every job, in the same order each time
+            self.keys.cursors, self.keys.max_keys = dict.fromkeys(self.keys.cursors, 0), MAX_INTEGER
+
+    def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
+        if self.keys is not None:
+            self.keys.next_search_at = 0.0
+        return self._claim_jobs(connection, want, skip, write)
+
+
 class _SingleJobPlanner(ClaimPlanner):
     """Requests a single job at a time, on demand."""
 
     def __init__(self, handlers: Mapping[str, Handler]) -> None:
-        self._topic_order = RoundRobin(handlers) if handlers else None
+        topics = [_InlineTopic(name, handler.options) for name, handler in handlers.items()]
+        others = [topic.name for topic in topics if not topic.needs_lock]
+        self._topic_order = RoundRobin(others) if others else None
+        self.turns = deque([*(topic for topic in topics if topic.needs_lock), None])
+        """The topics that are claimed separately, and ``None`` for all others."""
         super().__init__(self._topic_order, 1, lambda: 1, poll_interval=0.0)
         self.wants_job = False
 
     def take(self, _now: float) -> ClaimRequest | None:
         """Return the request for a job, once for each time that `wants_job` was set."""
         wants_job, self.wants_job = self.wants_job, False
-        return self._topic_order.request(1) if wants_job and self._topic_order is not None else None
+        if not wants_job:
+            return None
+        self.turns.rotate()
+        if (topic := self.turns[0]) is not None:
+            return RoundRobin([topic.name]).request(1)._replace(limited=topic)
+        return self._topic_order.request(1) if self._topic_order is not None else None
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _started: float, _finished: float) -> None:
         """Note which topic was served, for the order of the next claims."""
-        if self._topic_order is not None:
+        if self._topic_order is not None and request.limited is None:
             self._topic_order.record(request, claims or ())
 
 

@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
@@ -207,6 +207,7 @@ class AttemptTracker:
         self.outcomes = OutcomeBuffer()
         self.wake_resolver: Callable[[], None] = lambda: None
         """Called when the outcome of an awaited job was committed."""
+        self.on_removed: Callable[[Iterable[Attempt]], None] = lambda _: None
         self._lock = threading.Lock()
         # An ordered set. It is not keyed by job ID, because a worker may hold two attempts at the same job.
         self._attempts: dict[Attempt, None] = {}
@@ -224,12 +225,13 @@ class AttemptTracker:
         with self._lock:
             self._attempts.update(dict.fromkeys(attempts))
 
-    def remove(self, attempts: Iterable[Attempt]) -> None:
+    def remove(self, attempts: Collection[Attempt]) -> None:
         """Stop tracking *attempts*, so that their leases are no longer renewed."""
         with self._lock:
             for attempt in attempts:
                 attempt.stage = Stage.FINISHED
                 self._attempts.pop(attempt, None)
+        self.on_removed(attempts)
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:
         """Pass the outcome of a concluded attempt to the dispatcher."""

@@ -62,6 +62,7 @@ class Dispatcher(Service):
             request = None if self._orphans.is_due(now) else self._planner.take(now)
             if batch or request:
                 self._dispatch(batch, request, now)
+            self._planner.poll(self._store, now)
         finally:
             self._group.leave(self)
         self._tracker.reporter.flush()
@@ -75,6 +76,9 @@ class Dispatcher(Service):
     def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
         claims = None
         try:
+            if batch and request and request.limited and request.limited.needs_lock:
+                self._settle_and_claim(batch)  # first, or these jobs would still count against the limits
+                batch = []
             claims = self._settle_and_claim(batch, request)
         except BatchRejected:
             self._settle_individually(batch)
@@ -215,9 +219,9 @@ class DispatcherGroup:
         self._active: set[Dispatcher] = set()
         self._lock = threading.Lock()
 
-    def check_for_jobs(self) -> None:
-        """Claim ready jobs without waiting for the next poll."""
-        self.planner.hint()
+    def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
+        """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
+        self.planner.hint(topics)
         self.wake()
 
     def wake(self) -> None:

@@ -73,11 +73,17 @@ class Executor:
         """Whether async handlers can still run."""
         return not self._loop_failed and self._loop.alive
 
-    def free(self) -> int:
-        """Return how many more attempts can be submitted."""
+    def free(self, *, prefetch: bool = True) -> int:
+        """Return how many more attempts can be submitted. Without *prefetch*, count only those that start at once."""
+        capacity = self._capacity if prefetch else self._slots
         with self._condition:
-            free = min(self._capacity - len(self._running) - len(self._waiting), self.quota)
+            free = min(capacity - len(self._running) - len(self._waiting), self.quota)
             return free if self._admitting and self.healthy else 0
+
+    def count(self, topic: str) -> int:
+        """Return how many attempts of *topic* occupy a slot or wait for one."""
+        with self._condition:
+            return sum(attempt.handler.topic == topic for attempt in (*self._running, *self._waiting))
 
     def running(self) -> list[Attempt]:
         """Return the attempts whose handlers are running, including those that were given up."""

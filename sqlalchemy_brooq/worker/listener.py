@@ -107,7 +107,7 @@ class Listener(Service):
     def _handle(self, payload: str) -> None:
         self._last_activity = time.monotonic()
         if payload in self._dispatchers.handlers:
-            self._dispatchers.check_for_jobs()
+            self._dispatchers.check_for_jobs([payload])
         elif payload == RESOLVE_WAKEUP:
             self._dispatchers.tracker.wake_resolver()
         elif payload == self._cancel_payload:

@@ -10,13 +10,19 @@ from __future__ import annotations
 import math
 import random
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.worker.limits import LimitedTopic
+
+if TYPE_CHECKING:
+    from sqlalchemy_brooq.worker.attempt import Attempt
+    from sqlalchemy_brooq.worker.executor import Executor
+    from sqlalchemy_brooq.worker.store import JobStore
 
 MAX_BATCH_SIZE: Final = 500
 """The maximum number of outcomes, and of claims, in one statement."""
@@ -37,6 +43,10 @@ STOP_TIMEOUT: Final = 1.0
 """Seconds that `ClaimPlanner.stop` waits for claims in progress."""
 MAX_TOPICS_WITHOUT_PROBE: Final = 4
 """With more topics, a claim probes each priority for ready jobs before it scans its branches."""
+MAX_LIMITED_BATCH_SIZE: Final = 100
+"""The maximum number of jobs in a claim for a limited topic, which keeps other workers waiting."""
+HELD_BACK_POLL_INTERVAL: Final = 0.5
+"""Seconds between polls while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
 
 Cursor = tuple[datetime, UUID]
 """The ``available_at`` and ``id`` of the last claimed row."""
@@ -63,6 +73,8 @@ class ClaimRequest(NamedTuple):
     """For each priority, highest first: whether to scan it without probing for ready jobs."""
     from_start: bool
     """Whether all branches scan from the start of the index."""
+    limited: LimitedTopic | None = None
+    """The only topic of the request, if it has limits."""
 
 
 class ClaimPlanner:
@@ -151,8 +163,11 @@ class ClaimPlanner:
         """Return whether more jobs are probably ready and enough slots are free to claim them."""
         return self._last_claim_full and self._available_slots() >= self.min_batch_size
 
-    def hint(self) -> None:
-        """Note that jobs were enqueued: claim now, and poll fast for a short time."""
+    def poll(self, store: JobStore, now: float) -> None:
+        """Look for jobs that `take` does not poll for."""
+
+    def hint(self, _topics: Collection[str] | None = None, /) -> None:
+        """Note that jobs of these topics, or of any, were enqueued: claim now, and poll fast for a short time."""
         self._hinted = True
 
     def claim_now(self) -> None:
@@ -188,6 +203,107 @@ class ClaimPlanner:
         if not (self._last_claim_full and self._scan_is_slow) or now >= self._scanned_at + RESCAN_INTERVAL:
             return True
         return self._scanned_at + self._scan_duration / MAX_RESCAN_SHARE <= now < self._fast_poll_until
+
+
+class LimitPlanner(ClaimPlanner):
+    """The planner of a worker that has limited topics.
+
+    Each of them is claimed separately, and only if a poll has found it ready, one of its jobs has finished here, or its
+    last claim asked for another. Such claims alternate with those for all other topics, so neither kind can starve.
+    """
+
+    def __init__(
+        self,
+        round_robin: RoundRobin | None,
+        capacity: int,
+        executor: Executor,
+        poll_interval: float,
+        limited: Mapping[str, LimitedTopic],
+    ) -> None:
+        super().__init__(round_robin, capacity, lambda: executor.free(prefetch=self._prefetching), poll_interval)
+        self._claiming = True
+        self._executor = executor
+        self._limited = limited
+        self._waiting = list(limited.values())  # those without a claim in progress, least recently served first
+        self._prefetching = True
+        self._is_limited_turn = True
+        self._next_poll_at = 0.0
+        self._poll_hinted = False
+
+    def take(self, now: float) -> ClaimRequest | None:
+        """Return what to claim now, if anything. The slots stay reserved until `done` is called."""
+        with self._condition:
+            topic = next((topic for topic in self._waiting if topic.due_at <= now and self._local_room(topic)), None)
+            # A limited job must start at once, and would never find a free slot behind prefetched jobs.
+            self._prefetching = topic is None and len(self._waiting) == len(self._limited)
+            if not (topic and self._is_limited_turn) and (request := super().take(now)):
+                self._is_limited_turn = True
+                return request
+            if topic is None or not self._claiming or self._suspended or (free := self._available_slots()) <= 0:
+                return None
+            want = min(free, self._local_room(topic), MAX_LIMITED_BATCH_SIZE)
+            self._reserved_slots += want
+            self._is_limited_turn = False
+            self._waiting.remove(topic)
+            topic.clear_request()
+            return RoundRobin([topic.name]).request(want)._replace(limited=topic)
+
+    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, started: float, finished: float) -> None:
+        """Release the reserved slots and schedule the next claim."""
+        with self._condition:
+            if (topic := request.limited) is not None:
+                self._waiting.append(topic)
+                if claims and len(claims) >= request.want:
+                    topic.request_claim()
+            super().done(request, None if topic else claims, started, finished)
+
+    def next_delay(self, now: float) -> float:
+        """Return the seconds until the next claim or poll."""
+        if not self._claiming:
+            return self.poll_interval
+        times = [self._next_poll_at]
+        with self._condition:
+            if self._round_robin is not None:
+                times.append(now + super().next_delay(now))
+            if self._available_slots() > 0:
+                times += (topic.due_at for topic in self._waiting if self._local_room(topic))
+        return max(0.0, min(min(times) - now, self.poll_interval))
+
+    def poll(self, store: JobStore, now: float) -> None:
+        """Find the limited topics that are worth a claim, with one statement for all of them."""
+        with self._condition:
+            if now < self._next_poll_at or not self._claiming:
+                return
+            jitter = random.uniform(1.0, POLL_JITTER)  # noqa: S311
+            self._next_poll_at = now + (FAST_POLL_WINDOW if self._poll_hinted else self.poll_interval * jitter)
+            self._poll_hinted = False
+        for name, running in store.ready_topics(self._limited):
+            if running < (self._limited[name].options.global_concurrency or math.inf):
+                self._limited[name].request_claim()
+            with self._condition:
+                self._next_poll_at = min(self._next_poll_at, now + HELD_BACK_POLL_INTERVAL)
+
+    def hint(self, topics: Collection[str] | None = None, /) -> None:
+        """Note that jobs of *topics*, or of any, were enqueued."""
+        if topics is None or any(topic not in self._limited for topic in topics):
+            super().hint()
+        if topics is None or any(topic in self._limited for topic in topics):
+            with self._condition:
+                self._next_poll_at, self._poll_hinted = 0.0, True
+
+    def claim_now(self) -> None:
+        """Make the next claim and the next poll due immediately."""
+        super().claim_now()
+        self._next_poll_at = 0.0
+
+    def released(self, attempts: Iterable[Attempt]) -> None:
+        """Note that *attempts* no longer count against the limits of their topics."""
+        for name in self._limited.keys() & {attempt.handler.topic for attempt in attempts}:
+            self._limited[name].request_claim()
+
+    def _local_room(self, topic: LimitedTopic) -> int:
+        limit = topic.options.local_concurrency
+        return MAX_LIMITED_BATCH_SIZE if limit is None else limit - self._executor.count(topic.name)
 
 
 class RoundRobin:

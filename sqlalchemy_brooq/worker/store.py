@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
-from sqlalchemy import Executable
+from sqlalchemy import Connection, Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from sqlalchemy_brooq.claim import Claim, claim_state
@@ -24,9 +25,11 @@ from sqlalchemy_brooq.db.errors import (
 )
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql import steps as steps_sql
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
 from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE, ClaimRequest
 
 LOCKED_RETRY_DELAY: Final = 0.05
@@ -42,6 +45,9 @@ SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
 CANDIDATES: Final = claim_sql.candidates()
 CLAIM_ONE: Final = claim_sql.claim_one(ready=True)
 CLAIM_STATUSES: Final = claim_sql.claim_statuses()
+READY_TOPICS: Final = limits_sql.ready_topics()
+CLAIM_SELECTED: Final = limits_sql.claim_selected()
+READ_CLAIMED: Final = limits_sql.read_claimed()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 RELEASE: Final = leases_sql.release()
@@ -111,6 +117,9 @@ class StoreConnection(Protocol):
     def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], *, timeout: float) -> Rows:
         """Execute one statement in its own transaction."""
 
+    def transaction(self, *, timeout: float) -> AbstractContextManager[Connection]:
+        """Yield a connection in a new READ COMMITTED transaction."""
+
 
 class JobStore:
     """Executes a worker's statements on one connection, each in its own READ COMMITTED transaction.
@@ -144,6 +153,8 @@ class JobStore:
     def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         """Write outcomes and claim jobs in one statement. Either part is optional.
 
+        A request whose topic needs a lock takes several statements, and cannot be combined with *settlements*.
+
         Raises:
             BatchRejected: One of *settlements* cannot be written. Nothing was changed.
         """
@@ -156,8 +167,14 @@ class JobStore:
                 raise
         # An outcome or a claim was rejected. If the outcomes alone can be written, it was a claim.
         unwritten = self.settle_and_claim(settlements, None).unwritten if settlements else ()
+        if request.limited and request.limited.needs_lock:
+            return self._claim_limited(request.limited, request.want, self._claim_each_selected)
         sent_at = time.monotonic()
         return DispatchResult(unwritten, *self._load_claims(self._claim_individually(request)), sent_at)
+
+    def ready_topics(self, topics: Iterable[str]) -> Rows:
+        """Return (topic, number of running jobs) for each of *topics* that has a ready job and is not paused."""
+        return self._execute(READY_TOPICS, limited_topic=list(topics))
 
     def claim_statuses(self, claims: Sequence[Claim]) -> list[ClaimStatus]:
         """Return the status of each of *claims*."""
@@ -227,6 +244,8 @@ class JobStore:
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
+        if request and request.limited and request.limited.needs_lock:
+            return self._claim_limited(request.limited, request.want, self._claim_selected)
         statement, parameters = prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
         if request is not None:
             parameters |= {"lease": self._lease, "want": request.want, **request_parameters(request)}
@@ -237,6 +256,27 @@ class JobStore:
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
         return DispatchResult(unwritten, *self._load_claims(rows), self._connection.sent_at, awaited)
+
+    def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
+        if topic.keys is not None:
+            topic.keys.search_unkeyed(self._execute)
+        with self._connection.transaction(timeout=self._timeout) as connection:
+            sent_at = time.monotonic()
+            rejected = {job_id for job_id, until in self._quarantine.items() if until > sent_at}
+            claimed = topic.claim(connection, want, rejected, partial(write, connection, topic.name))
+        rows = self._execute(READ_CLAIMED, **claim_parameters(self._worker, claimed)) if claimed else ()
+        return DispatchResult((), *self._load_claims(rows), sent_at)
+
+    def _claim_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
+        parameters = {"worker": self._worker, "lease": self._lease, "topic_name": topic, "ids": ids}
+        return connection.execute(CLAIM_SELECTED, parameters).all()
+
+    def _claim_each_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
+        def claim(job_id: UUID) -> Rows:
+            with connection.begin_nested():  # the topic must stay locked
+                return self._claim_selected(connection, topic, [job_id])
+
+        return self._update_each("claim", ids, claim, len(ids))
 
     def _load_claims(self, rows: Rows) -> tuple[list[Claim], dict[Claim, Exception]]:
         """Return a claim for each row, and the errors of those whose payload could not be decoded."""

@@ -7,7 +7,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -29,9 +29,10 @@ from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
 from sqlalchemy_brooq.worker.lifetime import Lifetime, RunOptions
+from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
-from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
+from sqlalchemy_brooq.worker.planner import ClaimPlanner, LimitPlanner, RoundRobin
 from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
@@ -102,8 +103,7 @@ class Worker:
         self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)
 
         capacity = config.workers + config.prefetch
-        round_robin = RoundRobin(handlers) if handlers else None
-        planner = ClaimPlanner(round_robin, capacity, self._executor.free, config.poll_interval.total_seconds())
+        planner = self._create_planner(capacity)
         lease = config.lease.total_seconds()
         self._dispatchers = DispatcherGroup(handlers, planner, self._tracker, self._executor.submit, lease)
         self._dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
@@ -114,6 +114,17 @@ class Worker:
         )
         self._services = {service.name: service for service in self._create_services() if service.enabled}
         self._tracker.wake_resolver = self._services[Resolver.name].wake
+
+    def _create_planner(self, capacity: int) -> ClaimPlanner:
+        topics = [LimitedTopic(name, handler.options) for name, handler in self._handlers.items()]
+        limited = {topic.name: topic for topic in topics if topic.has_limits}
+        round_robin = RoundRobin(others) if (others := self._handlers.keys() - limited) else None
+        poll_interval = self._config.poll_interval.total_seconds()
+        if not limited:
+            return ClaimPlanner(round_robin, capacity, self._executor.free, poll_interval)
+        planner = LimitPlanner(round_robin, capacity, self._executor, poll_interval, limited)
+        self._tracker.on_removed = planner.released
+        return planner
 
     def _create_services(self) -> list[Service]:
         """Return the background services in the order in which they start."""
@@ -181,9 +192,9 @@ class Worker:
         """Cut short the grace period of a `stop` in progress."""
         self._executor.force_stop()
 
-    def check_for_jobs(self) -> None:
-        """Claim ready jobs without waiting for the next poll."""
-        self._dispatchers.check_for_jobs()
+    def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
+        """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
+        self._dispatchers.check_for_jobs(topics)
 
     def check_blocked(self) -> None:
         """Examine the parents of new jobs without waiting for the next poll."""

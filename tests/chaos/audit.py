@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from operator import gt
 from typing import Any, Final
 
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
-from tests.chaos.workload import EXTERNAL_TOPICS, FOLLOW_UP_TOPIC, TRANSACTIONAL_TOPICS
+from tests.chaos.workload import (
+    EXTERNAL_TOPICS,
+    FOLLOW_UP_TOPIC,
+    GLOBAL_CONCURRENCY,
+    KEY_CONCURRENCY,
+    TRANSACTIONAL_TOPICS,
+)
+from tests.support.lease_log import LeaseLog
 
 EFFECTS_PER_JOB: Final = """
 SELECT count(effect.job_id) FROM job LEFT JOIN effect ON effect.job_id = job.id AND effect.kind = :kind
@@ -55,6 +63,9 @@ class Audit:
     """Outcomes written by a worker that did not hold the job."""
     early_requeues: int
     """Jobs requeued by another worker before their lease expired."""
+    exceeded_limits: int
+    reordered: int
+    """Claims out of FIFO order."""
     requeued: int
     failed: int
     """Failed attempts."""
@@ -79,6 +90,8 @@ class Auditor:
         transactional = self._column(EFFECTS_PER_JOB, kind="transactional", topics=list(TRANSACTIONAL_TOPICS))
         follow_ups = self._column(FOLLOW_UPS_PER_JOB, follow=FOLLOW_UP_TOPIC)
         transitions = self._rows("SELECT old, new, count(*) FROM transition GROUP BY old, new")
+        limited, fifo = LeaseLog(self._engine, "limited"), LeaseLog(self._engine, "fifo")
+        peaks = limited.peak(), limited.peak(per_key=True), fifo.peak(per_key=True)
         return Audit(
             jobs=self._scalar("SELECT count(*) FROM job WHERE topic <> :follow", follow=FOLLOW_UP_TOPIC),
             follow_ups=self._scalar("SELECT count(*) FROM job WHERE topic = :follow", follow=FOLLOW_UP_TOPIC),
@@ -95,6 +108,8 @@ class Auditor:
             invalid_transitions=sum(count for old, new, count in transitions if not _is_allowed(old, new)),
             unfenced_writes=self._scalar(UNFENCED_WRITES),
             early_requeues=self._scalar(EARLY_REQUEUES),
+            exceeded_limits=sum(map(gt, peaks, (GLOBAL_CONCURRENCY, KEY_CONCURRENCY, 1))),
+            reordered=fifo.reordered(),
             requeued=self._scalar("SELECT coalesce(sum(requeues), 0) FROM job"),
             failed=sum(count for _, new, count in transitions if new == "failed"),
         )

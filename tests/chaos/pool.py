@@ -17,9 +17,9 @@ from tests.support.waiting import eventually
 
 WORKER_KINDS: Final[tuple[EngineKind, ...]] = ("sync", "async", "sync")
 
-_CONTEXT: Final = multiprocessing.get_context("forkserver")
+PROCESS_CONTEXT: Final = multiprocessing.get_context("forkserver")
 """On a busy machine, a fresh interpreter would take longer to start than a worker gets to live."""
-_CONTEXT.set_forkserver_preload(["tests.chaos.worker", "sqlalchemy.dialects.postgresql.psycopg", "psycopg"])
+PROCESS_CONTEXT.set_forkserver_preload(["tests.chaos.worker", "sqlalchemy.dialects.postgresql.psycopg", "psycopg"])
 
 
 class WorkerProcess:
@@ -30,7 +30,7 @@ class WorkerProcess:
         self.frozen = False
         self._identity, self._log_path = log.with_suffix(".id"), log.with_suffix(".err")
         url_string = url.render_as_string(hide_password=False)
-        self._process = _CONTEXT.Process(
+        self._process = PROCESS_CONTEXT.Process(
             target=run_worker, args=[url_string, kind, seconds, self._identity, self._log_path]
         )
         self._process.start()

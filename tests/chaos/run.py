@@ -83,6 +83,8 @@ class Report:
             "jobs left in processing at the end": self.processing,
             "workers that didn't stop cleanly": sum(exit_code != 0 for exit_code in self.exit_codes),
             "workers that exited unexpectedly": len(self.crashes),
+            "exceeded concurrency limits": audit.exceeded_limits,
+            "claims out of FIFO order": audit.reordered,
             "deadlocks": self.deadlocks,
         }
         return {name: count for name, count in counts.items() if count}

@@ -70,6 +70,10 @@ def test_graceful_stop_releases_all_jobs(report: Report) -> None:
     assert report.processing == 0
 
 
+def test_limits_and_fifo_order_hold(report: Report) -> None:
+    assert (report.audit.exceeded_limits, report.audit.reordered) == (0, 0)
+
+
 def test_no_worker_crashes(report: Report) -> None:
     assert report.crashes == ()
 

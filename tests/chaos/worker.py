@@ -30,7 +30,7 @@ log = logging.getLogger("tests.chaos")
 
 def run_worker(url: str, kind: EngineKind, seconds: float, identity: Path, log_path: Path) -> None:
     """Run jobs until a signal arrives. Once started, write the worker's name to the file *identity*."""
-    _exit_with_parent()
+    exit_with_parent()
     with log_path.open("wb") as file:
         os.dup2(file.fileno(), sys.stderr.fileno())
     faulthandler.enable(sys.stderr.fileno())
@@ -55,7 +55,7 @@ def run_worker(url: str, kind: EngineKind, seconds: float, identity: Path, log_p
     sys.exit(0 if report.clean else 1)
 
 
-def _exit_with_parent() -> None:
+def exit_with_parent() -> None:
 
     def wait() -> None:
         if (parent := multiprocessing.parent_process()) is not None:

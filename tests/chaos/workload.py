@@ -13,17 +13,20 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from tests.support.lease_log import LEASE_LOG_DDL
 
 LEASE_SECONDS: Final = 2.0
 SLOTS: Final = 8
 FOLLOW_UP_TOPIC: Final = "follow"
 
-TOPIC_WEIGHTS: Final = {"sync": 3, "async": 3, "transactional": 2, "chained": 2}
+TOPIC_WEIGHTS: Final = {"sync": 5, "async": 5, "transactional": 4, "chained": 4, "limited": 1, "fifo": 1}
 """Each ``chained`` job also enqueues a follow-up job."""
-EXTERNAL_TOPICS: Final = ("sync", "async", "chained")
+EXTERNAL_TOPICS: Final = ("sync", "async", "chained", "limited", "fifo")
 """These handlers write on their own connection: at least once."""
 TRANSACTIONAL_TOPICS: Final = ("transactional", "chained", FOLLOW_UP_TOPIC)
 """These handlers or their callbacks write in the outcome's transaction: exactly once."""
+GLOBAL_CONCURRENCY, KEY_CONCURRENCY = 8, 2
+KEYS: Final = (*"abcdef", None)
 FAIL_EVERY: Final = 9
 """Every n-th job fails on its first attempt."""
 
@@ -51,13 +54,16 @@ INSERT_EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :kind, :worker)
 
 
 def create_tables(connection: Connection) -> None:
-    connection.execute(text(TABLES))
+    connection.execute(text(TABLES + LEASE_LOG_DDL))
 
 
 def jobs(first: int, last: int) -> list[brooq.Job]:
     """Return jobs numbered from *first* up to *last*, with idempotency keys so that the producer can retry."""
     topics = [topic for topic, weight in TOPIC_WEIGHTS.items() for _ in range(weight)]
-    return [brooq.Job(topics[n % len(topics)], {"n": n}, idempotency_key=str(n)) for n in range(first, last)]
+    return [
+        brooq.Job(topics[n % len(topics)], {"n": n}, idempotency_key=str(n), concurrency_key=KEYS[n % len(KEYS)])
+        for n in range(first, last)
+    ]
 
 
 def build_queue(url: URL, kind: EngineKind, seconds: float) -> brooq.Queue:
@@ -160,6 +166,9 @@ def _register_external(queue: brooq.Queue, external: ExternalEffects, seconds: f
         await external.awrite(claim)
         await asyncio.sleep(jitter(seconds))
         fail_first(claim)
+
+    queue.register("limited", sync_handler, global_concurrency=GLOBAL_CONCURRENCY, key_concurrency=KEY_CONCURRENCY)
+    queue.register("fifo", async_handler, fifo=True)
 
 
 def fail_first(claim: brooq.Claim) -> None:

@@ -38,7 +38,6 @@ class FaultyConnection(PrivateConnection):
     def __init__(self, engine: Engine, idle_connections: list[FaultyConnection]) -> None:
         super().__init__(engine)
         self._idle_connections = idle_connections
-        self._used_for_rows = False
         self._plan: deque[Fault | None] = deque()
         #: The transaction that the last `Fault.LATE` left open.
         self.open_transaction: Connection | None = None
@@ -54,14 +53,25 @@ class FaultyConnection(PrivateConnection):
             self._plan.clear()
 
     def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], *, timeout: float) -> Rows:
-        self._used_for_rows = True
         fault = self._plan.popleft() if self._plan else None
         if fault is None:
             return super().fetch_all(statement, parameters, timeout=timeout)
+        with self._lose_response(fault, parameters) as connection:
+            return connection.execute(statement, parameters).all()
+
+    @contextmanager
+    def transaction(self, *, timeout: float) -> Iterator[Connection]:
+        fault = self._plan.popleft() if self._plan else None
+        with super().transaction(timeout=timeout) if fault is None else self._lose_response(fault, {}) as connection:
+            yield connection
+
+    @contextmanager
+    def _lose_response(self, fault: Fault, parameters: Mapping[str, Any]) -> Iterator[Connection]:
         connection = self._engine.connect()
         try:
             transaction = connection.begin()
-            connection.execute(statement, parameters).all()
+            yield connection
+            connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 0")  # the model ends it
         except BaseException:
             connection.close()
             raise
@@ -72,14 +82,6 @@ class FaultyConnection(PrivateConnection):
             transaction.commit() if fault is Fault.AFTER else transaction.rollback()
             connection.close()
         raise ResponseLost
-
-    @contextmanager
-    def transaction(self, *, timeout: float) -> Iterator[Connection]:
-        if self._used_for_rows:  # by a previous worker; a private connection supports one mode at a time
-            self.drop()
-            self._used_for_rows = False
-        with super().transaction(timeout=timeout) as connection:
-            yield connection
 
     def close(self) -> None:
         """Keep the connection for the next worker, because connecting takes longer than a step."""

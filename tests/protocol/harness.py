@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker import dispatcher, leases, worker
+from sqlalchemy_brooq.worker import dispatcher, leases, limits, worker
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
 from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWorker
@@ -95,6 +95,7 @@ class Harness:
         monkeypatch.setattr(worker, "Executor", SteppedExecutor)
         monkeypatch.setattr(worker, "EventReporter", RecordingReporter)
         monkeypatch.setattr(dispatcher, "time", SimpleNamespace(monotonic=self.clock))
+        monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
 
     def clock(self) -> float:
@@ -111,7 +112,7 @@ class Harness:
     def clear(self) -> None:
         while self.open:
             self.open.pop().end(commit=False)
-        self._observer.execute("TRUNCATE job, change, probe")
+        self._observer.execute("TRUNCATE job, change, probe; DELETE FROM brooq_pause")
         self.started = time.monotonic()
 
     def close(self) -> None:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.db.sql import common
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.worker import store
 from tests.protocol.harness import Harness
+from tests.protocol.limit_rules import LimitsModel
 from tests.protocol.worker_rules import QueueModel
 
 EXAMPLES: Final = os.environ.get("BROOQ_MODEL_EXAMPLES")
@@ -36,8 +37,8 @@ SETTINGS: Final = settings(
 )
 
 
-def run_model(harness: Harness, **overrides: Any) -> None:
-    run_state_machine_as_test(cast(Any, partial(QueueModel, harness)), settings=settings(SETTINGS, **overrides))
+def run_model(harness: Harness, model: type[QueueModel] = QueueModel, **overrides: Any) -> None:
+    run_state_machine_as_test(cast(Any, partial(model, harness)), settings=settings(SETTINGS, **overrides))
 
 
 @pytest.fixture
@@ -57,6 +58,12 @@ def test_guarantees_hold_in_short_run(harness: Harness) -> None:
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)  # an example usually takes about a second
 def test_guarantees_hold_in_long_run(harness: Harness) -> None:
     run_model(harness)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
+def test_limits_hold(harness: Harness) -> None:
+    run_model(harness, LimitsModel, max_examples=int(EXAMPLES or 12))
 
 
 def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterable, Sequence
+from typing import Any, ClassVar
 
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
@@ -11,7 +12,7 @@ from hypothesis.stateful import rule
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import TERMINAL, Event, JobState, Outcome
 from sqlalchemy_brooq.worker.attempt import Attempt
-from tests.protocol.changes import Change, ChangeKind, Key, Snapshot, key_of
+from tests.protocol.changes import Change, ChangeKind, Key, Row, Snapshot, key_of
 from tests.protocol.faults import Fault
 from tests.protocol.harness import Harness, OpenTransaction
 from tests.protocol.invariants import check_claim_order, check_returned_claims
@@ -59,9 +60,12 @@ def expected_outcome(action: Action, claim: Claim) -> tuple[Event, bool]:
 class QueueModel(StoreRules):
     """The complete state machine."""
 
+    options: ClassVar[dict[str, dict[str, Any]]] = {}
+    """Further handler options, by topic."""
+
     def __init__(self, harness: Harness) -> None:
         harness.clear()
-        super().__init__(harness, [SteppedWorker(harness, topics) for topics in WORKER_TOPICS])
+        super().__init__(harness, [SteppedWorker(harness, topics, self.options) for topics in WORKER_TOPICS])
 
     @rule(index=WORKER, actions=HANDLER_STEPS, settles=st.booleans())
     def work(self, index: int, actions: list[HandlerStep], settles: bool) -> None:
@@ -110,10 +114,13 @@ class QueueModel(StoreRules):
         ]
         released = [row for row in released if row.topic in worker.topics]
         if changes[ChangeKind.CLAIM] or (hint and not unstorable):
-            check_claim_order([change.old for change in changes[ChangeKind.CLAIM]], [*ready, *released], free)
+            self.check_claims([change.old for change in changes[ChangeKind.CLAIM]], [*ready, *released], free)
         claims = [attempt.claim for attempt in worker.executor.submitted]
         check_returned_claims(claims, changes[ChangeKind.CLAIM], worker.name)
         self.claims += claims
+
+    def check_claims(self, taken: Collection[Row], ready: Collection[Row], free: int, /) -> None:
+        check_claim_order(taken, ready, free)
 
     def observe_worker(self, worker: SteppedWorker, known: Collection[Key]) -> dict[ChangeKind, list[Change]]:
         """Check and return a worker's changes, which may only be claims, outcomes and releases."""
@@ -246,7 +253,7 @@ class QueueModel(StoreRules):
     def replace(self, index: int) -> None:
         self.stopped_workers.append(self.workers[index])
         self.workers[index].close()
-        self.workers[index] = SteppedWorker(self.harness, WORKER_TOPICS[index])
+        self.workers[index] = SteppedWorker(self.harness, WORKER_TOPICS[index], self.options)
 
     def teardown(self) -> None:
         try:
@@ -270,7 +277,10 @@ class QueueModel(StoreRules):
         self.advance_time(ALL, ALL, advance_clock=True)
         self.reap(None, guarded=True, batch=1_000, leases=[])
         self.reap(0, guarded=True, batch=1_000, leases=[])  # cancels the expired jobs
+        self.run_remaining_jobs()
+        assert {row.state for row in self.snapshot.rows.values()} <= TERMINAL
+
+    def run_remaining_jobs(self) -> None:
         while ready := len(self.ready(TOPICS)):
             self.settle_and_claim(0, ready, [], None)
             self.settle_and_claim(0, 0, [(ClaimSource.OWN, pick, "done") for pick in range(ready)], None)
-        assert {row.state for row in self.snapshot.rows.values()} <= TERMINAL

@@ -120,7 +120,7 @@ EXCEPTIONS: Final[Mapping[Action, Callable[[], Exception]]] = {
 class SteppedWorker:
     """Drives a real worker without threads, one service iteration at a time."""
 
-    def __init__(self, harness: Harness, topics: Sequence[str]) -> None:
+    def __init__(self, harness: Harness, topics: Sequence[str], options: Mapping[str, Mapping[str, Any]]) -> None:
         self.topics = topics
         self.guards = {topic: limit for topic, limit in MAX_REQUEUES.items() if topic in topics}
         #: Every attempt that the worker has ever tracked.
@@ -144,7 +144,7 @@ class SteppedWorker:
         self.chained_key: str | None = None
         self._harness = harness
         database = Database(harness.engine, harness.session)
-        handlers = {topic: self._handler(topic) for topic in topics}
+        handlers = {topic: self._handler(topic, **options.get(topic, {})) for topic in topics}
         self.real = Worker(database, CONFIG, handlers, harness.metrics)
 
     @property
@@ -238,8 +238,10 @@ class SteppedWorker:
         for connection in self.real._connections:
             connection.close()
 
-    def _handler(self, topic: str) -> Handler:
-        options = brooq.HandlerOptions(max_requeues=MAX_REQUEUES.get(topic), transactional=topic == TRANSACTIONAL)
+    def _handler(self, topic: str, **limits: Any) -> Handler:
+        options = brooq.HandlerOptions(
+            max_requeues=MAX_REQUEUES.get(topic), transactional=topic == TRANSACTIONAL, **limits
+        )
         return Handler(topic, self._handle, options.resolve(CONFIG), is_async=False)
 
     def _handle(self, claim: Claim, session: Session | None = None) -> None:

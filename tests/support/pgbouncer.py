@@ -83,17 +83,15 @@ def _with_values(statement: str, values: str | None) -> str:
 
 
 @contextmanager
-def pgbouncer() -> Iterator[PooledServer]:
+def pgbouncer(*, sessions: int = POOL_SIZE, log_statements: bool = True) -> Iterator[PooledServer]:
     """Start a server and a pooler in front of it."""
     assert EXECUTABLE is not None
-    settings = {"log_statement": "all", "log_line_prefix": "> ", "max_connections": "50"}
+    settings = {"log_statement": "all" if log_statements else "none", "log_line_prefix": "> ", "max_connections": "50"}
     with LocalPostgres(durable=False, settings=settings) as server:
         port = free_port()
         home = server.directory / "pooler"
         home.mkdir()
-        (home / "ini").write_text(
-            _SETTINGS.format(directory=server.directory, port=port, sessions=POOL_SIZE, home=home)
-        )
+        (home / "ini").write_text(_SETTINGS.format(directory=server.directory, port=port, sessions=sessions, home=home))
         for path in (home / "ini", home):
             chown_to_server_user(path)
         user = server_user()

@@ -5,6 +5,7 @@ None of them waits for a lock: rows locked by another transaction are skipped. S
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from sqlalchemy import (
@@ -23,7 +24,7 @@ from sqlalchemy import (
     update,
 )
 from sqlalchemy.dialects.postgresql import JSONB
-from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
+from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, FromClause
 from sqlalchemy.types import Boolean, Double, Integer, Interval, Text, Uuid
 
 from sqlalchemy_brooq.config import MAX_INTEGER
@@ -131,8 +132,8 @@ def claim(picked: AnySelect | None = None) -> Executable:
     Args:
         picked: Selects and locks the IDs to claim; `candidates` by default.
     """
-    claimed = _claim_cte(candidates() if picked is None else picked)
-    return select(*claimed.c).order_by(*_execution_order(claimed))
+    claimed = claim_cte(candidates() if picked is None else picked)
+    return select(*claimed.c).order_by(*execution_order(claimed))
 
 
 def claim_one(*, ready: bool) -> Executable:
@@ -149,12 +150,12 @@ def settle_and_claim(*, only_done: bool = False) -> Executable:
     NULL in the columns of `claim`.
     """
     result, settled = _settle_cte(only_done=only_done)
-    claimed = _claim_cte(candidates())
+    claimed = claim_cte(candidates())
     summary = result.subquery("summary")
     return (
         select(*claimed.c, *summary.c)
         .select_from(summary.outerjoin(claimed, true()))
-        .order_by(*_execution_order(claimed))
+        .order_by(*execution_order(claimed))
         .add_cte(settled)
     )
 
@@ -267,7 +268,7 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     }
 
 
-def _claim_cte(ids: AnySelect) -> CTE:
+def claim_cte(ids: AnySelect, returning: Sequence[Any] = CLAIMED) -> CTE:
     """Return the CTE that claims the jobs selected and locked by *ids*.
 
     *ids* is materialized, because PostgreSQL may re-run ``IN (SELECT ... LIMIT)`` for each row and exceed the limit.
@@ -285,11 +286,11 @@ def _claim_cte(ids: AnySelect) -> CTE:
             claimed_at=func.clock_timestamp(),
             updated_at=func.now(),
         )
-        .returning(*CLAIMED)
+        .returning(*returning)
         .cte("claimed")
     )
 
 
-def _execution_order(claimed: CTE) -> tuple[ColumnElement[Any], ...]:
+def execution_order(claimed: FromClause) -> tuple[ColumnElement[Any], ...]:
     """Return the order in which claimed jobs run. The rows of an UPDATE … RETURNING have no order."""
     return claimed.c.priority.desc(), claimed.c.available_at, claimed.c.id

@@ -1,12 +1,68 @@
-"""Statements for flow control."""
+"""Statements for flow control: pausing topics, and claiming the jobs of topics that have limits.
+
+A claim runs `lock_topic`, selects jobs, and runs `claim_selected`, in one transaction. The selection counts the running
+jobs, so it must be a later statement than the lock: a statement takes its snapshot before it gets any lock, and would
+miss a claim that commits in between.
+
+The selections share these parameters: ``topic_name``, ``want``, ``global_limit`` (or NULL), ``key_limit``, and the
+array ``skip`` with the IDs of jobs not to select.
+"""
 
 from __future__ import annotations
 
-from sqlalchemy import delete
-from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import Executable
+from typing import Any, Final
 
-from sqlalchemy_brooq.models import PAUSE
+from sqlalchemy import all_, and_, any_, bindparam, case, delete, exists, false, func, select, true, update
+from sqlalchemy.dialects.postgresql import array, insert
+from sqlalchemy.sql.expression import ColumnElement, Executable, literal_column
+from sqlalchemy.types import BigInteger, Double, Integer, Text
+
+from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
+from sqlalchemy_brooq.db.sql.common import (
+    CLAIM_KEY,
+    INTEGER_ARRAY,
+    TEXT_ARRAY,
+    UUID_ARRAY,
+    WORKER,
+    AnySelect,
+    PackedArray,
+    held,
+    in_states,
+    leased,
+    leaving,
+    not_expired,
+    not_paused,
+    unnest_params,
+)
+from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
+from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, Event, JobState
+
+_LOCAL_SETTINGS: Final = {
+    "idle_in_transaction_session_timeout": "2s",  # takes the lock from a frozen worker
+    # With outdated statistics, the planner would read the whole backlog, or compile the statement for 100 ms.
+    **dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off"),
+}
+
+_TOPIC: Final = bindparam("topic_name", type_=Text())
+_WANT: Final = bindparam("want", type_=Integer())
+_ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
+_PRIORITIES: Final = array([literal_column(str(priority), Integer()) for priority in reversed(PRIORITIES)])
+_KEY: Final = func.hashtextextended(JOB.c.concurrency_key, literal_column("0::bigint"), type_=BigInteger)
+"""Keys are visited in hash order, so that ever-growing keys such as ``order-123`` cannot starve the first ones."""
+_KEY_ARRAY: Final = PackedArray(BigInteger(), str)
+_NO_KEY: Final = literal_column("0::bigint", BigInteger())
+
+# Unlike leaving(Event.CLAIMED), this does not let the planner use the job_ready indexes.
+_WAITING: Final = and_(JOB.c.topic == _TOPIC, ~in_states(set(JobState) - CLAIMABLE))
+_IN_KEY_READY: Final = and_(_WAITING, _KEY.is_not(None), JOB.c.priority >= literal_column(str(PRIORITIES[0])))
+_IN_KEY_ORDER: Final = and_(_WAITING, _KEY.is_not(None), JOB.c.priority <= literal_column(str(PRIORITIES[-1])))
+_IS_DUE: Final = and_(JOB.c.available_at <= func.now(), not_expired())
+_NOT_SKIPPED: Final = JOB.c.id != all_(bindparam("skip", type_=UUID_ARRAY))
+_IS_LISTED: Final = JOB.c.id == any_(bindparam("ids", type_=UUID_ARRAY))
+
+_RUNNING_KEYS: Final = select(func.coalesce(_KEY, _NO_KEY)).where(leased(), JOB.c.topic == _TOPIC).scalar_subquery()
+_RUNNING: Final = select(select(func.array(_RUNNING_KEYS)).cte("running").prefix_with("MATERIALIZED")).scalar_subquery()
+"""An array with the key of each running job. Expired leases count until they are reaped."""
 
 
 def pause_topic(topic: str) -> Executable:
@@ -17,3 +73,147 @@ def pause_topic(topic: str) -> Executable:
 def resume_topic(topic: str) -> Executable:
     """Resume *topic*; returns a row if it was paused."""
     return delete(PAUSE).where(PAUSE.c.topic == topic).returning(PAUSE.c.topic)
+
+
+def ready_topics() -> AnySelect:
+    """Select (topic, number of running jobs) for the unpaused topics in ``limited_topic`` that have a ready job."""
+    topic = unnest_params("limited", {"topic": TEXT_ARRAY}).c.topic
+    running = select(func.count()).where(leased(), JOB.c.topic == topic).scalar_subquery()
+    first = _by_priority(select(JOB.c.id).where(JOB.c.topic == topic), _ONE).scalar_subquery()
+    return select(topic, running).where(not_paused(topic), first.is_not(None))
+
+
+def lock_topic() -> Executable:
+    """Lock the row of ``topic_name`` without waiting; returns its ``spent_until``, and ``now``, in Unix seconds.
+
+    ``spent_until`` is NULL if another worker has the lock, or if the row was missing and is only now created.
+    """
+    is_topic = LIMIT.c.topic == _TOPIC
+    # ON CONFLICT alone would wait for a worker that has updated the row.
+    create = insert(LIMIT).from_select(["topic"], select(_TOPIC).where(~exists().where(is_topic)))
+    row = select(func.coalesce(_seconds(LIMIT.c.spent_until), _ZERO)).where(is_topic).with_for_update(skip_locked=True)
+    settings = [func.set_config(name, value, true()) for name, value in _LOCAL_SETTINGS.items()]
+    lock = select(row.label("spent_until"), _seconds(func.clock_timestamp()).label("now"), *settings)
+    return lock.add_cte(create.on_conflict_do_nothing().cte("created"))
+
+
+def spend_tokens() -> Executable:
+    """Set the ``spent_until`` of ``topic_name`` to ``until``, in Unix seconds."""
+    until = func.to_timestamp(bindparam("until", type_=Double))
+    return update(LIMIT).where(LIMIT.c.topic == _TOPIC).values(spent_until=until)
+
+
+def next_jobs() -> AnySelect:
+    """Select and lock the IDs of as many jobs as may start, regardless of their keys."""
+    jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, _NOT_SKIPPED)
+    return _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _room())
+
+
+def keyed_offers(*, fifo: bool) -> AnySelect:
+    """Select an offer for each of the first ``max_offers`` keys that have jobs which may start.
+
+    An offer has the columns ``priority``, ``key`` and ``ids``; ``key_room`` and ``room``, the number of jobs that the
+    key and the topic may start; and ``is_last``, which means that the search gave up here, after ``max_keys`` keys.
+
+    The arrays ``range_priority``, ``range_after`` and ``range_until`` are the ranges of keys to search, in order. The
+    search skips from key to key in the index, so a key costs the same however many jobs it has.
+    """
+    range_ = unnest_params("range", {"priority": INTEGER_ARRAY, "after": _KEY_ARRAY, "until": _KEY_ARRAY})
+    is_ready = and_(JOB.c.priority == range_.c.priority, _IS_DUE)
+    start = select(range_.c.after.label("key"), _ZERO.label("n")).correlate(range_)
+    keys = start.cte("keys", recursive=True, nesting=True)
+    later = select(_KEY.label("key")).where(_IN_KEY_READY, is_ready, keys.c.key < _KEY, range_.c.until >= _KEY)
+    following = later.order_by(_KEY).limit(_ONE).correlate_except(JOB).lateral("following")
+    max_keys = bindparam("max_keys", type_=Integer)
+    step = select(following.c.key, keys.c.n + _ONE).join_from(keys, following, true()).where(keys.c.n < max_keys)
+    visited = select(keys.union_all(step)).lateral("visited")
+
+    key = visited.c.key
+    jobs = select(JOB.c.id).where(key == _KEY).limit(_key_room(key)).correlate_except(JOB)
+    if fifo:
+        jobs = _first_in_line(jobs.where(_IN_KEY_ORDER), is_ready)
+    else:
+        jobs = jobs.where(_IN_KEY_READY, is_ready, _NOT_SKIPPED).order_by(JOB.c.available_at, JOB.c.id)
+    offers = _offer(range_.c.priority, key, func.array(jobs.scalar_subquery()), visited.c.n == max_keys)
+    # OFFSET keeps PostgreSQL from selecting the IDs a second time for the filter.
+    offer = offers.join_from(range_, visited, visited.c.n > _ZERO).offset(_ZERO).subquery("offer")
+    is_useful = (func.cardinality(offer.c.ids) > _ZERO) | offer.c.is_last
+    return select(offer).where(is_useful).limit(bindparam("max_offers", type_=Integer))
+
+
+def find_unkeyed(*, fifo: bool) -> AnySelect:
+    """Select an array with the IDs of the next ``want`` jobs without a key, and the seconds that this took.
+
+    It may read the topic's whole backlog. An index for it would slow down all jobs that use no key.
+    """
+    jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, JOB.c.concurrency_key.is_(None))
+    if fifo:  # a running job returns to its place if it fails
+        jobs = jobs.add_columns(JOB.c.created_at).where(not_expired())
+        line = jobs.where(leaving(Event.CLAIMED)).union_all(jobs.where(leased())).subquery("line")
+        jobs = select(line.c.id).order_by(line.c.created_at, line.c.id).limit(_WANT)
+    else:
+        jobs = _by_priority(jobs, _WANT)
+    return select(func.array(jobs.scalar_subquery()), _seconds(func.clock_timestamp() - func.statement_timestamp()))
+
+
+def unkeyed_offers(*, fifo: bool) -> AnySelect:
+    """Like `keyed_offers`, with an offer for each job that may start among the ``ids`` from `find_unkeyed`."""
+    jobs = select(JOB.c.id, JOB.c.priority).where(_IS_LISTED, _WAITING).limit(_key_room(_NO_KEY))
+    jobs = _first_in_line(jobs, _IS_DUE) if fifo else jobs.where(_IS_DUE, _NOT_SKIPPED).order_by(*execution_order(JOB))
+    job = jobs.subquery("unkeyed")
+    return _offer(job.c.priority, _NO_KEY, array([job.c.id]), false())
+
+
+def claim_selected() -> Executable:
+    """Claim the jobs ``ids``, unless they are locked or have changed; returns (id, claimed_at).
+
+    The payloads are left to `read_claimed`. If they filled the socket of a frozen worker, no timeout would release the
+    topic's lock. Other parameters: ``topic_name``, ``worker`` and ``lease``.
+    """
+    jobs = select(JOB.c.id).where(_IS_LISTED, _WAITING, _IS_DUE)
+    claimed = claim_cte(jobs.with_for_update(skip_locked=True, key_share=True), (JOB.c.id, JOB.c.claimed_at))
+    return select(claimed)
+
+
+def read_claimed() -> AnySelect:
+    """Select the `CLAIMED` columns of the claims that still hold their jobs. Parameters: as for `claim_statuses`."""
+    claim = unnest_params("claim", CLAIM_KEY)
+    job = select(*CLAIMED).where(held(claim.c.id, WORKER, claim.c.claimed_at)).limit(_ONE).lateral("claimed")
+    return select(job).join_from(claim, job, true()).order_by(*execution_order(job))
+
+
+def _by_priority(jobs: AnySelect, limit: ColumnElement[int]) -> AnySelect:
+    """Select the first *limit* ready *jobs* of a topic. One scan per priority avoids reading the scheduled ones."""
+    level = func.unnest(_PRIORITIES).table_valued("priority", name="level").render_derived()
+    ready = jobs.where(leaving(Event.CLAIMED), JOB.c.priority == level.c.priority, _IS_DUE).correlate_except(JOB)
+    oldest = ready.order_by(JOB.c.available_at, JOB.c.id).limit(limit).lateral("oldest")
+    return select(oldest).join_from(level, oldest, true()).limit(limit)
+
+
+def _first_in_line(jobs: AnySelect, is_ready: ColumnElement[bool]) -> AnySelect:
+    """Select the first of *jobs* in enqueue order, if it can start. *jobs* has a LIMIT of 1 or 0."""
+    line = jobs.where(not_expired()).order_by(JOB.c.created_at, JOB.c.id)
+    *columns, can_start = line.add_columns(and_(is_ready, _NOT_SKIPPED).label("can_start")).lateral("first").c
+    return select(*columns).where(can_start)
+
+
+def _offer(priority: Any, key: Any, ids: Any, is_last: Any) -> AnySelect:
+    rooms = _key_room(key).label("key_room"), _room().label("room")
+    return select(priority, key.label("key"), ids.label("ids"), *rooms, is_last.label("is_last"))
+
+
+def _room() -> ColumnElement[int]:
+    return case((not_paused(_TOPIC), _remaining("global_limit", _RUNNING)), else_=_ZERO)
+
+
+def _key_room(key: ColumnElement[int]) -> ColumnElement[int]:
+    return _remaining("key_limit", func.array_positions(_RUNNING, key))
+
+
+def _remaining(limit: str, running: ColumnElement[Any]) -> ColumnElement[int]:
+    """Return how many of the wanted jobs the parameter *limit* allows. ``least`` ignores a NULL limit."""
+    return func.greatest(func.least(_WANT, bindparam(limit, type_=Integer) - func.cardinality(running)), _ZERO)
+
+
+def _seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
+    return func.date_part(literal_column("'epoch'"), time, type_=Double)

@@ -1,0 +1,213 @@
+"""Concurrency limits, rate limits and FIFO order: which jobs of a limited topic may start, and when to try again.
+
+Limits that span workers are enforced under a lock on the topic's row (see ``db/sql/limits.py``). They count the jobs
+that hold a lease, so there is no counter that a crash could leave wrong. The state in this module only decides when
+and where to look.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import Connection
+
+from sqlalchemy_brooq.config import ResolvedOptions, parse_rate
+from sqlalchemy_brooq.db.connection import Rows
+from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.states import PRIORITIES
+
+MIN_LOCK_RETRY_DELAY: Final = 0.002
+"""Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
+CONTINUE_DELAY: Final = 0.05
+"""Seconds before a claim is continued that met locked jobs, or too many keys whose jobs cannot start."""
+DEFAULT_BURST_TIME: Final = 0.1
+"""The default ``rate_burst``, in seconds' worth of claims."""
+MAX_CHARGE_LAG: Final = 0.01
+"""A claim is charged to the rate limit as of its lock, but at most this many seconds before it took place."""
+MAX_UNKEYED_JOBS: Final = 250
+"""How many jobs without a key are looked up in advance."""
+UNKEYED_SEARCH_SHARE: Final = 0.03
+"""The share of time that looking them up may take."""
+MIN_KEY, MAX_KEY = -(2**63), 2**63 - 1
+
+LOCK_TOPIC: Final = limits_sql.lock_topic()
+SPEND_TOKENS: Final = limits_sql.spend_tokens()
+NEXT_JOBS: Final = limits_sql.next_jobs()
+
+
+class LimitedTopic:
+    """A topic with limits. One dispatcher at a time claims for it. Times are monotonic seconds."""
+
+    def __init__(self, name: str, options: ResolvedOptions) -> None:
+        self.name = name
+        self.options = options
+        self.keys = KeyRotation(name, fifo=options.fifo) if options.fifo or options.key_concurrency else None
+        self._bucket = TokenBucket(options.rate_limit, options.rate_burst) if options.rate_limit else None
+        self.needs_lock = bool(options.global_concurrency or self.keys or self._bucket)
+        """Whether any of the limits spans workers."""
+        self.has_limits = self.needs_lock or options.local_concurrency is not None
+        self._requested_at = math.inf
+        self._refilled_at = 0.0
+        self._lock_failures = 0
+        self._locked_jobs: set[UUID] = set()
+
+    @property
+    def due_at(self) -> float:
+        """When to claim next; infinite if there is no reason to."""
+        return max(self._requested_at, self._refilled_at)
+
+    def request_claim(self, at: float = 0.0) -> None:
+        """Claim no later than *at*, or as soon afterwards as the rate limit allows."""
+        self._requested_at = min(self._requested_at, at)
+
+    def clear_request(self) -> None:
+        """Note that the requested claim is about to start."""
+        self._requested_at = math.inf
+
+    def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
+        """Claim as many jobs as the limits allow, and return the rows from *write*.
+
+        Args:
+            connection: A connection in a new READ COMMITTED transaction.
+            want: The number of free slots.
+            skip: Jobs not to claim.
+            write: Claims the given jobs, and returns (id, claimed_at) of those that it got.
+        """
+        self.clear_request()  # this claim also sees the outcomes that were written since it was planned
+        started_at = time.monotonic()
+        lock = connection.execute(LOCK_TOPIC, {"topic_name": self.name}).one()
+        if lock.spent_until is None:
+            self._lock_failures += 1
+            self.request_claim(time.monotonic() + MIN_LOCK_RETRY_DELAY * random.uniform(0, self._lock_failures))  # noqa: S311
+            return []
+        self._lock_failures = 0
+        if (bucket := self._bucket) is None:
+            return self._claim_jobs(connection, want, skip, write)
+
+        spent_until = lock.spent_until
+        want = min(want, bucket.tokens(spent_until, lock.now))
+        if claimed := self._claim_jobs(connection, want, skip, write) if want else []:
+            charged_at = max(lock.now, claimed[0].claimed_at.timestamp() - MAX_CHARGE_LAG)
+            spent_until = bucket.spend(spent_until, charged_at, len(claimed))
+            connection.execute(SPEND_TOKENS, {"topic_name": self.name, "until": spent_until})
+        if not bucket.tokens(spent_until, lock.now):
+            self._refilled_at = started_at + bucket.refilled_at(spent_until) - lock.now
+            self.request_claim()
+        return claimed
+
+    def _claim_jobs(self, connection: Connection, want: int, skip: set[UUID], write: Callable[..., Rows]) -> Rows:
+        parameters = {
+            "topic_name": self.name,
+            "want": want,
+            "global_limit": self.options.global_concurrency,
+            "key_limit": 1 if self.options.fifo else self.options.key_concurrency,
+            "skip": [*skip, *self._locked_jobs],
+        }
+        if self.keys is None:
+            ids = list(connection.scalars(NEXT_JOBS, parameters))
+        else:
+            ids = self.keys.select(connection, parameters)
+            self.request_claim(self.keys.continue_at)
+        claimed = write(ids) if ids else []
+        if missed := set(ids).difference(row.id for row in claimed):
+            self.request_claim(time.monotonic() + CONTINUE_DELAY)
+        self._locked_jobs = self._locked_jobs | missed if missed else set()
+        return claimed
+
+
+class TokenBucket:
+    """A token bucket whose whole state is one timestamp, as in the generic cell rate algorithm.
+
+    The tokens that accrued before ``spent_until`` are used up. Times are seconds on the database's clock.
+    """
+
+    def __init__(self, rate_limit: str, burst: int | None) -> None:
+        self._rate = parse_rate(rate_limit)
+        self._burst = burst or max(1.0, self._rate * DEFAULT_BURST_TIME)
+
+    def tokens(self, spent_until: float, now: float) -> int:
+        """Return how many claims are allowed."""
+        return max(0, int(min(self._burst, (now - spent_until) * self._rate)))
+
+    def spend(self, spent_until: float, now: float, count: int) -> float:
+        """Return the new ``spent_until`` after *count* claims."""
+        return max(spent_until, now - self._burst / self._rate) + count / self._rate
+
+    def refilled_at(self, spent_until: float) -> float:
+        """Return when to claim again: at a high rate not for each token, but well before the bucket overflows."""
+        return spent_until + max(1.0, min(self._burst, self._rate * DEFAULT_BURST_TIME) / 2) / self._rate
+
+
+class KeyRotation:
+    """Selects jobs so that the keys of each priority take turns: a selection starts after the key served last."""
+
+    def __init__(self, topic: str, *, fifo: bool) -> None:
+        self._topic = topic
+        self._keyed_offers = limits_sql.keyed_offers(fifo=fifo)
+        self._unkeyed_offers = limits_sql.unkeyed_offers(fifo=fifo)
+        self._find_unkeyed = limits_sql.find_unkeyed(fifo=fifo)
+        self._unkeyed: list[UUID] = []
+        # A random start keeps workers that restart often from favoring the same keys.
+        self.cursors = dict.fromkeys(reversed(PRIORITIES), random.randint(MIN_KEY, MAX_KEY))  # noqa: S311
+        self.max_keys = 1_000
+        """How many keys a selection visits in a row. It bounds the time for which the topic is locked."""
+        self.next_search_at = 0.0
+        """When `search_unkeyed` may run its query again."""
+        self.continue_at = math.inf
+        """When to select again, if the latest selection may have overlooked jobs."""
+
+    def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
+        """Look up the next jobs without a key, if it is time to. This can be slow, so it precedes the lock.
+
+        An outdated list can delay jobs, but not break their order: those that it lacks were enqueued later.
+        """
+        started_at = time.monotonic()
+        self.continue_at = self.next_search_at if started_at < self.next_search_at else math.inf
+        if started_at >= self.next_search_at:
+            [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=MAX_UNKEYED_JOBS)
+            self.next_search_at = started_at + seconds / UNKEYED_SEARCH_SHARE
+
+    def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
+        """Return the jobs to claim, and move the cursors past their keys."""
+        offers = [*connection.execute(self._keyed_offers, parameters | self.search_parameters(parameters["want"]))]
+        if self._unkeyed:
+            offers += connection.execute(self._unkeyed_offers, parameters | {"ids": self._unkeyed})
+        jobs, stops = self._rank(offers)
+        room = offers[0].room if offers else 0
+        self.cursors.update((offer.priority, offer.key) for _, offer in jobs[:room])
+        for priority in stops.keys() - {offer.priority for _, offer in jobs[room:]} if room else ():
+            self.cursors[priority] = stops[priority]
+            self.continue_at = time.monotonic() + CONTINUE_DELAY
+        return [job_id for job_id, _ in jobs[:room]]
+
+    def search_parameters(self, want: int) -> dict[str, Any]:
+        """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
+        ranges = []
+        for priority, cursor in self.cursors.items():
+            ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
+        arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
+        return arrays | {"max_keys": self.max_keys, "max_offers": want + len(ranges)}  # each may end without a job
+
+    def _rank(self, offers: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
+        """Return (id, offer) of the jobs in the order to serve them, and by priority where the search gave up.
+
+        Within a priority, every key's first job comes before any second one.
+        """
+        ranked = []
+        stops: dict[int, int] = {}
+        taken: Counter[int] = Counter()
+        for offer in sorted(offers, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
+            if offer.priority in stops:  # the keys that were not searched have their turn first
+                continue
+            for job_id in offer.ids[: offer.key_room - taken[offer.key]]:
+                taken[offer.key] += 1
+                ranked.append(((-offer.priority, taken[offer.key]), job_id, offer))
+            if offer.is_last:
+                stops[offer.priority] = offer.key
+        return [(job_id, offer) for _, job_id, offer in sorted(ranked, key=lambda job: job[0])], stops

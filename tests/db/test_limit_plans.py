@@ -1,0 +1,65 @@
+"""A claim for a limited topic reads only a few pages, however many jobs and keys are waiting."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, text
+
+from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.worker.limits import KeyRotation
+from tests.support.plans import PLAN_CACHE_MODES, explain
+from tests.support.rows import insert_jobs
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("keys", [5, 20_000])
+def test_limited_claim_uses_indexes(engine: Engine, keys: int) -> None:
+    ids = insert_jobs(engine, "pending", count=10)
+    with engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job SET (autovacuum_enabled = off); ANALYZE job"))  # knows no keys
+    insert_jobs(engine, "processing", concurrency_key="'hot'")
+    insert_jobs(engine, "pending", count=40_000, concurrency_key="'hot'")
+    insert_jobs(engine, "pending", count=keys, concurrency_key="generate_series::text")
+    parameters: dict[str, Any] = {
+        "topic_name": "t",
+        "limited_topic": ["t", "idle"],
+        "want": 10,
+        "global_limit": 20,
+        "key_limit": 1,
+        "skip": [],
+        "ids": ids,
+        "worker": "w",
+        "lease": timedelta(minutes=1),
+        "claim_id": ids,
+        "claim_claimed_at": [datetime.now(UTC)] * 10,
+        **KeyRotation("t", fifo=False).search_parameters(10),
+    }
+    expected = [
+        (limits_sql.ready_topics(), 1, {"job_ready_topic", "job_leased"}),
+        (limits_sql.read_claimed(), 0, {"job_pkey"}),
+        (limits_sql.lock_topic(), 1, set()),
+        (limits_sql.next_jobs(), 10, {"job_ready_topic", "job_leased"}),
+        (limits_sql.keyed_offers(fifo=False), min(keys, 20), {"job_key_ready", "job_leased"}),
+        (limits_sql.keyed_offers(fifo=True), min(keys, 20), {"job_key_ready", "job_key_order", "job_leased"}),
+        (limits_sql.unkeyed_offers(fifo=False), 1, {"job_pkey", "job_leased"}),
+        (limits_sql.unkeyed_offers(fifo=True), 1, {"job_pkey", "job_leased"}),
+        (limits_sql.claim_selected(), 10, {"job_pkey", "ModifyTable"}),
+    ]
+
+    for analyzed in (False, True):
+        with engine.begin() as connection:
+            if analyzed:
+                connection.execute(text("ANALYZE job"))
+            for index, (statement, rows, scans) in enumerate(expected):
+                if not scans:  # the lock, whose settings apply to the remaining statements
+                    connection.execute(statement, {"topic_name": "t"})
+                    connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = 0"))
+                    assert connection.scalar(text("SHOW jit")) == "off"
+                for mode in PLAN_CACHE_MODES:
+                    plan = explain(connection, statement, parameters, mode)
+                    assert (plan.rows, plan.scans) == (rows, scans), (index, mode, analyzed)
+                    assert plan.buffers < 300, (index, mode, analyzed)

@@ -1,0 +1,125 @@
+"""The order in which `drain` runs limited and paused jobs. It selects them with a worker's statements."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
+from tests.support.queues import MakeQueue
+
+
+class Recorder:
+    """A queue whose handler records the payloads, and raises the exception in `errors` once."""
+
+    def __init__(self, queue: brooq.Queue, **options: Any) -> None:
+        self.queue = queue
+        self.errors: dict[str, Exception] = {}
+        self.ran: list[str] = []
+        queue.register("t", self._handle, backoff=["1h"], **options)
+
+    def drain(self, session: Session) -> list[str]:
+        self.ran = []
+        testing.drain(session, self.queue)
+        return self.ran
+
+    def _handle(self, claim: brooq.Claim) -> None:
+        self.ran.append(claim.payload)
+        if error := self.errors.pop(claim.payload, None):
+            raise error
+
+
+def job(name: str, key: str | None, **options: Any) -> brooq.Job:
+    return brooq.Job("t", name, concurrency_key=key, **options)
+
+
+@pytest.mark.parametrize("key", ["a", None])
+def test_fifo_job_holds_its_place(engine: Engine, session: Session, make_queue: MakeQueue, key: str | None) -> None:
+    fifo = Recorder(make_queue(engine), fifo=True)
+    fifo.errors = {"retry": OSError(), "snooze": brooq.Snooze("1h"), "dead": brooq.FailJob("no")}
+    session.add_all([job("delayed", key, delay="1h"), dead := job("dead", key), job("retry", key, priority=1)])
+    session.add_all([job("expired", key, expires=datetime(2020, 1, 1, tzinfo=UTC)), job("snooze", key)])
+    session.add_all([job("last", key, priority=2), job("other", "b")])
+
+    assert fifo.drain(session) == ["other"]
+    testing.advance(session, "1h")
+    assert fifo.drain(session) == ["delayed", "dead", "retry"]
+    brooq.replay(session, dead.id)
+    testing.advance(session, "1h")
+    assert fifo.drain(session) == ["retry", "snooze"]
+    testing.advance(session, "1h")
+    assert fifo.drain(session) == ["snooze", "last", "dead"]
+
+
+def test_key_concurrency_only_counts_running_jobs(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    keyed = Recorder(make_queue(engine), key_concurrency=1)
+    keyed.errors = {"retry": OSError()}
+    session.add_all([job("delayed", "a", delay="1h"), job("retry", "a"), job("last", "a"), job("top", "a", priority=1)])
+
+    assert keyed.drain(session) == ["top", "retry", "last"]
+
+
+@pytest.mark.parametrize("options", [{"key_concurrency": 5}, {"fifo": True}], ids=str)
+def test_keys_take_turns(engine: Engine, session: Session, make_queue: MakeQueue, options: dict[str, Any]) -> None:
+    keyed = Recorder(make_queue(engine), **options)
+    session.add_all(job(key, key or None) for key in ("a", "b", "c", "") for _ in range(3))
+    session.add_all([job("low", "d", priority=-1), job("high", "e", priority=1)])
+
+    first, *middle, last = keyed.drain(session)
+
+    assert (first, middle, last) == ("high", middle[:4] * 3, "low")
+
+
+def test_drain_leaves_no_lock_or_timeout(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    limited = Recorder(make_queue(engine), rate_limit="1/h", global_concurrency=1)
+    session.add_all(job(name, None) for name in "abc")
+
+    assert limited.drain(session) == ["a", "b", "c"]
+    assert session.scalar(text("SHOW idle_in_transaction_session_timeout")) == "0"
+    assert session.scalar(text("SELECT count(*) FROM brooq_limit")) == 0
+
+
+@pytest.mark.parametrize("options", [{}, {"fifo": True}, {"rate_limit": "1/h"}], ids=str)
+def test_pause_is_transactional(database_url: URL, make_queue: MakeQueue, options: dict[str, Any]) -> None:
+    engine = create_engine(database_url.set(drivername="postgresql+psycopg2"))
+    recorder = Recorder(make_queue(engine), **options)
+    with Session(engine) as session:
+        session.add_all([job("a", "a"), forced := job("b", "a"), job("c", None)])
+        assert (brooq.pause(session, "t"), brooq.pause(session, "t")) == (True, False)
+        brooq.pause(session, "other")
+        session.commit()
+        brooq.resume(session, "t")
+        session.rollback()
+        with pytest.raises(brooq.InvalidJob, match="topic"):
+            brooq.pause(session, "Not a topic")
+
+        assert recorder.drain(session) == []
+        assert testing.run_job(session, recorder.queue, forced).outcome == "done"
+        assert (brooq.resume(session, "t"), brooq.resume(session, "t")) == (True, False)
+        assert sorted(recorder.drain(session)) == ["a", "c"]
+    engine.dispose()
+
+
+@pytest.mark.parametrize("options", [{"fifo": True}, {"key_concurrency": 1}, {"global_concurrency": 1}], ids=str)
+def test_async_forms(database_url: URL, make_queue: MakeQueue, options: dict[str, Any]) -> None:
+    engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg"))
+    queue = Recorder(make_queue(engine), **options).queue
+
+    async def main() -> None:
+        async with AsyncSession(engine) as session:
+            session.add_all([job("a", "a"), job("b", None)])
+
+            assert await brooq.apause(session, "t")
+            assert await testing.adrain(session, queue) == []
+            assert await brooq.aresume(session, "t")
+            assert len(await testing.adrain(session, queue)) == 2
+        await engine.dispose()
+
+    asyncio.run(main())

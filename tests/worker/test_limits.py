@@ -1,0 +1,379 @@
+"""Concurrency limits, rate limits, FIFO order and pauses in running workers."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, event, text
+
+import sqlalchemy_brooq as brooq
+from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.rows import insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+SHARED_LIMITS: Final[list[dict[str, Any]]] = [{"global_concurrency": 1}, {"key_concurrency": 1}, {"fifo": True}]
+LIMITS: Final[list[dict[str, Any]]] = [{"local_concurrency": 1}, {"rate_limit": "100/s"}, *SHARED_LIMITS]
+Start = Callable[..., brooq.Queue]
+
+
+@pytest.fixture
+def release(make_queue: MakeQueue) -> Iterator[threading.Event]:
+    """Ends the handlers of jobs whose payload is ``"block"``."""
+    released = threading.Event()
+    yield released
+    released.set()
+
+
+@pytest.fixture
+def start(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> Start:
+    """Starts a worker for the limited topic ``t`` and for ``plain``. It polls too rarely for that to help a test."""
+    execute(engine, LEASE_LOG_DDL)
+
+    def handle(claim: brooq.Claim) -> None:
+        if claim.payload == "block":
+            release.wait(WAIT_TIMEOUT)
+
+    def start_worker(options: dict[str, Any], handler: Callable[..., Any] = handle, **settings: Any) -> brooq.Queue:
+        queue = make_queue(engine, **{"poll_interval": "1h", **settings})
+        queue.register("t", handler, **options)
+        queue.register("plain", handle)
+        queue.start()
+        return queue
+
+    return start_worker
+
+
+def execute(engine: Engine, statement: str) -> list[Any]:
+    with engine.begin() as connection:
+        result = connection.execute(text(statement))
+        return list(result) if result.returns_rows else []
+
+
+def wait_for_states(engine: Engine, **states: int) -> None:
+    eventually(lambda: count_by_state(engine) == states, message=f"the states never became {states}")
+
+
+def run_plain_jobs(engine: Engine, count: int = 3) -> None:
+    """Run jobs one after the other and delete them. The limited topic has its turn in between."""
+    for _ in range(count):
+        add_jobs(engine, brooq.Job("plain"))
+        eventually(lambda: execute(engine, "DELETE FROM job WHERE topic = 'plain' AND state = 'done' RETURNING id"))
+
+
+def after_statement(engine: Engine, marker: str, action: Callable[[], object]) -> None:
+    """Call *action* in the worker's thread, after the first statement that contains *marker*."""
+    first = threading.Lock()
+
+    @event.listens_for(engine, "after_cursor_execute", named=True)
+    def listener(statement: str, **_: Any) -> None:
+        if marker in statement and first.acquire(blocking=False):
+            action()
+
+
+@pytest.mark.parametrize(
+    ("options", "running"),
+    [
+        ({"local_concurrency": 2}, 4),
+        ({"global_concurrency": 3}, 3),
+        ({"key_concurrency": 2}, 6),
+        ({"fifo": True}, 3),
+        ({"key_concurrency": 2, "global_concurrency": 5, "local_concurrency": 3, "rate_limit": "1000/s"}, 5),
+    ],
+    ids=str,
+)
+def test_limit_holds_jobs_back_without_writing_to_them(
+    engine: Engine, start: Start, release: threading.Event, options: dict[str, Any], running: int
+) -> None:
+    keys = ("a", "b", None)
+    add_jobs(engine, *(brooq.Job("t", "block", concurrency_key=k, priority=p) for p in (0, 0, 1, -1) for k in keys))
+    versions = "SELECT id, xmin::text, xmax::text, attempts FROM job WHERE state = 'pending'"
+    before = execute(engine, versions)
+
+    start(options, workers=8)
+    start(options, workers=8, prefetch=100)  # with two dispatchers
+    eventually(lambda: LeaseLog(engine).peak() >= running)
+    run_plain_jobs(engine)
+
+    assert count_by_state(engine) == {"processing": running, "pending": 12 - running}
+    assert set(execute(engine, versions)) < set(before)
+    release.set()
+    wait_for_states(engine, done=12)
+
+
+def test_fifo_keeps_order_through_retries_and_snoozes(engine: Engine, start: Start) -> None:
+    seen = set()
+
+    async def handle(claim: brooq.Claim) -> None:
+        if claim.payload["n"] % 4 == 0 and claim.id not in seen:
+            seen.add(claim.id)
+            raise (brooq.Snooze if claim.payload["n"] % 8 else brooq.RetryLater)("10ms")
+
+    jobs = [brooq.Job("t", {"n": n}, concurrency_key=("a", "b", None)[n % 3], priority=n % 5 - 2) for n in range(24)]
+    with engine.begin() as connection:
+        brooq.enqueue_many(connection, jobs)
+    for _ in range(2):
+        start({"fifo": True}, handle, poll_interval="20ms")
+
+    wait_for_states(engine, done=24)
+    log = LeaseLog(engine)
+    assert (len(log.claims), log.reordered(), log.peak(per_key=True)) == (30, 0, 1)
+
+
+@pytest.mark.parametrize("options", [*LIMITS, {"fifo": True, "transactional": True}], ids=str)
+def test_freed_slot_is_refilled_without_polling(
+    engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.planner.HELD_BACK_POLL_INTERVAL", 3_600)
+    start(options, lambda *_: None)
+    add_jobs(engine, *(brooq.Job("t", concurrency_key="a") for _ in range(15)))
+
+    wait_for_states(engine, done=15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", SHARED_LIMITS, ids=str)
+def test_slot_of_dead_worker_returns_with_its_lease(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    insert_jobs(engine, "processing", concurrency_key="'a'")
+    add_jobs(engine, brooq.Job("t", concurrency_key="a"))
+    start(options)
+    run_plain_jobs(engine)
+    assert count_by_state(engine) == {"processing": 1, "pending": 1}
+
+    execute(engine, "UPDATE job SET locked_until = now() WHERE state = 'processing'")
+
+    wait_for_states(engine, done=2)
+
+
+@pytest.mark.parametrize(("option", "pending"), [("global_concurrency", 0), ("local_concurrency", 1)])
+def test_canceled_handler_only_counts_locally(engine: Engine, start: Start, option: str, pending: int) -> None:
+    first, _ = add_jobs(engine, brooq.Job("t", "block"), brooq.Job("t"))
+    queue = start({option: 1}, poll_interval="20ms")
+    eventually(lambda: getattr(queue.health(), "busy", 0))
+
+    with engine.begin() as connection:
+        brooq.cancel(connection, first)
+    run_plain_jobs(engine)
+
+    eventually(lambda: count_by_state(engine).get("pending", 0) == pending)
+
+
+def test_rate_limit_spans_workers(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))
+    for _ in range(2):
+        start({"rate_limit": "40/s"})
+
+    wait_for_states(engine, done=20)
+    assert LeaseLog(engine).burst(40) < 5
+    assert execute(engine, "SELECT DISTINCT attempts, last_error FROM job") == [(1, None)]
+
+
+@pytest.mark.parametrize(("burst", "done"), [(None, 1), (3, 3)])
+def test_rate_limit_survives_restart_until_removed(engine: Engine, start: Start, burst: int | None, done: int) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
+    for _ in range(2):
+        queue = start({"rate_limit": "2/h", "rate_burst": burst})
+        run_plain_jobs(engine)
+        wait_for_states(engine, done=done, pending=5 - done)
+        queue.stop()
+
+    start({})
+    wait_for_states(engine, done=5)
+
+
+@pytest.mark.parametrize("prefetch", [0, 5])
+@pytest.mark.parametrize(("endless", "other"), [("plain", "t"), ("t", "plain")])
+def test_no_topic_starves(engine: Engine, make_queue: MakeQueue, endless: str, other: str, prefetch: int) -> None:
+    queue = make_queue(engine, workers=1, prefetch=prefetch)
+    limits = {"t": 10, "plain": None}
+    queue.register(endless, lambda claim: claim.chain(brooq.Job(endless)), global_concurrency=limits[endless])
+    queue.register(other, lambda _: None, global_concurrency=limits[other])
+    *_, last = add_jobs(engine, *(brooq.Job(topic) for topic in (endless, other) for _ in range(10)))
+
+    queue.start()
+
+    eventually(lambda: job_row(engine, last)["state"] == "done")
+
+
+def test_limited_jobs_are_not_prefetched(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", "block") for _ in range(5)))
+    start({"global_concurrency": 5}, workers=2, prefetch=10)
+
+    assert eventually(lambda: count_by_state(engine).get("processing")) == 2
+
+
+def test_claim_waits_for_uncommitted_rival(engine: Engine, start: Start) -> None:
+    add_jobs(engine, brooq.Job("t", "first"), brooq.Job("t"))
+    execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('t')")
+    lease = "state = 'processing', locked_by = 'rival', claimed_at = now(), locked_until = now() + interval '1 h'"
+    with engine.begin() as rival:
+        rival.execute(text("UPDATE brooq_limit SET spent_until = now()"))
+        rival.execute(text(f"UPDATE job SET {lease} WHERE payload = '\"first\"'"))
+        start({"global_concurrency": 1})
+        run_plain_jobs(engine)  # the dispatcher does not wait for the lock
+    run_plain_jobs(engine)
+
+    assert count_by_state(engine) == {"processing": 1, "pending": 1}
+
+
+@pytest.mark.parametrize("options", SHARED_LIMITS, ids=str)
+def test_count_sees_rival_that_the_lock_did_not(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    add_jobs(engine, brooq.Job("t", concurrency_key="a"))
+    execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('t')")
+    execute(engine, f"ALTER DATABASE {engine.url.database} SET default_transaction_isolation = 'repeatable read'")
+    after_statement(engine, "INTO brooq_limit", lambda: insert_jobs(engine, "processing", concurrency_key="'a'"))
+
+    start(options)
+    run_plain_jobs(engine)
+
+    assert count_by_state(engine) == {"processing": 1, "pending": 1}
+
+
+@pytest.mark.slow
+def test_frozen_worker_loses_the_lock(engine: Engine, start: Start, release: threading.Event) -> None:
+    frozen = threading.Event()
+
+    def freeze() -> None:
+        frozen.set()
+        release.wait(2 * WAIT_TIMEOUT)
+
+    add_jobs(engine, brooq.Job("t"))
+    after_statement(engine, "UPDATE brooq_limit", freeze)
+    queue = start({"rate_limit": "1/h"})
+    assert queue._worker is not None
+    queue._worker._services["watchdog"].stop()  # it would abort the connection
+    assert frozen.wait(WAIT_TIMEOUT)
+
+    start({"rate_limit": "1/h"})
+
+    wait_for_states(engine, done=1)
+
+
+def test_lost_response_does_not_leak_a_slot(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", {"n": n}, concurrency_key="a") for n in range(2)))
+    after_statement(engine, ") AS claimed ON", lambda: 1 / 0)
+
+    start({"fifo": True}, lease="1h")
+
+    wait_for_states(engine, done=2)
+    assert [claim.payload["n"] for claim in LeaseLog(engine).claims] == [0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    "options", [{"local_concurrency": 2}, {"global_concurrency": 2}, {"key_concurrency": 2}], ids=str
+)
+def test_rejected_job_neither_blocks_nor_bypasses(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    add_jobs(engine, *(brooq.Job("t", payload, concurrency_key="a") for payload in ["bad", *["block"] * 5]))
+    execute(engine, "ALTER TABLE job ADD CHECK (payload <> '\"bad\"') NOT VALID")
+
+    start(options)
+    eventually(lambda: LeaseLog(engine).peak() >= 2)
+    run_plain_jobs(engine)
+
+    assert count_by_state(engine) == {"processing": 2, "pending": 4}
+
+
+@pytest.mark.parametrize(("options", "done"), [({"key_concurrency": 1}, 2), ({"fifo": True}, 1)], ids=str)
+def test_locked_job_only_blocks_its_fifo_key(engine: Engine, start: Start, options: dict[str, Any], done: int) -> None:
+    first, *_ = add_jobs(engine, *(brooq.Job("t", concurrency_key=key) for key in "aab"))
+    with engine.begin() as connection:
+        connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": first})
+        start(options, poll_interval="20ms")
+        run_plain_jobs(engine)
+        wait_for_states(engine, done=done, pending=3 - done)
+
+    wait_for_states(engine, done=3)
+
+
+@pytest.mark.slow
+def test_free_keys_are_found_among_thousands_of_blocked_ones(engine: Engine, start: Start) -> None:
+    key = "generate_series::text"
+    insert_jobs(engine, "failed", count=4_000, concurrency_key=key, available_at="now() + interval '1 h'")
+    insert_jobs(engine, "pending", count=4_010, concurrency_key=key, created_at="now()")
+    add_jobs(engine, brooq.Job("t"), brooq.Job("t", concurrency_key="low", priority=-1))
+
+    start({"fifo": True}, workers=1)
+
+    wait_for_states(engine, failed=4_000, pending=4_000, done=12)
+
+
+@pytest.mark.slow
+def test_long_line_of_unkeyed_jobs(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", {"n": n}, priority=n % 3) for n in range(270)))
+    start({"fifo": True})
+    execute(engine, "DELETE FROM brooq_limit")  # the row is created again
+
+    eventually(all_settled(engine))
+    assert [claim.payload["n"] for claim in LeaseLog(engine).claims] == list(range(270))
+
+
+@pytest.mark.parametrize("options", [{}, {"local_concurrency": 1}, *SHARED_LIMITS[:2]], ids=str)
+def test_pause_and_resume(engine: Engine, start: Start, release: threading.Event, options: dict[str, Any]) -> None:
+    add_jobs(engine, brooq.Job("t", "block"))
+    start(options)
+    wait_for_states(engine, processing=1)
+
+    with engine.begin() as connection:
+        brooq.pause(connection, "t")
+    run_plain_jobs(engine, 1)  # any claim in progress has ended
+    add_jobs(engine, brooq.Job("t"), brooq.Job("t", concurrency_key="a"))
+    release.set()
+    eventually(lambda: count_by_state(engine).get("done"))
+    run_plain_jobs(engine)
+    assert count_by_state(engine) == {"done": 1, "pending": 2}
+
+    time.sleep(0.05)  # longer than the fast polling after the last job, which would hide a missing wake-up
+    with engine.begin() as connection:
+        brooq.resume(connection, "t")
+    wait_for_states(engine, done=3)
+
+
+def test_idle_worker_polls_all_limited_topics_at_once(engine: Engine, make_queue: MakeQueue) -> None:
+    statements = []
+
+    @event.listens_for(engine, "before_cursor_execute", named=True)
+    def record(statement: str, **_: Any) -> None:
+        if threading.current_thread().name == "brooq-dispatcher" and "brooq_" in statement:
+            statements.append(statement)
+
+    queue = make_queue(engine, poll_interval="10ms")
+    for n, options in enumerate(LIMITS):
+        queue.register(f"t{n}", lambda _: None, **options)
+    queue.start()
+
+    eventually(lambda: len(statements) > 5)
+    assert len(set(statements)) == 1
+
+
+@pytest.mark.slow
+def test_limits_in_translated_schema(empty_database_url: URL, make_queue: MakeQueue) -> None:
+    engine = create_engine(empty_database_url, execution_options={"schema_translate_map": {None: "tenant"}})
+    execute(engine, "CREATE SCHEMA tenant")
+    brooq.metadata.create_all(engine)
+    add_jobs(engine, brooq.Job("t"), brooq.Job("t", concurrency_key="a"))
+    queue = make_queue(engine)
+    queue.register("t", lambda _: None, fifo=True, rate_limit="100/s")
+
+    with queue:
+        eventually(lambda: execute(engine, "SELECT DISTINCT state FROM tenant.job") == [("done",)])
+    engine.dispose()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"rate_limit": rate} for rate in ("100", "0/s", "-1/s", "5/0s", "5/10", "5/x", "/s", "1.5/s", 100)),
+        *({name: 0} for name in ("local_concurrency", "global_concurrency", "key_concurrency")),
+        {"rate_burst": 0, "rate_limit": "1/s"},
+        {"rate_burst": 5},
+        {"fifo": 1},
+    ],
+    ids=str,
+)
+def test_invalid_limit(options: dict[str, Any]) -> None:
+    with pytest.raises(brooq.ConfigError, match=next(iter(options))):
+        brooq.HandlerOptions(**options)
