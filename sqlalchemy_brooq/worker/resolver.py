@@ -129,23 +129,16 @@ class Resolver(Service):
         self._delay = MIN_DELAY
         super().wake()
 
-    def has_work(self) -> bool:
-        """Return whether a blocked job is new, or the parent that it watches has ended."""
-        return bool(self._probe().is_due)
-
     def run_once(self) -> float:
         """Resolve all due jobs that are not locked."""
         self._delay = min(self._delay * BACKOFF_FACTOR, self._max_delay)
-        is_due, has_blocked = self._probe()
+        is_due, has_blocked = self._connection.fetch_all(sql.probe(), {}, timeout=TIMEOUT)[0]
         lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
         cursor = self._run_batch(None, lost) if is_due or lost else None
         while cursor and not self._stopping.wait(MIN_DELAY):  # let the other users of the connection have a turn
             self._on_success()
             cursor = self._run_batch(cursor, lost)
         return self._delay
-
-    def _probe(self) -> Any:
-        return self._connection.fetch_all(sql.probe(), {}, timeout=TIMEOUT)[0]
 
     def _find_lost_parents(self) -> list[UUID]:
         """Check the next watched parents, and return those that were deleted by hand."""

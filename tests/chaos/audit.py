@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.chaos.graphs import GRAPH_TOPIC, count_violations
 from dataclasses import dataclass
 from operator import gt
 from typing import Any, Final
@@ -46,7 +47,7 @@ class Audit:
     """Counts from the database after a run. External effects are at-least-once, transactional ones exactly-once."""
 
     jobs: int
-    """Jobs from the producer, excluding follow-ups."""
+    """Jobs from the producer, excluding follow-ups and graphs."""
     follow_ups: int
     not_done: int
     lost_external: int
@@ -69,6 +70,9 @@ class Audit:
     requeued: int
     failed: int
     """Failed attempts."""
+    released_children: int
+    canceled_children: int
+    graph_violations: dict[str, int]
 
     @property
     def lost(self) -> int:
@@ -93,9 +97,9 @@ class Auditor:
         limited, fifo = LeaseLog(self._engine, "limited"), LeaseLog(self._engine, "fifo")
         peaks = limited.peak(), limited.peak(per_key=True), fifo.peak(per_key=True)
         return Audit(
-            jobs=self._scalar("SELECT count(*) FROM job WHERE topic <> :follow", follow=FOLLOW_UP_TOPIC),
+            jobs=self._scalar("SELECT count(*) FROM job WHERE topic <> ALL(:other)", other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC]),
             follow_ups=self._scalar("SELECT count(*) FROM job WHERE topic = :follow", follow=FOLLOW_UP_TOPIC),
-            not_done=self._scalar("SELECT count(*) FROM job WHERE state <> 'done'"),
+            not_done=self._scalar("SELECT count(*) FROM job WHERE state <> 'done' AND topic <> :graph", graph=GRAPH_TOPIC),
             lost_external=external.count(0),
             repeated_external=sum(count > 1 for count in external),
             lost_transactional=transactional.count(0),
@@ -112,6 +116,9 @@ class Auditor:
             reordered=fifo.reordered(),
             requeued=self._scalar("SELECT coalesce(sum(requeues), 0) FROM job"),
             failed=sum(count for _, new, count in transitions if new == "failed"),
+            released_children=self._scalar("SELECT count(*) FROM verdict WHERE released"),
+            canceled_children=self._scalar("SELECT count(*) FROM verdict WHERE NOT released"),
+            graph_violations=count_violations(self._engine),
         )
 
     def unfinished(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.chaos.graphs import add_graph
 import threading
 from typing import Final
 
@@ -55,4 +56,5 @@ class Producer:
         last = min(self.enqueued + BATCH_SIZE, self._total)
         with Session(self._engine) as session, session.begin():
             session.add_all(jobs(self.enqueued, last))
+        add_graph(self._engine)
         self.enqueued = last

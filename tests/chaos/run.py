@@ -86,6 +86,7 @@ class Report:
             "exceeded concurrency limits": audit.exceeded_limits,
             "claims out of FIFO order": audit.reordered,
             "deadlocks": self.deadlocks,
+            **audit.graph_violations,
         }
         return {name: count for name, count in counts.items() if count}
 

@@ -50,6 +50,12 @@ def test_chained_jobs_are_enqueued_exactly_once(report: Report) -> None:
     assert (audit.lost_follow_ups, audit.duplicated_follow_ups) == (0, 0)
 
 
+def test_children_are_resolved_once_and_after_their_parents(report: Report) -> None:
+    assert report.audit.released_children >= 100
+    assert report.audit.canceled_children >= 5
+    assert set(report.audit.graph_violations.values()) == {0}
+
+
 def test_all_transitions_are_valid(report: Report) -> None:
     audit = report.audit
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.chaos.graphs import GRAPH_TOPIC, VERDICT_DDL, run_node
 import asyncio
 import random
 import time
@@ -40,6 +41,9 @@ CREATE TABLE transition (
 );
 CREATE FUNCTION log_transition() RETURNS trigger LANGUAGE plpgsql AS
     $$ BEGIN
+        IF OLD.awaited AND to_jsonb(NEW) = to_jsonb(OLD) || '{"awaited": null}' THEN
+            RETURN NULL;  -- the resolver clears this flag after the job has ended
+        END IF;
         INSERT INTO transition VALUES (
             OLD.id, OLD.state, NEW.state, split_part(OLD.locked_by, ':', 2), OLD.locked_until >= now(),
             current_setting('application_name')
@@ -54,7 +58,7 @@ INSERT_EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :kind, :worker)
 
 
 def create_tables(connection: Connection) -> None:
-    connection.execute(text(TABLES + LEASE_LOG_DDL))
+    connection.execute(text(TABLES + LEASE_LOG_DDL + VERDICT_DDL))
 
 
 def jobs(first: int, last: int) -> list[brooq.Job]:
@@ -86,6 +90,7 @@ def build_queue(url: URL, kind: EngineKind, seconds: float) -> brooq.Queue:
     else:
         queue = brooq.Queue(create_engine(url), config, registry=registry)
         _register_sync(queue, external, seconds)
+    queue.register(GRAPH_TOPIC, run_node)
     return queue
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.support.graphs import chain
 import threading
 from collections import Counter
 from datetime import timedelta
@@ -171,6 +172,15 @@ def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
 
     assert burst(engine).code == 0
     assert count_by_state(engine) == {"done": 1}
+
+
+def test_burst_waits_only_for_releasable_children(engine: Engine) -> None:
+    failed = chain(30, "unserved")
+    add(engine, Job("mail.send", after=failed[-1:]), Job("mail.send", after=[Job("mail.send", delay="1h")]))
+    execute(engine, "UPDATE job SET state = 'dead' WHERE topic = 'unserved' AND waits_for IS NULL")
+
+    assert burst(engine).code == 0
+    assert count_by_state(engine) == {"dead": 1, "canceled": 29, "done": 1, "pending": 2}
 
 
 def test_burst_fires_schedules_once(engine: Engine) -> None:

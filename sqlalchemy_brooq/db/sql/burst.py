@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sqlalchemy_brooq.db.sql.dependencies import probe
 from functools import cache
 
 from sqlalchemy import bindparam, exists, func, select
@@ -29,6 +30,7 @@ def jobs_left() -> Executable:
     return select(
         ready.label("ready"),
         exists().where(served, leased()).label("running"),
+        probe().selected_columns.is_due.label("unresolved"),
         (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
     )
 

@@ -102,7 +102,7 @@ def failure() -> ColumnElement[str]:
 
 
 @cache
-def probe() -> Executable:
+def probe() -> AnySelect:
     """Select (is_due, has_blocked): whether the resolver has work, and whether any job is blocked."""
     last = _first(select(JOB.c.waits_for).where(blocked()).order_by(JOB.c.waits_for.desc()))
     is_due = or_(last == UNRESOLVED, _first(_ENDED_PARENTS).is_not(None))

@@ -1,0 +1,81 @@
+"""Random graphs of jobs, with rollbacks, failing parents and plain-SQL cancels."""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+
+GRAPH_TOPIC: Final = "graph"
+GRAPH_SIZE: Final = 5
+FAILURE_RATE: Final = 0.1
+ROLLBACK_RATE: Final = 0.2
+CANCEL_RATE: Final = 0.3
+
+_PARENTS: Final = "SELECT FROM brooq_dependency JOIN job AS parent ON parent.id = parent_id WHERE job_id = NEW.id"
+VERDICT_DDL: Final = f"""
+CREATE TABLE verdict (job_id uuid NOT NULL, released boolean, early boolean, parent_failed boolean);
+CREATE FUNCTION log_verdict() RETURNS trigger LANGUAGE plpgsql AS
+    $$ BEGIN
+        INSERT INTO verdict VALUES (
+            NEW.id, NEW.state = 'pending', EXISTS ({_PARENTS} AND state NOT IN ('done', 'dead', 'canceled')),
+            EXISTS ({_PARENTS} AND required AND state <> 'done')
+        );
+        RETURN NEW;
+    END $$;
+CREATE TRIGGER log_verdict BEFORE UPDATE OF available_at, last_error ON job FOR EACH ROW
+    WHEN (NEW.topic = '{GRAPH_TOPIC}' AND OLD.state <> 'processing') EXECUTE FUNCTION log_verdict();
+"""
+"""Logs each release or cancellation by a resolver, with the state of the parents at that time."""
+_VIOLATIONS: Final = {
+    "jobs resolved before their parents ended": "verdict WHERE early",
+    "jobs wrongly released or canceled": "verdict WHERE released = parent_failed",
+    "jobs resolved twice": "(SELECT FROM verdict GROUP BY job_id HAVING count(*) > 1) AS twice",
+    "jobs started without a release": (
+        "job WHERE claimed_at IS NOT NULL AND (payload -> 'parents')::int > 0"
+        " AND id NOT IN (SELECT job_id FROM verdict WHERE released)"
+    ),
+    "jobs with missing or extra parents": (
+        "job WHERE (payload -> 'parents')::int <> (SELECT count(*) FROM brooq_dependency WHERE job_id = id)"
+    ),
+}
+_RECENT_JOBS: Final = text("SELECT id FROM job ORDER BY id DESC LIMIT 10")
+_CANCEL_ONE: Final = text(f"""
+UPDATE job SET state = 'canceled' WHERE state IN ('pending', 'processing') AND id = (
+    SELECT id FROM job WHERE topic = '{GRAPH_TOPIC}' AND state IN ('pending', 'processing') ORDER BY random() LIMIT 1
+)
+""")
+
+
+def add_graph(engine: Engine) -> None:
+    """Enqueue jobs that depend on each other and on recent jobs of any topic. Perhaps cancel a job."""
+    with Session(engine) as session:
+        candidates = list(session.scalars(_RECENT_JOBS))
+        for _ in range(GRAPH_SIZE):
+            parents = list(set(random.choices(candidates, range(1, len(candidates) + 1), k=random.randint(0, 4))))
+            payload = {"parents": len(parents), "fails": random.random() < FAILURE_RATE}
+            split = random.randint(0, len(parents))
+            candidates.append(brooq.Job(GRAPH_TOPIC, payload, depends_on=parents[:split], after=parents[split:]))
+        session.add_all(random.sample(candidates[-GRAPH_SIZE:], GRAPH_SIZE - 1))
+        session.flush()
+        if random.random() < ROLLBACK_RATE:
+            session.rollback()
+        if random.random() < CANCEL_RATE:
+            session.execute(_CANCEL_ONE)
+        session.commit()
+
+
+def run_node(claim: brooq.Claim) -> None:
+    claim.wait(random.uniform(0, 0.05))
+    if claim.payload["fails"]:
+        raise brooq.FailJob
+
+
+def count_violations(engine: Engine) -> dict[str, int]:
+    """Return counts that must be zero. A stranded job is not among them, because it keeps the run from finishing."""
+    with engine.connect() as connection:
+        return {name: connection.scalar(text(f"SELECT count(*) FROM {rows}")) for name, rows in _VIOLATIONS.items()}
