@@ -18,7 +18,7 @@ from uuid import UUID
 
 from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended
 from sqlalchemy_brooq.models import Job, read_headers
-from sqlalchemy_brooq.states import Lease, Progress
+from sqlalchemy_brooq.states import Lease, Parent, Progress
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
@@ -180,6 +180,21 @@ class Claim:
             self._require_open("on_success()")
             self._state.callbacks += (callback,)
 
+    def parents(self) -> list[Parent]:
+        """Query the jobs in this job's ``depends_on`` and ``after``, ordered by id. Deleted ones are omitted.
+
+        This blocks the thread. In an ``async def`` handler, use `aparents` instead.
+
+        Raises:
+            Interruption: The handler should stop.
+            LifecycleError: The handler has already returned.
+        """
+        return self._steps().parents()
+
+    async def aparents(self) -> list[Parent]:
+        """`parents` for an async handler."""
+        return await self._steps().aparents()
+
     def step(self, name: str, function: Callable[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
         """Call ``function(*args, **kwargs)`` and store its result. Later attempts get that result without a call.
 
@@ -231,7 +246,7 @@ class Claim:
         with _lock:
             self.check()
             if state.closed or state.open_steps is None:
-                raise LifecycleError("steps and sleeps are only available while the handler runs, in its process")
+                raise LifecycleError("steps and parents are only available while the handler runs, in its process")
             state.steps = state.steps or state.open_steps(self)
             return state.steps
 
@@ -246,6 +261,8 @@ class Steps(Protocol):
     suspended: Suspended | None
     """The exception of the sleep that has ended the attempt."""
 
+    def parents(self) -> list[Parent]: ...  # noqa: D102
+    async def aparents(self) -> list[Parent]: ...  # noqa: D102
     def step(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
     async def astep(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
     def sleep(self, name: str, duration: DurationLike) -> None: ...  # noqa: D102

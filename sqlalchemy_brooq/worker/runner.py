@@ -105,8 +105,8 @@ class Runner:
     def _open_steps(self, claim: Claim) -> AttemptSteps:
         # If claims referred to their attempts, every job would leave a reference cycle.
         attempt = next((attempt for attempt in self._tracker.all() if attempt.claim is claim), None)
-        if attempt is None or attempt.handler.options.transactional:
-            raise LifecycleError("steps and sleeps need a running handler that is not transactional")
+        if attempt is None:
+            raise LifecycleError("steps and parents are only available while the handler runs")
         return AttemptSteps(attempt, self._tracker, self._store, self._encode, self._run_blocking)
 
     def _execute_in_middleware(self, attempt: Attempt) -> Outcome | None:

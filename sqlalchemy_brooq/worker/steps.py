@@ -22,7 +22,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy_brooq.db.connection import reconnect_delays
 from sqlalchemy_brooq.db.errors import is_transient
 from sqlalchemy_brooq.errors import LeaseLost, LifecycleError, Suspended
-from sqlalchemy_brooq.states import MAX_NAME_LENGTH
+from sqlalchemy_brooq.states import MAX_NAME_LENGTH, JobState, Parent
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
@@ -37,7 +37,7 @@ _enclosing_steps: Final[ContextVar[tuple[str, ...]]] = ContextVar("brooq_steps",
 
 
 class AttemptSteps:
-    """The steps of one attempt.
+    """The steps of one attempt, and its access to the results of its parents.
 
     Args:
         attempt: The attempt.
@@ -66,6 +66,15 @@ class AttemptSteps:
         self._running: set[str] = set()
         self._remaining: dict[str, timedelta] = {}  # of the unfinished sleeps
         self.suspended: Suspended | None = None
+
+    def parents(self) -> list[Parent]:
+        """Implement `Claim.parents`."""
+        rows = self._retry(partial(self._store.load_parents, self._claim))
+        return [Parent(id_, topic, JobState(state), result, error) for id_, topic, state, result, error in rows]
+
+    async def aparents(self) -> list[Parent]:
+        """Implement `Claim.aparents`."""
+        return list(await self._run_blocking(self.parents))
 
     def step(self, name: str, function: Callable[[], Any]) -> Any:
         """Implement `Claim.step`."""
@@ -111,6 +120,8 @@ class AttemptSteps:
 
     @contextmanager
     def _enter(self, name: str) -> Iterator[None]:
+        if self._attempt.handler.options.transactional:
+            raise LifecycleError("steps and sleeps need a handler that is not transactional")
         if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH) or "\0" in name:
             raise ValueError(f"a step name must be 1 to {MAX_NAME_LENGTH} characters, got {short_repr(name)}")
         if self.suspended is not None:

@@ -24,6 +24,7 @@ from sqlalchemy_brooq.db.errors import (
     sanitize_text,
 )
 from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql import steps as steps_sql
@@ -225,6 +226,10 @@ class JobStore:
         """Cancel up to *limit* waiting jobs whose ``expires_at`` has passed."""
         rows = self._sweep("cancel", CANCEL_EXPIRED, limit)
         return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in rows]
+
+    def load_parents(self, claim: Claim) -> Rows:
+        """Return (id, topic, state, result, last_error) of the job's parents."""
+        return self._execute(dependencies_sql.parents(), job_id=claim.id)
 
     def load_steps(self, claim: Claim) -> Rows:
         """Return the stored steps of a job."""

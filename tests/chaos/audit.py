@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.chaos.graphs import GRAPH_TOPIC, count_violations
 from dataclasses import dataclass
 from operator import gt
 from typing import Any, Final
@@ -10,6 +9,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
+from tests.chaos.graphs import GRAPH_TOPIC, count_violations
 from tests.chaos.workload import (
     EXTERNAL_TOPICS,
     FOLLOW_UP_TOPIC,
@@ -97,9 +97,13 @@ class Auditor:
         limited, fifo = LeaseLog(self._engine, "limited"), LeaseLog(self._engine, "fifo")
         peaks = limited.peak(), limited.peak(per_key=True), fifo.peak(per_key=True)
         return Audit(
-            jobs=self._scalar("SELECT count(*) FROM job WHERE topic <> ALL(:other)", other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC]),
+            jobs=self._scalar(
+                "SELECT count(*) FROM job WHERE topic <> ALL(:other)", other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC]
+            ),
             follow_ups=self._scalar("SELECT count(*) FROM job WHERE topic = :follow", follow=FOLLOW_UP_TOPIC),
-            not_done=self._scalar("SELECT count(*) FROM job WHERE state <> 'done' AND topic <> :graph", graph=GRAPH_TOPIC),
+            not_done=self._scalar(
+                "SELECT count(*) FROM job WHERE state <> 'done' AND topic <> :graph", graph=GRAPH_TOPIC
+            ),
             lost_external=external.count(0),
             repeated_external=sum(count > 1 for count in external),
             lost_transactional=transactional.count(0),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.chaos.graphs import add_graph
 import threading
 from typing import Final
 
@@ -11,6 +10,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from tests.chaos.audit import Auditor
+from tests.chaos.graphs import add_graph
 from tests.chaos.workload import jobs
 
 BATCH_SIZE: Final = 20

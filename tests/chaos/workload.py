@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.chaos.graphs import GRAPH_TOPIC, VERDICT_DDL, run_node
 import asyncio
 import random
 import time
@@ -14,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from tests.chaos.graphs import GRAPH_TOPIC, VERDICT_DDL, run_node
 from tests.support.lease_log import LEASE_LOG_DDL
 
 LEASE_SECONDS: Final = 2.0

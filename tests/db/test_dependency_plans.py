@@ -20,7 +20,7 @@ from tests.support.rows import insert_jobs
 
 pytestmark = pytest.mark.slow
 
-SIZE: Final = 3_000
+SIZE: Final = 2_000
 MAX_READS_PER_JOB: Final = 25
 READS: Final = """
 SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.support.graphs import chain
 import threading
 from collections import Counter
 from datetime import timedelta
@@ -18,6 +17,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import CommandResult, RunningWorker, invoke, render_url
+from tests.support.graphs import chain
 from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import is_alive
 from tests.support.queues import count_by_state

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from sqlalchemy_brooq.db.sql.dependencies import probe
 from functools import cache
 
 from sqlalchemy import bindparam, exists, func, select
 from sqlalchemy.sql.expression import ColumnElement, Executable
 
 from sqlalchemy_brooq.db.sql.common import leased, leaving
+from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import Event
 

@@ -74,6 +74,9 @@ TEXT_ARRAY: Final = PackedArray(Text(), str)
 CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": TIMESTAMP_ARRAY}
 """The columns that, together with the worker, identify a claim."""
 
+INDEX_SCANS_ONLY: Final = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
+"""With outdated statistics, the planner would otherwise read a whole backlog, or compile a statement for 100 ms."""
+
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
 LEASE: Final = bindparam("lease", type_=Interval())
@@ -218,8 +221,7 @@ def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime
 @cache
 def prefer_indexes() -> Executable:
     """Make the transaction use index scans whatever the statistics say, and end it if the worker freezes."""
-    settings = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
-    settings["idle_in_transaction_session_timeout"] = "5s"
+    settings = {**INDEX_SCANS_ONLY, "idle_in_transaction_session_timeout": "5s"}
     return select(*(func.set_config(name, value, True) for name, value in settings.items()))
 
 

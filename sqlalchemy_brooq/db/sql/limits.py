@@ -20,6 +20,7 @@ from sqlalchemy.types import BigInteger, Double, Integer, Text
 from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
+    INDEX_SCANS_ONLY,
     INTEGER_ARRAY,
     TEXT_ARRAY,
     UUID_ARRAY,
@@ -39,8 +40,7 @@ from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, Event, JobState
 
 _LOCAL_SETTINGS: Final = {
     "idle_in_transaction_session_timeout": "2s",  # takes the lock from a frozen worker
-    # With outdated statistics, the planner would read the whole backlog, or compile the statement for 100 ms.
-    **dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off"),
+    **INDEX_SCANS_ONLY,
 }
 
 _TOPIC: Final = bindparam("topic_name", type_=Text())
