@@ -93,6 +93,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
             leases_sql.reap(),
             {"batch": 1000, "requeue_topic": [], "requeue_limit": []},
         ),
+        ("job_expiring", "cancel expired jobs", leases_sql.cancel_expired(), {"batch": 1000}),
         (
             "job_terminal",
             "delete old jobs",

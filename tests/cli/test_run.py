@@ -56,7 +56,7 @@ import sqlalchemy_brooq as brooq
 
 queue = brooq.Queue(sa.create_engine("postgresql+psycopg://shop@127.0.0.1:1/shop"), brooq.Config(
     workers=7, prefetch=7, lease="7m", retention_ttl_dead="90d"))
-queue.register("t", print, brooq.HandlerOptions(attempt_timeout="4m"))
+queue.register("t", print, brooq.HandlerOptions(max_execution_timeout="3m"))
 """
 
 
@@ -269,13 +269,14 @@ def test_config_error_on_import_reports_all_problems(tmp_path: Path) -> None:
 
 
 def test_conflict_with_handler_option_names_handler(shop: Path) -> None:
-    (shop / ".env").write_text("QUEUE_MAX_EXECUTION_TIMEOUT=50ms\nQUEUE_ATTEMPT_TIMEOUT=20ms\n")
+    (shop / ".env").write_text("QUEUE_MAX_EXECUTION_TIMEOUT=1h\nQUEUE_ATTEMPT_TIMEOUT=20m\n")
+    (shop / "shop.py").write_text(CONFIGURED_APP)
 
     result = invoke("run", "shop:queue", cwd=shop, SHOP_URL=UNREACHABLE_SHOP_URL)
 
     assert result.code == 2
     assert result.error.startswith(
-        "handler for 'nap': attempt_timeout: 100ms must not exceed max_execution_timeout, which is 50ms"
+        "handler for 't': attempt_timeout: 20m (queue setting) must not exceed max_execution_timeout, which is 3m"
     )
 
 
@@ -475,9 +476,9 @@ def test_config_reports_all_problems(tmp_path: Path) -> None:
     assert "S3cr" not in result.err
 
     (tmp_path / "shop.py").write_text(CONFIGURED_APP)
-    result = invoke("config", "shop:queue", cwd=tmp_path, QUEUE_MAX_EXECUTION_TIMEOUT="3m")
+    result = invoke("config", "shop:queue", cwd=tmp_path, QUEUE_ATTEMPT_TIMEOUT="4m")
     assert result.code == 2
-    assert "handler for 't': attempt_timeout: 4m must not exceed" in result.error
+    assert "handler for 't': attempt_timeout: 4m (queue setting) must not exceed" in result.error
 
 
 @pytest.mark.parametrize("query", ["", "?password=S3cr%40t!%25", "?sslpassword=S3cr%40t!%25"])
