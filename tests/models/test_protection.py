@@ -155,9 +155,9 @@ def in_place(value: Any) -> Callable[[Job], None]:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda job: setattr(job, "payload", {"when": datetime.now(UTC)}), "the payload is not JSON"),
+        (lambda job: setattr(job, "payload", {"set": {1}}), "the payload is not JSON"),
         (lambda job: setattr(job, "meta", {"what": object()}), "the meta is not JSON"),
-        (in_place(datetime.now(UTC)), "the payload is not JSON"),
+        (in_place({1}), "the payload is not JSON"),
         (in_place("\x00"), "the payload contains a NUL"),
         (in_place(float("nan")), "the payload is not JSON"),
     ],
@@ -187,15 +187,15 @@ def test_invalid_change_is_rejected_before_sql(
 
 
 def test_changed_payload_uses_engine_serializer(database_url: URL, shop: Engine) -> None:
-    engine = create_engine(database_url, json_serializer=lambda value: json.dumps(value, default=datetime.isoformat))
+    engine = create_engine(database_url, json_serializer=lambda value: json.dumps(value, default=sorted))
     with Session(engine) as session:
         job = Job("t")
         session.add(job)
         session.commit()
-        job.payload = {"when": datetime(2030, 5, 17, tzinfo=UTC)}
+        job.payload = {"set": {1}}
         session.commit()
 
-    assert [row.payload for row in committed_jobs(shop)] == [{"when": "2030-05-17T00:00:00+00:00"}]
+    assert [row.payload for row in committed_jobs(shop)] == [{"set": [1]}]
     engine.dispose()
 
 

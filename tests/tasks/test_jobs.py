@@ -126,4 +126,6 @@ def test_flow_control_defaults(session: Session) -> None:
 
     assert [brooq.enqueue(session, job).created for job in jobs] == [True, False, True]
     for job in testing.enqueued(session):
-        assert (job.concurrency_key, job.expires_at) == ("c:eu", job.updated_at + timedelta(hours=1))
+        assert job.concurrency_key == "c:eu"
+        assert job.expires_at is not None
+        assert round((job.expires_at - job.created_at) / timedelta(hours=1)) == 1

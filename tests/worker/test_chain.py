@@ -7,7 +7,6 @@ import logging
 import threading
 from contextlib import contextmanager
 from datetime import timedelta
-from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -91,7 +90,7 @@ def test_invalid_chained_job_fails_attempt_and_rolls_back(
 
     def handle(claim: brooq.Claim) -> None:
         claim.chain(brooq.Job("next", "valid"), job := brooq.Job("next", {}), brooq.Job("next", idempotency_key="k"))
-        job.payload["value"] = Decimal(1)
+        job.payload["value"] = {1}
 
     row = run_one(harness, handle, transactional=transactional)
 
