@@ -67,15 +67,21 @@ def dev_command(
         from sqlalchemy_brooq.cli.supervisor.parent import Supervisor
 
         url = server_url if target else _create_demo_database(server_url)
-        engine = _migrate(url, schema)
+        engine = _migrate(url, schema or JOB.schema)
         os.environ[URL_VARIABLE] = os.environ[DEV_URL_VARIABLE] = url.render_as_string(hide_password=False)
         click.echo(f"{URL_VARIABLE}={os.environ[URL_VARIABLE]}")
         log_to_stderr(logs["log_level"], logs["log_format"])
         _start_dashboard(engine, listen)
-        command = [sys.executable, "-P", "-m", "sqlalchemy_brooq", "run", target or _DEMO_TARGET, "--listen=off"]
-        options = {"app_dir": app_dir, **logs}
-        command += [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value]
+        command = _worker_command(target or _DEMO_TARGET, listen="off", app_dir=app_dir, **logs)
         sys.exit(Supervisor(command, 1, watch=str(app_dir)).run())
+
+
+def _worker_command(target: str, **options: object) -> list[str]:
+    program = ["-P", "-m", "sqlalchemy_brooq"]
+    if click.get_current_context().obj:  # as in "flask brooq dev", where only the framework can load the queue
+        program = sys.orig_argv[1 : max(index for index, word in enumerate(sys.orig_argv) if word == "dev")]
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value]
+    return [sys.executable, *program, "run", target, *flags]
 
 
 def prepare_dev_queue(queue: Queue, dev_url: str) -> None:
@@ -86,7 +92,7 @@ def prepare_dev_queue(queue: Queue, dev_url: str) -> None:
         raise UsageError(f"the queue is bound to another database: create its engine from the {URL_VARIABLE} above")
     if schema := (engine.get_execution_options().get("schema_translate_map") or {}).get(JOB.schema, JOB.schema):
         _migrate(expected, schema)
-        click.echo(f"Note: the dashboard shows this queue's jobs only with --schema {schema}", err=True)
+        click.echo(f"Note: if the dashboard shows no jobs, pass --schema {schema}", err=True)
 
 
 def _is_same_database(url: URL, expected: URL) -> bool:

@@ -91,13 +91,15 @@ class Lifetime(Service):
             self._executor.requeue_waiting()
         if len(self._tracker) or (options.burst and self._services_busy()):
             return self.period
+        started = time.monotonic()
         if reason:
             options.request_stop(reason)
         elif quota <= 0:
             self._retire("recycled", f"it has reached --max-jobs {options.max_jobs}")
         elif options.burst and not self._jobs_left():
             self._retire("finished", "no job is ready or running")
-        return self.period
+        # A large FIFO backlog makes the query slow, and other services share its connection.
+        return self.period + min(time.monotonic() - started, 1.0)
 
     def kill(self, attempt: Attempt) -> None:
         """Have the process killed because the handler of *attempt* does not stop, if time limits are hard."""

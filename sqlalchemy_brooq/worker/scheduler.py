@@ -37,19 +37,27 @@ class Scheduler(Service):
         declarations: The queue's declarations, by name.
         timeout: Seconds after which an unanswered check is aborted.
         burst: Fire only the schedules that are due at the start.
+        enabled: False if another process fires the schedules of this burst.
     """
 
     name = "scheduler"
     period = CHECK_INTERVAL + TRANSACTION_TIMEOUT
 
     def __init__(
-        self, connection: PrivateConnection, declarations: Mapping[str, Declaration], timeout: float, *, burst: bool
+        self,
+        connection: PrivateConnection,
+        declarations: Mapping[str, Declaration],
+        timeout: float,
+        *,
+        burst: bool,
+        enabled: bool = True,
     ) -> None:
         super().__init__()
         self._connection = connection
         self._declarations = list(declarations.values())
         self._names = {"names": list(declarations)}
         self._timeout = timeout
+        self.enabled = enabled
         self._burst = burst
         self._renew_at = 0.0
         self._started_at = 0.0  # by the clock of the database

@@ -51,7 +51,8 @@ class Service(ABC):
     def has_work(self) -> bool:
         """Return whether ``run --burst`` must wait for this service, which has yet to make some jobs ready.
 
-        Called from another thread, before the worker looks for ready and running jobs.
+        Called from another thread, before the worker looks for jobs. Work that shows in the job table belongs in
+        `db.sql.burst` instead.
         """
         return False
 

@@ -135,7 +135,13 @@ class Worker:
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
             ProgressWriter(self._store("reaper"), tracker),
-            Scheduler(connections.get("reaper"), self._schedules, self._timeout(), burst=self._options.burst),
+            Scheduler(
+                connections.get("reaper"),
+                self._schedules,
+                self._timeout(),
+                burst=self._options.burst,
+                enabled=self._options.schedules,
+            ),
             Resolver(connections.get("reaper"), config, tracker.reporter, self.check_for_jobs),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
@@ -225,9 +231,11 @@ class Worker:
         """Return whether a burst has jobs to wait for. If so, look for them now rather than at the next poll."""
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo}
-        (left,) = self._connections.get(Reaper.name).fetch_all(jobs_left(), parameters, timeout=MAX_STATEMENT_TIMEOUT)
+        (left,) = self._connections.get(Reaper.name).fetch_all(jobs_left(), parameters, timeout=self._timeout())
         if left.overdue:
             self._services[Reaper.name].wake()
+        if left.releasable:
+            self._services[Resolver.name].wake()
         if left.ready:
             self._dispatchers.planner.claim_now()
             self._dispatchers.wake()

@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import urllib.request
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -30,6 +31,15 @@ queue = brooq.Queue()
 @queue.task
 def version():
     return 1
+"""
+FLASK_SETUP = """
+import flask, flask_sqlalchemy, os
+from sqlalchemy_brooq.contrib.flask import init_app
+
+brooq.set_schema("queue")
+app = flask.Flask(__name__)
+app.config["SQLALCHEMY_DATABASE_URI"] = os.environ.get("DATABASE_URL", "sqlite://")
+init_app(queue, app, flask_sqlalchemy.SQLAlchemy(app))
 """
 DEV = (*COMMAND, "dev")
 
@@ -133,6 +143,16 @@ def test_dev_rejects_another_database(tmp_path: Path, engine: Engine) -> None:
     assert result.code == 2
     assert (tmp_path / ".brooq/url").read_text() in result.err
     assert count_by_state(engine) == {"pending": 1}
+
+
+@pytest.mark.slow
+def test_dev_runs_a_flask_application_with_a_schema(tmp_path: Path) -> None:
+    write_app(tmp_path, APP + FLASK_SETUP)
+    with RunningWorker(cwd=tmp_path, command=(sys.executable, "-m", "flask", "--app=shop", "brooq", "dev")) as dev:
+        url = printed_engine(dev).url.update_query_dict({"options": "-csearch_path=queue"})
+        engine = create_engine(url, poolclass=NullPool)
+        assert wait_for_result(engine, insert_job(engine, "version")) == 1
+        assert dev.end(timeout=WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.slow

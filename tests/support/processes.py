@@ -55,7 +55,11 @@ def python_for_nobody() -> str | None:
 
 def checkout_environment() -> dict[str, str]:
     """Return an environment in which another interpreter finds this checkout and its dependencies."""
-    paths = [str(ROOT), *(path for path in sys.path if path.endswith("-packages"))]
+    paths = [
+        str(ROOT),
+        str(ROOT / "sqlalchemy_brooq/plugins"),
+        *(path for path in sys.path if path.endswith("-packages")),
+    ]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONDONTWRITEBYTECODE": "1"}
 
 

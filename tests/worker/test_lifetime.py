@@ -117,7 +117,7 @@ def serving_pid(engine: Engine) -> int:
 def add_due_schedule(engine: Engine, seconds: float) -> None:
     with Session(engine) as session, session.begin():
         session.add(brooq.Schedule("tick", "mail.bulk", {"seconds": seconds}, every="1s"))
-    execute(engine, "UPDATE brooq_schedule SET done_until = now() - interval '1h', next_at = now() - interval '1h'")
+    execute(engine, "UPDATE brooq_schedule SET next_at = now() - interval '1h'")
 
 
 # -- pools and bursts
@@ -152,6 +152,30 @@ def test_invalid_options(engine: Engine) -> None:
     ]:
         result = burst(engine, *options.split())
         assert (result.code, message in result.error) == (2, True), result
+
+
+def test_burst_ignores_jobs_that_cannot_run(engine: Engine, session: Session) -> None:
+    brooq.pause(session, "mail.bulk")
+    session.commit()
+    future, unserved = Job("mail.send", delay="1h"), Job("unserved")
+    add(engine, future, unserved, Job("mail.bulk"), Job("mail.send", depends_on=[future, unserved]))
+    for key in ("a", None):
+        add(engine, Job("ordered", concurrency_key=key, delay="1h"))
+        add(engine, Job("ordered", concurrency_key=key))
+    add(engine, Job("mail.send", expires="1ms"))
+
+    assert burst(engine).code == 0
+    assert count_by_state(engine) == {"pending": 8, "canceled": 1}
+
+
+def test_burst_waits_for_limits_and_children(engine: Engine) -> None:
+    jobs = [Job("limited") for _ in range(4)]
+    for _ in range(3):
+        jobs.append(Job("ordered", concurrency_key="a", depends_on=list(jobs)))
+    add(engine, *jobs, Job("mail.send", after=[Job("unserved", expires="1ms")]))
+
+    assert burst(engine, "--wakeup=poll").code == 0
+    assert count_by_state(engine) == {"done": 8, "canceled": 1}
 
 
 def test_burst_waits_for_a_locked_fifo_job(engine: Engine, session: Session) -> None:

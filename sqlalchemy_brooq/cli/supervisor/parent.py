@@ -91,6 +91,7 @@ class Supervisor:
                 if self._watcher and not self._stopping and (changed := self._watcher.poll()):
                     self._reload(changed[0])
         finally:
+            signal.set_wakeup_fd(-1)
             if self._server is not None:
                 self._server.close()
         return self._exit_code
@@ -147,7 +148,12 @@ class Supervisor:
 
     def _on_signal(self, signum: int) -> None:
         if signum in (signal.SIGTERM, signal.SIGINT):
-            log.info("stopping %d processes%s", len(self._processes), " immediately" if self._signaled else "")
+            count = len(self._processes)
+            log.info(
+                "stopping %s%s",
+                "1 process" if count == 1 else f"{count} processes",
+                " immediately" if self._signaled else "",
+            )
             self._stop_all(force=self._signaled)
             self._signaled = True
         elif signum == signal.SIGHUP and not self._stopping:

@@ -7,9 +7,9 @@ from functools import cache
 from sqlalchemy import bindparam, exists, func, select
 from sqlalchemy.sql.expression import ColumnElement, Executable
 
-from sqlalchemy_brooq.db.sql.common import leased, leaving
+from sqlalchemy_brooq.db.sql.common import leased, leaving, not_paused
 from sqlalchemy_brooq.db.sql.dependencies import probe
-from sqlalchemy_brooq.models import JOB, PAUSE
+from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
 
 
@@ -20,9 +20,9 @@ def jobs_left() -> Executable:
     It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics`` and
     ``fifo_topics``, which is a subset.
     """
-    served = _in_topics("topics") & JOB.c.topic.not_in(select(PAUSE.c.topic))
+    served = _in_topics("topics") & not_paused(JOB.c.topic)
     waiting, is_due, is_fifo = leaving(Event.CLAIMED), JOB.c.available_at <= func.now(), _in_topics("fifo_topics")
-    key = JOB.c.topic, func.coalesce(JOB.c.concurrency_key, "")
+    key = JOB.c.topic, JOB.c.concurrency_key
     head_is_due = func.first_value(is_due).over(partition_by=key, order_by=(JOB.c.created_at, JOB.c.id))
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")
     ready = exists().where(served, waiting, ~is_fifo, is_due) | exists().where(queued.c.can_start)
@@ -30,7 +30,7 @@ def jobs_left() -> Executable:
     return select(
         ready.label("ready"),
         exists().where(served, leased()).label("running"),
-        probe().selected_columns.is_due.label("unresolved"),
+        probe().selected_columns.is_due.label("releasable"),
         (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
     )
 
