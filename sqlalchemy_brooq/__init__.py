@@ -60,9 +60,8 @@ from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease, Parent
 from sqlalchemy_brooq.tasks import Task
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
+from sqlalchemy_brooq.util.version import __version__ as __version__
 from sqlalchemy_brooq.worker.health import service_app
-
-__version__ = "0.1.0.dev0"
 
 __all__ = [
     "AttemptTimeout",

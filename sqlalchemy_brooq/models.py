@@ -450,6 +450,7 @@ WORKERS: Final = _MovableTable(
     sa.Column("slots", sa.Integer, nullable=False),
     sa.Column("started_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
     sa.Column("seen_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+    sa.Column("expires_at", sa.DateTime(timezone=True), nullable=False),
 )
 """The live workers, for display only."""
 

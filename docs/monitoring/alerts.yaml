@@ -12,6 +12,7 @@ groups:
           summary: No worker is running, or Prometheus reaches none.
           description: Jobs are enqueued, but no worker runs them. Start a worker, or check the targets of Prometheus.
 
+      # A paused topic reports an age of 0.
       - alert: BrooqJobsWaitTooLong
         expr: max by (topic) (brooq_ready_oldest_age_seconds) > 300
         for: 5m

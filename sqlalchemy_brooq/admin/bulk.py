@@ -182,6 +182,14 @@ def replay_jobs(
     _BulkAction(transactions, write, skip, counts).run(ids, progress)
 
 
+def run_now(transactions: Transactions, job_id: UUID) -> bool:
+    """Make a scheduled or retrying job ready. Return false for any other job, including a blocked or locked one."""
+    with transactions() as connection:
+        topics = set(connection.scalars(jobs_sql.make_ready(job_id)))
+        notify.send_unthrottled(connection, PendingChanges(), topics)
+    return bool(topics)
+
+
 @dataclass(slots=True)
 class _BulkAction:
     transactions: Transactions

@@ -50,6 +50,8 @@ MIN_LEASE_GRACE: Final = timedelta(minutes=1)
 """How long an expired lease may wait for a reaper, unless the reaper period calls for more."""
 _NOT_COMPARED: Final = "skipped (only the newer sqlalchemy-brooq knows the definitions of this revision)"
 MAX_LISTED_TOPICS: Final = 10
+REQUEUE_THRESHOLD: Final = 3
+MAX_LISTED_JOBS: Final = 5
 TYPO_SIMILARITY: Final = 0.7
 
 
@@ -117,8 +119,10 @@ def run_checks(
         yield from _run(engine, "indexes", _check_indexes)
         yield from _run(engine, "rights", _check_privileges)
         yield from _run(engine, "topics", _check_topics, topics)
+        yield from _run(engine, "workers", _check_workers)
         yield from _run(engine, "ready jobs", _check_ready_jobs, topics, long_wait)
         yield from _run(engine, "leases", _check_leases, max(MIN_LEASE_GRACE, 2 * reaper_period))
+        yield from _run(engine, "requeues", _check_requeues)
     if is_standby:  # it neither vacuums nor delivers notifications
         return
     if revision.level is Level.OK:
@@ -345,9 +349,22 @@ def _check_topics(connection: Connection, handled: frozenset[str] | None) -> Ite
         yield _problem(f"no handler for {pluralize(len(rows) - MAX_LISTED_TOPICS, 'more topic')} with waiting jobs")
 
 
+def _check_workers(connection: Connection) -> Iterator[Finding]:
+    if topics := [_format_topic(row.topic) for row in connection.execute(stats_sql.unserved())]:
+        yield _problem(
+            f"topics with ready jobs and no worker: {_join_topics(topics)}",
+            "start a worker for each topic, or check its spelling",
+            f"to list the live workers and their topics: {_format_command(connection, 'workers')}",
+        )
+    else:
+        yield _ok("every topic with ready jobs has a live worker or is paused")
+
+
 def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, max_wait: timedelta) -> Iterator[Finding]:
+    if paused := [_format_topic(row.topic) for row in connection.execute(stats_sql.paused())]:
+        yield _note(f"skipped paused topics: {_join_topics(paused)}", _format_command(connection, "resume", "TOPIC"))
     # Topics without a handler are reported by _check_topics().
-    rows = [row for row in connection.execute(stats_sql.ready_ages()) if handled is None or row.topic in handled]
+    rows = [row for row in connection.execute(stats_sql.backlog_ages()) if handled is None or row.topic in handled]
     late = [row for row in rows if row.seconds is not None and row.seconds >= max_wait.total_seconds()]
     waiting = f"been ready for {format_duration(max_wait)} or longer"
     if not late:
@@ -376,6 +393,20 @@ def _check_leases(connection: Connection, grace: timedelta) -> Iterator[Finding]
         f"{leases} expired up to {age} ago without being requeued: {_join_topics([row.topic for row in rows])}",
         "start a worker; any worker requeues the jobs of all topics",
         "if workers are running, check their logs and /healthz for reaper errors",
+    )
+
+
+def _check_requeues(connection: Connection) -> Iterator[Finding]:
+    rows = connection.execute(stats_sql.often_requeued(REQUEUE_THRESHOLD, MAX_LISTED_JOBS)).all()
+    if not rows:
+        yield _ok(f"no unfinished job was requeued {REQUEUE_THRESHOLD} times or more")
+        return
+    jobs = ", ".join(f"{row.id} ({_format_topic(row.topic)}, {row.requeues:,} times)" for row in rows)
+    yield _problem(
+        f"{pluralize(rows[0].total, 'job')} requeued {REQUEUE_THRESHOLD} times or more may be killing workers: {jobs}",
+        "look for crashes and out-of-memory kills in the workers' logs",
+        "set max_requeues on the handler, or QUEUE_MAX_REQUEUES, so that such a job becomes dead",
+        f"to stop one now: {_format_command(connection, 'cancel', str(rows[0].id))}",
     )
 
 

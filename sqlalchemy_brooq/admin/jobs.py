@@ -19,14 +19,14 @@ from uuid import UUID
 from sqlalchemy import Executable
 from sqlalchemy.exc import DataError, OperationalError
 
-from sqlalchemy_brooq.admin.redact import RawJson
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, TimeBound
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound
+from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import format_duration
@@ -67,9 +67,11 @@ class JobQuery:
     ended_until: TimeBound | None = None
     payload: tuple[tuple[str, str], ...] = ()
     """Pairs of a dotted path and a value, compared as text: ``"42"`` matches both 42 and "42"."""
+    error_type: str | None = None
+    """The exception type that ``last_error`` starts with."""
 
     def __post_init__(self) -> None:
-        _validate_strings(*self.topics, self.key or "")
+        _validate_strings(*self.topics, self.key or "", self.error_type or "")
         for path, value in self.payload:
             _validate_strings(path, value)
             if not all(path.split(".")):
@@ -117,6 +119,7 @@ class JobQuery:
             *jobs_sql.match_states(self.possible_states, ended),
             *jobs_sql.match_range("created_at", self.created_since, self.created_until, now),
             *(jobs_sql.match_payload(path.split("."), value) for path, value in self.payload),
+            *([] if self.error_type is None else [jobs_sql.error_type() == self.error_type]),
         ]
 
 
@@ -186,6 +189,11 @@ class JobView:
         settled = self.state == JobState.FAILED or (self.state in TERMINAL and self.lease is not None)
         return self.updated_at - self.claimed_at if settled and self.updated_at >= self.claimed_at else None
 
+    def redacted(self, redactor: Redactor) -> JobView:
+        """Return a copy in which the payload and the result are masked."""
+        masked = {name: redactor.redact(value) for name, value in self.private.items() if isinstance(value, RawJson)}
+        return replace(self, private={**self.private, **masked})
+
     def to_dict(self) -> dict[str, Any]:
         """Return the job as a dictionary for `redact.to_json`."""
         timestamps = ("created_at", "available_at", "claimed_at", "updated_at")
@@ -237,21 +245,6 @@ class MatchCounts:
         return sum(self.states.values())
 
 
-def get_job(
-    transactions: Transactions, job_id: UUID, *, payload: bool = True, pretty: bool = False, timeout: timedelta
-) -> JobView:
-    """Return a job with all its details. The payload and result are included if *payload*, and indented if *pretty*.
-
-    Raises:
-        JobNotFound: The job does not exist.
-    """
-    private = [name for name in PRIVATE_FIELDS if payload or name not in JSON_FIELDS]
-    rows = fetch_rows(transactions, jobs_sql.job_details(job_id, private, pretty=pretty), timeout)
-    if not rows:
-        raise JobNotFound(job_id)
-    return _to_view(rows[0])
-
-
 def get_page(
     transactions: Transactions,
     query: JobQuery,
@@ -283,7 +276,7 @@ def get_page(
     if len(rows) > limit:
         last = rows[limit - 1]
         cursor = _encode_cursor(query, now or last.asked_at, last.id, last.ended if by_end else None)
-    return JobPage([_to_view(row) for row in rows[:limit]], cursor, query.ended_since if exhaustive else query.period)
+    return JobPage([to_view(row) for row in rows[:limit]], cursor, query.ended_since if exhaustive else query.period)
 
 
 def iter_jobs(
@@ -325,7 +318,7 @@ def list_running(
     transactions: Transactions, *, limit: int, private: Collection[str] = (), timeout: timedelta
 ) -> list[JobView]:
     """Return up to *limit* running jobs, longest-running first."""
-    return [_to_view(row) for row in fetch_rows(transactions, jobs_sql.longest_running(private, limit), timeout)]
+    return [to_view(row) for row in fetch_rows(transactions, jobs_sql.longest_running(private, limit), timeout)]
 
 
 def list_dead(
@@ -348,12 +341,8 @@ def fetch_rows(transactions: Transactions, statement: Executable, timeout: timed
         raise QueryTimeout(f"the query took longer than {format_duration(timeout)} and was canceled") from None
 
 
-def format_iso(timestamp: datetime | None) -> str | None:
-    """Format *timestamp* as ISO 8601 in UTC, such as ``2026-12-01T08:30:00Z``."""
-    return None if timestamp is None else timestamp.astimezone(UTC).isoformat().replace("+00:00", "Z")
-
-
-def _to_view(row: Any) -> JobView:
+def to_view(row: Any) -> JobView:
+    """Convert a row of a job query."""
     values = row._asdict()
     for name in JSON_FIELDS:
         if values.get(name) is not None:

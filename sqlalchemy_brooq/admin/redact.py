@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
+from datetime import UTC, datetime
 from secrets import token_hex
 from typing import Any, Final
+from uuid import UUID
 
 HIDDEN: Final = "•••"
 """The placeholder for a redacted value."""
@@ -47,17 +49,22 @@ class Redactor:
         """Return whether *path* may lead to or into a hidden value. A number may be a key or an array index."""
         return any(_passes_through(path, mask) for mask in self._masks)
 
-    def redact(self, document: RawJson) -> RawJson:
-        """Return *document* with the masked values replaced and the rest of its text unchanged."""
+    def redact(self, document: RawJson, *parents: str) -> RawJson:
+        """Return *document* with the masked values replaced and the rest of its text unchanged.
+
+        Masks also match *parents*, the path under which the document is shown.
+        """
+        if self.covers(parents):
+            return RawJson(f'"{HIDDEN}"')
         parts, position = [], 0
-        for start, end in self._masked_spans(document.text) if self._masks else ():
+        for start, end in self._masked_spans(document.text, parents) if self._masks else ():
             parts += [document.text[position:start], f'"{HIDDEN}"']
             position = end
         return RawJson("".join([*parts, document.text[position:]]))
 
-    def _masked_spans(self, text: str) -> Iterator[tuple[int, int]]:
+    def _masked_spans(self, text: str, parents: Sequence[str]) -> Iterator[tuple[int, int]]:
         # Iterative, because JSON can be nested more deeply than the recursion limit.
-        path: list[str] = []
+        path = [name.casefold() for name in parents]
         stack: list[int] = []  # for each open object or array, the length of the path that leads to it
         tokens = _TOKEN.finditer(text)
         for token in tokens:
@@ -75,9 +82,9 @@ def to_json(value: Any, *, indent: int | None = None) -> str:
     """Serialize *value* as ASCII-only JSON, embedding `RawJson` objects without decoding them."""
     embedded: dict[str, str] = {}
 
-    def embed(raw: Any) -> str:
+    def embed(raw: Any) -> Any:
         if not isinstance(raw, RawJson):
-            raise TypeError(f"{type(raw).__name__} is not JSON serializable")
+            return _to_json_type(raw)
         placeholder = token_hex(16)
         embedded[placeholder] = _NON_ASCII.sub(lambda match: escape_character(match[0]), raw.text)
         return placeholder
@@ -86,9 +93,24 @@ def to_json(value: Any, *, indent: int | None = None) -> str:
     return re.sub('"([0-9a-f]{32})"', lambda match: embedded.get(match[1], match[0]), text)
 
 
+def format_iso(timestamp: datetime | None) -> str | None:
+    """Format *timestamp* as ISO 8601 in UTC, such as ``2026-12-01T08:30:00Z``."""
+    return None if timestamp is None else timestamp.astimezone(UTC).isoformat().replace("+00:00", "Z")
+
+
 def escape_character(character: str) -> str:
     """Return the JSON escape sequence for *character*."""
     return json.dumps(character)[1:-1]
+
+
+def _to_json_type(value: object) -> object:
+    if is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    if isinstance(value, datetime):
+        return format_iso(value)
+    if isinstance(value, UUID):
+        return str(value)
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 def _skip_value(tokens: Iterator[re.Match[str]]) -> int:

@@ -1,4 +1,4 @@
-"""Read-only statistics for the CLI and the dashboard: counts by topic, throughput, leases and retention.
+"""Read-only statistics for the CLI and the dashboard: counts by topic, throughput, failures, workers and retention.
 
 Each query runs in its own transaction, so related counts may differ slightly. *timeout* applies per query; unless a
 function says otherwise, exceeding it raises `QueryTimeout`.
@@ -11,15 +11,15 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
-from sqlalchemy import Executable
-
-from sqlalchemy_brooq.admin.jobs import QueryTimeout, fetch_rows
+from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql import workers as workers_sql
+from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import format_duration
@@ -28,6 +28,17 @@ MAX_DUE_COUNT: Final = 10_000
 DEAD_SAMPLE_SIZE: Final = 100_000
 MAX_AGE: Final = timedelta(days=3_650_000).total_seconds()
 """The age in seconds that is reported for a timestamp of ``-infinity``."""
+MAX_FAILURES: Final = 10_000
+"""How many retrying jobs are grouped, and how many dead ones."""
+MAX_FAILURE_GROUPS: Final = 20
+ESTIMATE_BYTES: Final = 16 * 2**20
+"""How much of the table is read to estimate a count."""
+MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
+_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "unserved"})
+"""The fields that are not counts. They take a few index lookups per topic, and cannot be estimated."""
+
+_Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
+"""Statements with one row per topic, by the names of the fields that they select."""
 
 
 @dataclass(slots=True)
@@ -45,6 +56,9 @@ class TopicCounts:
     """Also ``None`` if no job is ready."""
     last_hour: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
     """Jobs that finished in the last hour, by state."""
+    paused: bool | None = False
+    unserved: bool | None = False
+    """Whether the topic has ready jobs and no live worker, and is not paused."""
 
 
 @dataclass(slots=True)
@@ -54,6 +68,8 @@ class TopicStats(TopicCounts):
     dead: int | None = 0
     dead_at_least: int | None = None
     """If `dead` timed out, the dead jobs among the `DEAD_SAMPLE_SIZE` most recently finished."""
+    estimated: Sequence[str] = ()
+    """The names of the counts that timed out, and were extrapolated from a sample instead."""
 
 
 @dataclass(slots=True)
@@ -108,6 +124,38 @@ class LeaseHolder:
 
 
 @dataclass(frozen=True, slots=True)
+class LiveWorker:
+    """A worker that has recently reported. `limits` holds the handler options of each limited topic."""
+
+    name: str
+    host: str
+    version: str
+    topics: list[str]
+    limits: dict[str, dict[str, Any]]
+    slots: int
+    busy: int
+    started_at: datetime
+    seen_at: datetime
+    asked_at: datetime
+
+    def describe_limits(self, topic: str) -> str:
+        """Return the limits of *topic*, such as ``fifo=True, rate_limit=5/s``."""
+        return ", ".join(f"{name}={value}" for name, value in self.limits[topic].items())
+
+
+@dataclass(frozen=True, slots=True)
+class FailureGroup:
+    """The retrying (`failed`) and recently dead jobs of a topic whose last error has the same type."""
+
+    topic: str
+    error_type: str
+    failed: int
+    dead: int
+    latest: datetime
+    asked_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
 class Reference:
     """A foreign key to the ``job`` table, which can prevent retention from deleting jobs."""
 
@@ -132,13 +180,18 @@ class Retention:
 
 
 def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, timeout: timedelta) -> list[TopicStats]:
-    """Count the jobs of *topics* (by default all), sorted by topic. Counts that time out are ``None``."""
-    counts, unknown = _count_by_topic(transactions, topics, timeout, dead=stats_sql.dead(topics))
-    if "dead" in unknown:
-        with contextlib.suppress(QueryTimeout):
-            for topic, dead in fetch_rows(transactions, stats_sql.latest_dead(DEAD_SAMPLE_SIZE), timeout):
-                counts[topic]["dead_at_least"] = dead
-    return [TopicStats(topic, **counts[topic], **unknown) for topic in sorted(counts) if not topics or topic in topics]
+    """Count the jobs of *topics* (by default all), sorted by topic.
+
+    Counts that time out are estimated. They are ``None`` if that times out too, as when the table is locked.
+    """
+    counts, timed_out = _count_by_topic(transactions, topics, timeout, dead=stats_sql.dead(topics))
+    common: dict[str, Any] = {name: None for names in timed_out for name in names}
+    with contextlib.suppress(QueryTimeout):
+        if timed_out:
+            for topic, values in _estimate(transactions, timed_out, max(timeout, MIN_ESTIMATE_TIMEOUT)).items():
+                counts[topic] |= values
+            common = {"estimated": [name for name in common if name not in _LOOKUPS]}
+    return [TopicStats(topic, **counts[topic], **common) for topic in sorted(counts) if not topics or topic in topics]
 
 
 def topic_overview(transactions: Transactions, *, timeout: timedelta) -> list[TopicOverview]:
@@ -147,7 +200,8 @@ def topic_overview(transactions: Transactions, *, timeout: timedelta) -> list[To
     Raises:
         QueryTimeout: Some queries timed out and the others found no topics.
     """
-    counts, unknown = _count_by_topic(transactions, (), timeout, last_day=stats_sql.finished((), timedelta(days=1)))
+    counts, timed_out = _count_by_topic(transactions, (), timeout, last_day=stats_sql.finished((), timedelta(days=1)))
+    unknown = {name: None for names in timed_out for name in names}
     if unknown and not counts:
         raise QueryTimeout(f"counting jobs took longer than {format_duration(timeout)} and was canceled")
     return [TopicOverview(topic, **counts[topic], **unknown) for topic in sorted(counts)]
@@ -170,6 +224,17 @@ def throughput(
 def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[LeaseHolder]:
     """Return the workers that hold leases, sorted by name."""
     return [LeaseHolder(**row._asdict()) for row in fetch_rows(transactions, stats_sql.lease_holders(), timeout)]
+
+
+def live_workers(transactions: Transactions, *, timeout: timedelta) -> list[LiveWorker]:
+    """Return the live workers, sorted by name."""
+    return [LiveWorker(**row._asdict()) for row in fetch_rows(transactions, workers_sql.live(), timeout)]
+
+
+def failure_groups(transactions: Transactions, *, timeout: timedelta) -> list[FailureGroup]:
+    """Return the largest groups of jobs that are retrying or died within the last day."""
+    statement = stats_sql.failure_groups(DEFAULT_PERIOD, MAX_FAILURES, MAX_FAILURE_GROUPS)
+    return [FailureGroup(*row) for row in fetch_rows(transactions, statement, timeout)]
 
 
 def retention(
@@ -195,33 +260,53 @@ def retention(
 
 
 def _count_by_topic(
-    transactions: Transactions, topics: Collection[str], timeout: timedelta, **extra: Executable
-) -> tuple[defaultdict[str, dict[str, Any]], dict[str, None]]:
-    """Query the fields of `TopicCounts` and *extra*. Return the values by topic, and the fields that timed out."""
-    queries: dict[tuple[str, ...], Executable] = {
+    transactions: Transactions, topics: Collection[str], timeout: timedelta, **extra: AnySelect
+) -> tuple[defaultdict[str, dict[str, Any]], _Queries]:
+    """Query the fields of `TopicCounts` and *extra*. Return the values by topic, and the queries that timed out."""
+    queries: _Queries = {
         ("ready", "scheduled", "blocked", "failed"): stats_sql.waiting(topics),
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
+        ("paused",): stats_sql.paused(topics),
+        ("unserved",): stats_sql.unserved(),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
         **{(name,): statement for name, statement in extra.items()},
     }
     counts: defaultdict[str, dict[str, Any]] = defaultdict(dict)
-    unknown: dict[str, None] = {}
+    timed_out: _Queries = {}
     for names, statement in queries.items():
         try:
             for row in fetch_rows(transactions, statement, timeout):
                 counts[row.topic] |= {name: _field_value(name, row) for name in names}
         except QueryTimeout:
-            unknown |= dict.fromkeys(names)
-    return counts, unknown
+            timed_out[names] = statement
+    return counts, timed_out
 
 
-def _field_value(name: str, row: Any) -> Any:
+def _estimate(transactions: Transactions, queries: _Queries, timeout: timedelta) -> dict[str, dict[str, Any]]:
+    """Run *queries* on a sample of the table, and return the extrapolated values by topic."""
+    with transactions() as connection:
+        schema = translated_schema(connection)
+    ((size,),) = fetch_rows(transactions, catalog_sql.table_size(schema), timeout)
+    scale = max(size // ESTIMATE_BYTES, 1)
+    counts: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    for names, exact in queries.items():
+        statement = exact if _LOOKUPS.issuperset(names) else stats_sql.sampled(exact, 1 / scale)
+        for row in fetch_rows(transactions, statement, timeout):
+            counts[row.topic] |= {name: _field_value(name, row, scale) for name in names}
+    if ("dead",) in queries:  # a sample would miss a few recent failures
+        with contextlib.suppress(QueryTimeout):
+            for topic, dead in fetch_rows(transactions, stats_sql.latest_dead(DEAD_SAMPLE_SIZE), timeout):
+                counts[topic] |= {"dead": max(dead, counts[topic].get("dead", 0)), "dead_at_least": dead}
+    return counts
+
+
+def _field_value(name: str, row: Any, scale: int = 1) -> Any:
     if name in ("last_hour", "last_day"):
-        return {state.value: getattr(row, state) for state in FINISHED_STATES}
+        return {state.value: getattr(row, state) * scale for state in FINISHED_STATES}
     if name == "oldest_ready_seconds":
         return None if row.seconds is None else min(row.seconds, MAX_AGE)
-    return getattr(row, name)
+    return getattr(row, name) if name in _LOOKUPS else getattr(row, name) * scale
 
 
 def _failure_rate(counts: Mapping[str, int] | None) -> float | None:

@@ -17,9 +17,12 @@ from sqlalchemy_brooq.cli.jobs import (
     cancel_command,
     enqueue_command,
     jobs_command,
+    pause_command,
     replay_command,
+    resume_command,
     show_command,
     stats_command,
+    workers_command,
 )
 from sqlalchemy_brooq.cli.run import config_command, demo_command, run_command
 from sqlalchemy_brooq.cli.schedules import schedules_command
@@ -73,4 +76,7 @@ main.add_command(stats_command)
 main.add_command(cancel_command)
 main.add_command(replay_command)
 main.add_command(schedules_command)
+main.add_command(pause_command)
+main.add_command(resume_command)
+main.add_command(workers_command)
 main.add_command(web_command)

@@ -1,4 +1,4 @@
-"""The commands that inspect and change jobs: ``jobs``, ``show``, ``stats``, ``enqueue``, ``cancel`` and ``replay``."""
+"""The commands that inspect jobs and workers, enqueue, cancel and replay jobs, and pause topics."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 from itertools import chain, islice
+from textwrap import indent
 from typing import Any, Final, Literal
 from uuid import UUID
 
 import click
 
 from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection, cancel_jobs, replay_jobs, select_jobs
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, get_job, iter_jobs
-from sqlalchemy_brooq.admin.redact import to_json
-from sqlalchemy_brooq.admin.stats import TopicStats, topic_stats
+from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, Relatives, get_details
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, iter_jobs
+from sqlalchemy_brooq.admin.redact import Redactor, to_json
+from sqlalchemy_brooq.admin.stats import LiveWorker, TopicStats, live_workers, topic_stats
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.options import (
@@ -35,8 +37,8 @@ from sqlalchemy_brooq.db.connection import Transactions, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
-from sqlalchemy_brooq.models import Job
-from sqlalchemy_brooq.producer.api import enqueue
+from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.producer.api import enqueue, pause, resume
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
 
@@ -51,7 +53,10 @@ _STATS_COLUMNS: Final = (
     "DEAD>",
     "OLDEST>",
     "DONE/H>",
+    "",  # "paused" or "no worker"
 )
+_WORKER_COLUMNS: Final = ("WORKER", "VERSION", "BUSY>", "SLOTS>", "UP>", "SEEN>", "TOPICS")
+_PROGRESS_WIDTH: Final = 20
 _WIDTH_SAMPLE_SIZE: Final = 200
 """Number of jobs that determine the column widths. The rest are streamed."""
 _STDIN_TIMEOUT: Final = 1.0
@@ -89,6 +94,7 @@ _filter_options: Final = option_group(
         help="Only jobs in this state. Repeatable.",
     ),
     click.option("--key", help="Only jobs with this idempotency key."),
+    click.option("--error-type", metavar="NAME", help="Only jobs whose last error has this type, such as KeyError."),
     duration_option("--older-than", "created_until", help="Only jobs enqueued more than this long ago, such as 2h."),
     duration_option("--newer-than", "created_since", help="Only jobs enqueued less than this long ago."),
     duration_option("--ended-within", "ended_since", help="Only jobs that finished less than this long ago."),
@@ -163,7 +169,7 @@ def jobs_command(
     time until the job is ready.
 
     Payloads, results, keys and errors may contain private data, and are hidden unless selected with --with. Long values
-    are truncated in a terminal, but not in a pipe or a file.
+    are truncated in a terminal, but not in a pipe or a file. For a payload or result above 10 kB, use "show".
     """
     query = _build_query(**filters)
     with _connect(url, schema) as transactions:
@@ -213,27 +219,32 @@ def _time_in_state(job: JobView) -> timedelta:
 
 @click.command("show", short_help="Show one job.")
 @click.argument("job_id", metavar="ID", type=_job_id)
-@click.option("--no-payload", is_flag=True, help="Hide the payload and the result.")
+@click.option("--no-payload", is_flag=True, help="Hide the payload, the headers and all results.")
 @json_option
 @database_options
 def show_command(job_id: UUID, no_payload: bool, as_json: bool, url: str | None, schema: str | None) -> None:
-    """Show a job's state, attempts, timestamps, worker, error, payload, result and related jobs.
+    """Show a job: why it is not running, its progress, failed attempts, payload, result, steps and related jobs.
 
     Exits with code 1 if the job does not exist.
     """
     with _connect(url, schema) as transactions:
-        job = get_job(transactions, job_id, payload=not no_payload, pretty=not as_json, timeout=timedelta(0))
+        details = get_details(
+            transactions, job_id, Redactor(), payload=not no_payload, pretty=not as_json, timeout=timedelta(0)
+        )
     if as_json:
-        click.echo(to_json(job.to_detailed_dict(), indent=2))
+        click.echo(to_json(details.to_dict(), indent=2))
     else:
-        output.print_fields(_job_fields(job))
+        output.print_fields(_job_fields(details))
 
 
-def _job_fields(job: JobView) -> dict[str, object]:
+def _job_fields(details: JobDetails) -> dict[str, object]:
+    job, reason = details.job, details.reason
     return {
         "id": job.id,
         "topic": job.topic,
         "state": f"{job.state} ({_describe_age(job)})",
+        "why": reason and output.escape(reason.text) + (f": {reason.job_id}" if reason.job_id else ""),
+        "progress": details.progress and _describe_progress(details.progress),
         "attempts": job.attempts,
         "requeues": job.requeues,
         "priority": job.priority,
@@ -241,6 +252,7 @@ def _job_fields(job: JobView) -> dict[str, object]:
         "available": job.available_at,
         "claimed": job.claimed_at,
         "updated": job.updated_at,
+        "expires": details.expires_at,
         "waited": job.waited,
         "ran": job.ran,
         "worker": job.lease and job.lease.worker,
@@ -248,8 +260,49 @@ def _job_fields(job: JobView) -> dict[str, object]:
         "chained by": job.chained_by,
         "replays": job.replays,
         "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
+        "schedule": details.schedule,
+        "tick": details.scheduled_at,
+        "concurrency key": details.concurrency_key,
+        "debounce key": details.debounce_key,
+        "headers": _join_lines(f"{name}: {value}" for name, value in details.headers.items()),
         **job.private,
+        **({"payload": "(cleared, because keep_payload is off)"} if details.payload_cleared else {}),
+        "steps": _join_lines(_step_lines(details)),
+        "parents": _join_lines(_relative_lines(details.parents)),
+        "children": _join_lines(_relative_lines(details.children)),
+        "failures": "\n".join(map(_describe_attempt, details.errors)) or None,
     }
+
+
+def _join_lines(lines: Iterator[str]) -> str | None:
+    return "\n".join(map(output.escape, lines)) or None
+
+
+def _describe_progress(progress: Progress) -> str:
+    text, fraction = output.escape(str(progress)), progress.fraction
+    if fraction is None:
+        return text
+    return f"[{'#' * int(fraction * _PROGRESS_WIDTH):-<{_PROGRESS_WIDTH}}] {fraction:.0%}, {text}"
+
+
+def _describe_attempt(attempt: FailedAttempt) -> str:
+    title = f"attempt {attempt.attempt} at {output.format_value(attempt.at)} on {attempt.worker}: {attempt.error}"
+    return f"{output.escape(title)}\n{indent(attempt.traceback or '', '    ')}".rstrip()
+
+
+def _step_lines(details: JobDetails) -> Iterator[str]:
+    if details.step_count > len(details.steps):
+        yield f"the latest {len(details.steps)} of {details.step_count:,}"
+    for step in details.steps:
+        yield f"{output.format_value(step.created_at)}  {step.name}  {step.result.text if step.result else ''}"
+
+
+def _relative_lines(relatives: Relatives) -> Iterator[str]:
+    if relatives.is_more or sum(relatives.states.values()) > len(relatives.jobs):
+        counts = ", ".join(f"{count:,} {state}" for state, count in relatives.states.items())
+        yield f"{'at least ' if relatives.is_more else ''}{counts}, including:"
+    for job in relatives.jobs:
+        yield f"{job.id}  {job.state:10}  {job.topic or ''}{'' if job.required else ' (any outcome)'}"
 
 
 def _describe_age(job: JobView) -> str:
@@ -284,38 +337,83 @@ def stats_command(
     is how many of those two are retries. DONE/H is the number of jobs done in the last hour. BLOCKED jobs are waiting
     for their parents.
 
-    A count that exceeds --timeout is shown as "?", or as a lower bound such as "7+".
+    A topic is marked if it is paused, or if it has ready jobs and no worker. A count that exceeds --timeout is
+    estimated from a sample, and shown like "~7000".
     """
     with _connect(url, schema) as transactions:
         stats = topic_stats(transactions, topics, timeout=timeout)
     if as_json:
         output.print_json_array(map(asdict, stats))
     elif rows := list(map(_stats_row, stats)):
-        table = output.Table(_STATS_COLUMNS, rows, shrink="TOPIC")
-        for row in (table.header, *rows):
-            table.print_row(row)
+        output.print_table(_STATS_COLUMNS, rows, shrink="TOPIC")
     else:
         click.echo("no jobs are waiting, running or dead, and none finished in the last hour", err=True)
 
 
 def _stats_row(stats: TopicStats) -> list[str]:
-    dead = f"{stats.dead_at_least}+" if stats.dead_at_least else stats.dead
-    done = stats.last_hour and stats.last_hour["done"]
-    oldest = None if stats.ready is None else "-"
+    def count(name: str) -> str:
+        if (value := getattr(stats, name)) is None:
+            return "?"
+        return ("~" if name in stats.estimated else "") + str(value["done"] if name == "last_hour" else value)
+
+    oldest = "?" if stats.ready is None else "-"
     if stats.oldest_ready_seconds is not None:
         oldest = output.format_age(timedelta(seconds=stats.oldest_ready_seconds))
-    cells = (
-        stats.topic,
-        stats.ready,
-        stats.scheduled,
-        stats.blocked,
-        stats.in_flight,
-        stats.failed,
-        dead,
-        oldest,
-        done,
-    )
-    return ["?" if cell is None else str(cell) for cell in cells]
+    counts = map(count, ("ready", "scheduled", "blocked", "in_flight", "failed", "dead"))
+    mark = "paused" if stats.paused else "no worker" if stats.unserved else ""
+    return [stats.topic, *counts, oldest, count("last_hour"), mark]
+
+
+@click.command("workers", short_help="List live workers.")
+@json_option
+@database_options
+def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
+    """List the live workers with their slots, topics and limits.
+
+    A name consists of the host, the process ID and a random part. A worker leaves the list when it begins to stop, or
+    within a minute if it is killed.
+    """
+    with _connect(url, schema) as transactions:
+        workers = live_workers(transactions, timeout=timedelta(0))
+    if as_json:
+        output.print_json_array(workers)
+    elif workers:
+        output.print_table(_WORKER_COLUMNS, list(map(_worker_row, workers)), shrink="TOPICS")
+    else:
+        click.echo("no live workers", err=True)
+
+
+def _worker_row(worker: LiveWorker) -> list[str]:
+    ages = (max(worker.asked_at - timestamp, timedelta(0)) for timestamp in (worker.started_at, worker.seen_at))
+    topics = (f"{name} ({worker.describe_limits(name)})" if name in worker.limits else name for name in worker.topics)
+    cells = (worker.name, worker.version, worker.busy, worker.slots, *map(output.format_age, ages), ", ".join(topics))
+    return list(map(str, cells))
+
+
+# Pausing topics
+
+
+@click.command("pause", short_help="Pause a topic.")
+@click.argument("topic", type=Parsed("topic", validate_topic))
+@database_options
+def pause_command(topic: str, url: str | None, schema: str | None) -> None:
+    """Stop all workers from claiming the jobs of TOPIC, until it is resumed.
+
+    Running jobs finish, and jobs can still be enqueued. The pause outlasts restarts and deploys.
+    """
+    with _connect(url, schema) as transactions, transactions() as connection:
+        changed = pause(connection, topic)
+    click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
+
+
+@click.command("resume", short_help="Resume a paused topic.")
+@click.argument("topic", type=Parsed("topic", validate_topic))
+@database_options
+def resume_command(topic: str, url: str | None, schema: str | None) -> None:
+    """Let the workers claim the jobs of TOPIC again."""
+    with _connect(url, schema) as transactions, transactions() as connection:
+        changed = resume(connection, topic)
+    click.echo(f"resumed {topic}" if changed else f"{topic} is not paused")
 
 
 # Changing jobs

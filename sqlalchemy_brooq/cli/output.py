@@ -55,6 +55,13 @@ class Table:
         click.echo(COLUMN_GAP.join(cells).rstrip())
 
 
+def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, shrink: str) -> None:
+    """Print a whole `Table`."""
+    table = Table(columns, rows, shrink=shrink)
+    for row in (table.header, *rows):
+        table.print_row(row)
+
+
 def print_fields(fields: Mapping[str, object]) -> None:
     """Print names and values in two columns, omitting values that are ``None``."""
     values = {name: format_value(value) for name, value in fields.items() if value is not None}

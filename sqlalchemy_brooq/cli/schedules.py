@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import click
 
-from sqlalchemy_brooq.admin.jobs import format_iso
+from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage, format_timing, list_schedules, run_now, set_paused
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import UsageError

@@ -72,7 +72,7 @@ _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
     "masks",
     metavar="FIELD",
     multiple=True,
-    help="Hide a field of payloads and results, by name or by a path such as card.number. Repeatable.",
+    help="Hide a field of payloads, results, headers and steps, by name or by a path such as card.number. Repeatable.",
 )
 @click.option("--title", default="Jobs", show_default=True, help="Page title.")
 @click.option("--prefix", metavar="PATH", default="", help="URL prefix behind a proxy, such as /jobs.")

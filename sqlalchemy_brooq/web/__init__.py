@@ -62,8 +62,8 @@ def create_app(
         authorize: Called with the WSGI environment of requests without a valid token. Returns a `Grant`, or ``None``
             to deny access.
         anonymous: The role of unauthenticated clients on the loopback interface.
-        read_only: Disable canceling and replaying for all users.
-        masks: Names or dotted paths of payload and result fields to hide.
+        read_only: Disable all changes for all users.
+        masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, progress and errors.
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         budget: The timeout of each SQL statement. Values whose query times out are shown as unknown.

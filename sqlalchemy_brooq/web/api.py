@@ -10,7 +10,7 @@ from uuid import UUID
 from flask import request
 from werkzeug.exceptions import Conflict
 
-from sqlalchemy_brooq.admin.jobs import format_iso
+from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import schemas
 from sqlalchemy_brooq.web.auth import current_user
@@ -30,6 +30,30 @@ def describe() -> dict[str, Any]:
 def list_topics() -> schemas.TopicList:
     """List topics and their counts."""
     return schemas.TopicList.model_validate({"topics": current_backend().list_topics()}, from_attributes=True)
+
+
+@api.operation("POST", "/topics/{topic}/pause")
+def pause_topic(topic: str) -> schemas.PauseState:
+    """Pause a topic."""
+    return schemas.PauseState(paused=True, changed=current_backend().set_paused(topic, current_user(), paused=True))
+
+
+@api.operation("POST", "/topics/{topic}/resume")
+def resume_topic(topic: str) -> schemas.PauseState:
+    """Resume a paused topic."""
+    return schemas.PauseState(paused=False, changed=current_backend().set_paused(topic, current_user(), paused=False))
+
+
+@api.operation("GET", "/workers")
+def list_workers() -> schemas.WorkerList:
+    """List live workers."""
+    return schemas.WorkerList(workers=current_backend().list_workers())
+
+
+@api.operation("GET", "/failures")
+def list_failures() -> schemas.FailureList:
+    """Count recent failures by topic and exception type."""
+    return schemas.FailureList(failures=current_backend().list_failures())
 
 
 @api.operation("GET", "/throughput")
@@ -65,7 +89,7 @@ def list_jobs(params: schemas.JobSearch) -> schemas.JobList:
 @api.operation("GET", "/jobs/{id}")
 def show_job(job_id: UUID) -> schemas.JobDetail:
     """Show one job."""
-    return schemas.JobDetail(**current_backend().get_job(job_id).to_detailed_dict())
+    return schemas.JobDetail(**current_backend().get_job(job_id).to_dict())
 
 
 @api.operation("POST", "/jobs/cancel")
@@ -90,6 +114,14 @@ def cancel_job(job_id: UUID) -> schemas.Changes:
 def replay_job(job_id: UUID) -> schemas.Changes:
     """Replay one finished job."""
     return _apply_to_one("replay", job_id)
+
+
+@api.operation("POST", "/jobs/{id}/run")
+def run_job(job_id: UUID) -> schemas.JobDetail:
+    """Make a scheduled or retrying job ready now."""
+    if not current_backend().run_now(job_id, current_user()):
+        raise Conflict("The job is not scheduled or waiting for a retry, or is locked by another transaction.")
+    return show_job(job_id)
 
 
 def _apply_to_many(action: Action, body: schemas.BulkRequest) -> schemas.Changes | schemas.DryRun:

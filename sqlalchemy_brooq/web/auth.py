@@ -64,7 +64,7 @@ class Role(StrEnum):
     READ = "read"
     """View jobs."""
     WRITE = "write"
-    """View, cancel and replay jobs."""
+    """Also make changes, such as canceling jobs and pausing topics."""
 
 
 @dataclass(frozen=True, slots=True)

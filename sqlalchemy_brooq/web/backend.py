@@ -19,11 +19,15 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin import bulk, jobs, stats
+from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor
+from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
+from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
+from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.states import Enqueued, JobState
 from sqlalchemy_brooq.web.schemas import Changes, Replay
 
@@ -34,6 +38,8 @@ Action: TypeAlias = Literal["cancel", "replay"]
 _Selection: TypeAlias = JobQuery | Sequence[UUID]
 
 MAX_BULK_JOBS: Final = 10_000
+MAX_DISPLAYED_BYTES: Final = 100_000
+"""The size limit of the payload and of the result on a job's page."""
 CLIENT_TIMEOUT_MARGIN: Final = timedelta(seconds=10)
 """How far a transaction may exceed the statement timeout before its connection is aborted."""
 CACHE_TTL: Final = timedelta(seconds=1)
@@ -61,7 +67,7 @@ class Backend:
     Args:
         engine: A sync psycopg engine, which may be shared with the application.
         timeout: The statement timeout.
-        masks: The payload and result fields to hide.
+        masks: The JSON fields to hide.
         ttls: The retention period of each finished state, if known.
     """
 
@@ -92,6 +98,14 @@ class Backend:
         """Return the workers that hold leases."""
         return self._query(stats.lease_holders)
 
+    def list_workers(self) -> list[stats.LiveWorker]:
+        """Return the live workers."""
+        return self._query(stats.live_workers)
+
+    def list_failures(self) -> list[stats.FailureGroup]:
+        """Return the recent failures by topic and exception type (cached)."""
+        return self._cache.get("failures", CACHE_TTL, lambda: self._query(stats.failure_groups))
+
     def get_retention(self) -> stats.Retention:
         """Return the retention periods and the number of jobs due for deletion."""
         return self._query(stats.retention, self._ttls)
@@ -110,11 +124,12 @@ class Backend:
         """Return the page of jobs that follows the cursor *after*."""
         self._reject_masked_search(query)
         page: jobs.JobPage = self._query(jobs.get_page, query, after=after, limit=limit, private=include)
-        return replace(page, jobs=[self._redact(job) for job in page.jobs])
+        return replace(page, jobs=[job.redacted(self._redactor) for job in page.jobs])
 
-    def get_job(self, job_id: UUID, *, pretty: bool = False) -> JobView:
-        """Return a job or raise `JobNotFound`. With *pretty*, the payload and result are indented."""
-        return self._redact(self._query(jobs.get_job, job_id, pretty=pretty))
+    def get_job(self, job_id: UUID, *, for_page: bool = False) -> JobDetails:
+        """Return a job or raise `JobNotFound`. If *for_page*, the payload and result are indented and size-limited."""
+        max_bytes = MAX_DISPLAYED_BYTES if for_page else None
+        return self._query(get_details, job_id, self._redactor, pretty=for_page, max_bytes=max_bytes)
 
     def count_jobs(self, query: JobQuery) -> jobs.MatchCounts:
         """Count matching jobs, stopping at `MAX_BULK_JOBS` + 1."""
@@ -159,6 +174,26 @@ class Backend:
             raise JobNotFound(job_id)
         return changes
 
+    def run_now(self, job_id: UUID, user: str) -> bool:
+        """Make a scheduled or retrying job ready, and return whether it was one. Raises `JobNotFound`."""
+        counts = bulk.BulkResult()
+        with _translate_errors(), self._audit("expedited", [job_id], user, counts):
+            counts.changed += bulk.run_now(self._transaction, job_id)
+        if not counts.changed:
+            self.get_job(job_id, for_page=True)
+        return bool(counts.changed)
+
+    def set_paused(self, topic: str, user: str, *, paused: bool) -> bool:
+        """Pause or resume a topic, and return whether that changed anything."""
+        counts = bulk.BulkResult()
+        event, change = ("paused", pause) if paused else ("resumed", resume)
+        with _translate_errors(), self._audit(event, JobQuery(topics=(topic,)), user, counts):
+            with self._transaction() as connection:
+                connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(self._timeout)})
+                changed = change(connection, topic)
+            counts.changed += changed
+        return changed
+
     def _select_ids(self, selection: _Selection, expected: int | None) -> list[UUID]:
         if not isinstance(selection, JobQuery):
             if len(selection) > MAX_BULK_JOBS:
@@ -180,20 +215,25 @@ class Backend:
         description = _describe_selection(selection)
         logged = 0
 
-        def log_progress(*, always: bool = False) -> None:
+        def log_progress(*, always: bool = False, note: str = "") -> None:
             nonlocal logged
             count = counts.changed - logged
             if count or always:
                 what = "(continued)" if logged and not isinstance(selection, JobQuery) else description
+                what += note
                 extra = {"event": event, "who": user, "what": what, "count": count}
                 audit_log.info("%s %s %d: %s", _escape_for_log(user), event, count, what, extra=extra)
                 logged += count
 
         try:
             yield log_progress
+        except BaseException as error:
+            log_progress(always=True, note=f" (interrupted by {type(error).__name__})")
+            raise
+        else:
+            log_progress(always=not logged)
         finally:
             self._cache.clear()
-            log_progress(always=not logged)
 
     def _reject_masked_search(self, query: JobQuery) -> None:
         """Prevent users from guessing a masked value by searching for it, or for an object that contains it."""
@@ -202,15 +242,6 @@ class Backend:
                 raise InvalidQuery(f"payload.{path:.80}: Masked fields cannot be searched")
             if self._redactor and value.startswith(("{", "[")):
                 raise InvalidQuery(f"payload.{path:.80}: Objects and arrays cannot be searched when masks are set")
-
-    def _redact(self, job: JobView) -> JobView:
-        if not self._redactor:
-            return job
-        private = {
-            name: self._redactor.redact(value) if isinstance(value, RawJson) else value
-            for name, value in job.private.items()
-        }
-        return replace(job, private=private)
 
     def _query(self, function: Callable[..., _T], *args: object, **kwargs: object) -> _T:
         with _translate_errors():
@@ -311,6 +342,7 @@ def _describe_selection(selection: _Selection) -> str:
         "topics": ",".join(map(_escape_for_log, selection.topics)),
         "states": ",".join(state for state in JobState if state in selection.states),
         "key": _escape_for_log(selection.key or ""),
+        "error_type": _escape_for_log(selection.error_type or ""),
         "created_since": selection.created_since,
         "created_until": selection.created_until,
         "ended_since": selection.ended_since,

@@ -11,7 +11,7 @@ from flask import Response, render_template, request
 from werkzeug.exceptions import HTTPException
 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
-from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.backend import DatabaseUnavailableError, TooManyJobsError
 from sqlalchemy_brooq.web.schemas import Problem
@@ -22,6 +22,7 @@ PROBLEM_JSON: Final = "application/problem+json"
 # Exceptions whose messages are safe to show to the client.
 _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
     InvalidQuery: HTTPStatus.UNPROCESSABLE_ENTITY,
+    InvalidJob: HTTPStatus.UNPROCESSABLE_ENTITY,
     JobNotFound: HTTPStatus.NOT_FOUND,
     TooManyJobsError: HTTPStatus.CONFLICT,
     QueryTimeout: HTTPStatus.SERVICE_UNAVAILABLE,

@@ -10,7 +10,7 @@ from uuid import UUID
 
 from markupsafe import Markup, escape
 
-from sqlalchemy_brooq.admin.jobs import format_iso
+from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 

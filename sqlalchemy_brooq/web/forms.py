@@ -26,6 +26,7 @@ class SearchForm(BaseModel):
 
     topic: str = ""
     key: str = ""
+    error_type: str = ""
     path: str = ""
     value: str = ""
     clock: str = ""
@@ -73,6 +74,7 @@ class SearchForm(BaseModel):
             "topic": [self.topic] if self.topic else [],
             "state": self.states,
             "key": self.key,
+            "error_type": self.error_type,
             "payload": {self.path: self.value} if self.path else {},
             f"{clock}_since": self.within or _assume_utc(self.since),
             f"{clock}_until": _assume_utc(self.until),

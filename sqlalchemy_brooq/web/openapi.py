@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from dataclasses import is_dataclass
 from http import HTTPStatus
 from typing import Any, Final, NoReturn, TypeVar, get_origin, get_type_hints
 from urllib.parse import parse_qs
@@ -17,7 +18,7 @@ from werkzeug.exceptions import BadRequest, UnsupportedMediaType
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin.jobs import InvalidQuery
-from sqlalchemy_brooq.admin.redact import RawJson, to_json
+from sqlalchemy_brooq.admin.redact import to_json
 from sqlalchemy_brooq.web.errors import PROBLEM_JSON
 from sqlalchemy_brooq.web.schemas import Problem, RequestModel, validate
 
@@ -26,6 +27,7 @@ _ViewT = TypeVar("_ViewT", bound=Callable[..., object])
 _JSON: Final = "application/json"
 _MAX_QUERY_PARAMETERS: Final = 200
 _ID_PARAMETER: Final = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "format": "uuid"}}
+_TOPIC_SCHEMA: Final = {"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,254}$"}
 
 
 class ApiBlueprint(Blueprint):
@@ -39,13 +41,14 @@ class ApiBlueprint(Blueprint):
         """Register a view. Its docstring becomes the summary, and its return type the response schema.
 
         The view may take the arguments ``params`` (the query string) and ``body``, annotated with request models, and
-        ``job_id`` if *path* contains ``{id}``.
+        ``job_id`` or ``topic`` if *path* contains ``{id}`` or ``{topic}``.
         """
 
         def register(view: _ViewT) -> _ViewT:
             operation = _Operation(method, path, view)
             self._operations.append(operation)
-            self.add_url_rule(path.replace("{id}", "<uuid:job_id>"), view.__name__, operation.handle, methods=[method])
+            rule = path.format(id="<uuid:job_id>", topic="<topic>")
+            self.add_url_rule(rule, view.__name__, operation.handle, methods=[method])
             return view
 
         return register
@@ -96,6 +99,9 @@ class _Operation:
             errors.append(409)
         if "job_id" in self._types:
             operation["parameters"].append(_ID_PARAMETER)
+            errors.append(404)
+        if "topic" in self._types:
+            operation["parameters"].append({**_ID_PARAMETER, "name": "topic", "schema": _TOPIC_SCHEMA})
             errors.append(404)
         if "body" in self._types:
             body = {_JSON: {"schema": _json_schema(self._types["body"], "validation", schemas)}}
@@ -173,9 +179,9 @@ def _reject_constant(name: str) -> NoReturn:
 
 
 def _serialize(value: object) -> object:
-    """Dump the fields that are set. Unlike ``model_dump``, keep `RawJson`, which preserves exact numbers."""
+    """Dump the fields that are set. Unlike ``model_dump``, keep dataclasses for `to_json`, `RawJson` among them."""
     if isinstance(value, BaseModel):
         return {name: _serialize(field) for name, field in value if name in value.model_fields_set}
     if isinstance(value, list):
         return [_serialize(item) for item in value]
-    return value if isinstance(value, RawJson) else to_jsonable_python(value)
+    return value if is_dataclass(value) else to_jsonable_python(value)

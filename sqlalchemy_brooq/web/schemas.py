@@ -11,8 +11,9 @@ from uuid import UUID
 import pydantic
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainValidator, WithJsonSchema
 
-from sqlalchemy_brooq.admin.bulk import CANCELABLE
+from sqlalchemy_brooq.admin.details import FailedAttempt, Progress, Reason, Relatives, Step
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
+from sqlalchemy_brooq.admin.stats import FailureGroup, LiveWorker
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 
@@ -100,7 +101,7 @@ _FinishedState: TypeAlias = Literal["done", "dead", "canceled"]
 class RequestModel(BaseModel):
     """Base class of query strings and bodies.
 
-    Unknown fields and nulls are rejected: ignoring them would widen the filter of a bulk action.
+    Unknown fields, nulls and empty selections are rejected: ignoring them would widen the filter of a bulk action.
     """
 
     model_config = ConfigDict(extra="forbid")
@@ -114,9 +115,10 @@ class RequestModel(BaseModel):
 
 
 class _JobFilter(RequestModel):
-    topics: list[_Name] = []
+    topics: list[_Name] = Field([], min_length=1, description="Only jobs with one of these topics. Omit it for all.")
     states: list[Any] = []
     key: _Name | None = Field(None, description="Only jobs with this idempotency key.")
+    error_type: _Name | None = Field(None, description="Only jobs whose last error has this exception type.")
     created_since: _TimeBound | None = Field(None, description="Only jobs enqueued since this timestamp or age.")
     created_until: _TimeBound | None = Field(None, description="Only jobs enqueued before this timestamp or age.")
     payload: dict[_PayloadPath, _String] = Field(
@@ -130,6 +132,7 @@ class _JobFilter(RequestModel):
             topics=tuple(self.topics),
             states=frozenset(map(JobState, self.states)),
             key=self.key,
+            error_type=self.error_type,
             payload=tuple(self.payload.items()),
             **{name: value for name, value in self if name.endswith(("_since", "_until"))},
         )
@@ -153,12 +156,7 @@ class JobSearch(_FinishedJobFilter):
 class CancelFilter(_JobFilter):
     """Selects unfinished jobs."""
 
-    states: list[Literal["pending", "processing", "failed"]] = Field([], validate_default=True)
-
-    @pydantic.field_validator("states")
-    @classmethod
-    def _default_to_all(cls, states: list[str]) -> list[str]:
-        return states or list(CANCELABLE)
+    states: list[Literal["pending", "processing", "failed"]] = Field(["pending", "processing", "failed"], min_length=1)
 
 
 class ReplayFilter(_FinishedJobFilter):
@@ -248,10 +246,12 @@ class Topic(BaseModel):
     last_day: dict[JobState, int] | None
     failure_share_last_hour: float | None
     failure_share_last_day: float | None
+    paused: bool | None
+    unserved: bool | None = Field(description="Whether it has ready jobs and no live worker, and is not paused.")
 
 
 class TopicList(BaseModel):
-    """The topics that were active in the last 24 hours."""
+    """The topics that are paused or were active in the last 24 hours."""
 
     topics: list[Topic]
 
@@ -279,6 +279,25 @@ class HolderList(BaseModel):
     """The busy workers."""
 
     holders: list[Holder]
+
+
+class WorkerList(BaseModel):
+    """The live workers."""
+
+    workers: list[LiveWorker]
+
+
+class FailureList(BaseModel):
+    """The largest groups of recent failures."""
+
+    failures: list[FailureGroup]
+
+
+class PauseState(BaseModel):
+    """The result of pausing or resuming a topic."""
+
+    paused: bool
+    changed: bool
 
 
 class ForeignKey(BaseModel):
@@ -336,6 +355,20 @@ class JobDetail(Job):
     chained_by: str | None
     replays: str | None
     replayed_by: RelatedJob | None
+    reason: Reason | None
+    expires_at: _Timestamp | None
+    concurrency_key: str | None
+    debounce_key: str | None
+    schedule: str | None
+    scheduled_at: _Timestamp | None
+    payload_cleared: bool
+    headers: dict[str, Any]
+    errors: list[FailedAttempt]
+    progress: Progress | None
+    steps: list[Step] = Field(description="The latest steps, oldest first.")
+    step_count: int
+    parents: Relatives
+    children: Relatives
 
 
 class JobList(BaseModel):

@@ -19,6 +19,7 @@ from flask.typing import ResponseReturnValue
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
+from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, timeline
@@ -27,6 +28,7 @@ from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, curren
 from sqlalchemy_brooq.web.forms import BulkForm, Pagination, SearchForm
 
 PAGE_SIZE: Final = 50
+TOPICS_PER_PAGE: Final = 25
 _OVERVIEW_LIST_SIZE: Final = 8
 # Selected by the "note" parameter after a redirect. flash() would need a session secret.
 _MESSAGES: Final = {
@@ -36,6 +38,8 @@ _MESSAGES: Final = {
     "already-replayed": "The job was already replayed. This is the existing replay.",
     "cleared": "The job cannot be replayed because its payload was cleared.",
     "unfinished": "Only finished jobs can be replayed, unless a required parent has failed.",
+    "expedited": "The job was made ready. Pauses and limits still apply.",
+    "not-delayed": "The job is not scheduled or waiting for a retry, or is locked by another transaction.",
     "locked": "The job is locked by another transaction. Try again.",
 }
 
@@ -59,13 +63,17 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         bar_width=timeline.BAR_WIDTH,
         max_bulk_jobs=MAX_BULK_JOBS,
         max_due_count=stats.MAX_DUE_COUNT,
+        max_failures=stats.MAX_FAILURES,
+        topics_per_page=TOPICS_PER_PAGE,
+        too_large=TOO_LARGE,
     )
 
 
 @views.get("/")
 def overview() -> str:
-    """Show the statistics, charts, running jobs and dead jobs."""
-    return render_template("overview.html", **(_summary_context() | _running_context() | _dead_context()))
+    """Show the statistics, charts, running jobs, failures and dead jobs."""
+    context = _summary_context() | _running_context() | _dead_context()
+    return render_template("overview.html", failures=_catch_timeout(current_backend().list_failures), **context)
 
 
 @views.get("/parts/glance")
@@ -92,13 +100,38 @@ def dead_partial() -> Response:
     return _render_partial("dead", **_dead_context())
 
 
+@views.get("/parts/failures")
+def failures_partial() -> Response:
+    """Render the recent failures."""
+    return _render_partial("failures", failures=_catch_timeout(current_backend().list_failures))
+
+
+@views.post("/topics/<any(pause, resume):action>")
+def change_topic(action: str) -> ResponseReturnValue:
+    """Pause or resume a topic, and return to the same page of topics."""
+    current_backend().set_paused(request.form.get("topic", ""), current_user(), paused=action == "pause")
+    return redirect(url_for(".overview", page=request.args.get("page", type=int)), HTTPStatus.SEE_OTHER)
+
+
+@views.get("/workers")
+def workers() -> str:
+    """Show the live workers."""
+    return render_template("workers.html", **_workers_context())
+
+
+@views.get("/workers/part")
+def workers_partial() -> Response:
+    """Render the live workers."""
+    return _render_partial("workers", **_workers_context())
+
+
 @views.get("/jobs")
 def jobs() -> ResponseReturnValue:
     """Search for jobs. A search for just a job ID redirects to that job."""
     form = SearchForm.parse(request.args)
     if form.params.keys() == {"key"} and (job_id := formatting.parse_uuid(form.key)):
         with suppress(JobNotFound):  # the UUID may be an idempotency key
-            return redirect(url_for(".job", job_id=current_backend().get_job(job_id).id))
+            return redirect(url_for(".job", job_id=current_backend().get_job(job_id, for_page=True).job.id))
     try:
         return render_template("jobs.html", **_results_context(form))
     except InvalidQuery as error:
@@ -153,6 +186,12 @@ def cancel(job_id: UUID) -> ResponseReturnValue:
     return _redirect_to_job(job_id, "locked" if changes.held else "finished")
 
 
+@views.post("/jobs/<uuid:job_id>/run")
+def run_now(job_id: UUID) -> ResponseReturnValue:
+    """Make a scheduled or retrying job ready."""
+    return _redirect_to_job(job_id, "expedited" if current_backend().run_now(job_id, current_user()) else "not-delayed")
+
+
 @views.post("/jobs/<uuid:job_id>/replay")
 def replay(job_id: UUID) -> ResponseReturnValue:
     """Replay a job and redirect to the new one."""
@@ -200,7 +239,8 @@ def logout() -> ResponseReturnValue:
 
 def _summary_context() -> dict[str, Any]:
     topics = _catch_timeout(current_backend().list_topics)
-    return {"topics": topics, "holders": _catch_timeout(current_backend().list_holders), **_activity_context()}
+    holders, page = _catch_timeout(current_backend().list_holders), request.args.get("page", type=int)
+    return {"topics": topics, "holders": holders, "requested_page": page, **_activity_context()}
 
 
 def _activity_context() -> dict[str, Any]:
@@ -216,6 +256,11 @@ def _running_context() -> dict[str, Any]:
     return {"running_jobs": running_jobs, "holders": holders, "limit": _OVERVIEW_LIST_SIZE}
 
 
+def _workers_context() -> dict[str, Any]:
+    backend = current_backend()
+    return {"workers": _catch_timeout(backend.list_workers), "topics": _catch_timeout(backend.list_topics)}
+
+
 def _dead_context() -> dict[str, Any]:
     dead_jobs = _catch_timeout(current_backend().list_dead, _OVERVIEW_LIST_SIZE + 1)
     return {"dead_jobs": dead_jobs, "limit": _OVERVIEW_LIST_SIZE}
@@ -228,8 +273,9 @@ def _results_context(form: SearchForm) -> dict[str, Any]:
 
 
 def _job_context(job_id: UUID) -> dict[str, Any]:
-    view = current_backend().get_job(job_id, pretty=True)
-    return {"job": view, "events": timeline.iter_events(view), "segments": timeline.build_segments(view)}
+    details = current_backend().get_job(job_id, for_page=True)
+    events, segments = timeline.iter_events(details.job), timeline.build_segments(details.job)
+    return {"details": details, "job": details.job, "events": events, "segments": segments}
 
 
 def _catch_timeout(query: Callable[..., object], *args: object, **kwargs: object) -> object:

@@ -57,7 +57,7 @@ SAMPLE_TIMEOUT: Final = 1.0
 SAMPLER_IDLE_TIMEOUT: Final = 120.0
 """Sampling stops this many seconds after the last scrape."""
 _SAMPLE_QUERIES: Final[dict[SampleKind, Any]] = {
-    SampleKind.READY_AGES: stats_sql.ready_ages(),
+    SampleKind.READY_AGES: stats_sql.backlog_ages(),
     SampleKind.ACTIVE_COUNTS: stats_sql.active_counts(),
     SampleKind.TERMINAL_COUNTS: stats_sql.terminal_counts(),
     SampleKind.SCHEDULE_DELAYS: lateness(),

@@ -35,6 +35,8 @@ class Service(ABC):
     """The longest expected time between two iterations, in seconds. Used by the health check."""
     enabled = True
     """Whether the worker runs the service."""
+    essential = True
+    """Whether the service is part of the worker's health."""
 
     def __init__(self) -> None:
         self._woken = threading.Event()

@@ -33,6 +33,7 @@ from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, LimitPlanner, RoundRobin
+from sqlalchemy_brooq.worker.registration import REGISTRATION_TIMEOUT, Registration
 from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
@@ -49,6 +50,8 @@ INTERRUPT_TIMEOUT: Final = 2.0
 FLUSH_TIMEOUT: Final = 5.0
 """Seconds to wait at shutdown for the last outcomes to be written."""
 FLUSH_POLL_INTERVAL: Final = 0.005
+WITHDRAW_TIMEOUT: Final = 1.0
+"""Seconds to wait at shutdown for the removal from the list of workers."""
 JOIN_TIMEOUT: Final = 3.0
 """Seconds to wait at shutdown for the services to exit."""
 ABANDONED_JOIN_TIMEOUT: Final = 0.1
@@ -112,6 +115,8 @@ class Worker:
         self._lifetime = Lifetime(
             options, self._executor, self._tracker, config.shutdown_grace, self._services_busy, self._jobs_left
         )
+        transactions = self._connections.transactions("reaper", REGISTRATION_TIMEOUT)
+        self._registration = Registration(transactions, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
         self._tracker.wake_resolver = self._services[Resolver.name].wake
 
@@ -145,6 +150,7 @@ class Worker:
             Resolver(connections.get("reaper"), config, tracker.reporter, self.check_for_jobs),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
+            self._registration,
             Listener(connections, config, self._dispatchers, self.check_leases),
             self._lifetime,
             # Last, so that no job has been claimed if another service fails to start.
@@ -180,6 +186,7 @@ class Worker:
         try:
             self._executor.stop_admitting()
             self._dispatchers.stop_claiming()
+            self._registration.withdraw()
             self._executor.requeue_waiting()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
@@ -188,6 +195,7 @@ class Worker:
             self._abandon()
             abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
             unwritten = self._flush()
+            self._registration.join(WITHDRAW_TIMEOUT)
             self._close(ABANDONED_JOIN_TIMEOUT if abandoned else INTERRUPT_TIMEOUT)
         report = StopReport(abandoned, unwritten)
         summary = "" if report.clean else f"; abandoned handlers: {abandoned}, unwritten outcomes: {unwritten}"
@@ -212,7 +220,7 @@ class Worker:
 
     def health(self) -> Health:
         """Return the health of the worker."""
-        services = tuple(service.health() for service in self._services.values())
+        services = tuple(service.health() for service in self._services.values() if service.essential)
         running, slots = self._executor.running(), self._config.workers
         hung = sum(attempt.hung for attempt in running)
         healthy = all(service.healthy for service in services) and hung < slots and self._executor.healthy

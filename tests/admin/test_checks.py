@@ -17,6 +17,7 @@ import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, text
 from sqlalchemy.exc import DBAPIError
 
+import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import checks
 from sqlalchemy_brooq.admin.checks import Level, run_checks
 from sqlalchemy_brooq.migrations import migrate
@@ -25,6 +26,7 @@ from tests.support.catalogs import run_sql
 from tests.support.checks import ANY_AGE, findings_for, single_problem, wait_for_finding
 from tests.support.commands import brooq_worker, invoke, render_url
 from tests.support.doc_pages import read_table
+from tests.support.incident import insert_worker
 from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 from tests.support.proxies import without_notifications
@@ -194,6 +196,7 @@ def test_command_uses_database_of_queue(engine: Engine, database_url: URL, tmp_p
     (tmp_path / "shop.py").write_text(APPLICATION.format(url=render_url(database_url)))
     insert_jobs(engine, "pending", topic="mail", available_at="now()")
     insert_jobs(engine, "pending", topic="bank", available_at="now()")
+    insert_worker(engine, topics=["mail", "bank"])
 
     single = brooq_worker("check", "shop:bank", cwd=tmp_path, DATABASE_URL="postgresql://127.0.0.1:1/none")
     both = brooq_worker("check", "shop:mail", "shop:bank", cwd=tmp_path)
@@ -580,3 +583,27 @@ def test_start_warns_if_jobs_cannot_run(
         found = [message for message in caplog.messages if message.startswith("startup check")]
 
     assert [str(warning) in message for message in found] == ([True] if warning else [])
+
+
+def test_topic_without_worker_is_reported_unless_paused(engine: Engine) -> None:
+    insert_jobs(engine, "pending", available_at="now()")
+    insert_jobs(engine, "pending", topic="typo")
+    insert_worker(engine)
+    assert single_problem(engine, "workers").text.endswith("no worker: typo")
+
+    with engine.begin() as connection:
+        brooq.pause(connection, "typo")
+
+    assert [(found.level, found.text) for found in findings_for(engine)] == [("note", "skipped paused topics: typo")]
+
+
+def test_often_requeued_job_is_reported(engine: Engine) -> None:
+    (job_id,) = insert_jobs(engine, "processing", requeues="3")
+    insert_jobs(engine, "pending", requeues="2")
+    insert_jobs(engine, "done", requeues="9")
+
+    finding = single_problem(engine, "requeues")
+
+    assert finding.text.startswith("1 job requeued")
+    assert str(job_id) in finding.text
+    assert "max_requeues" in " ".join(finding.advice)

@@ -13,8 +13,9 @@ from sqlalchemy import Connection, Engine, text
 
 from sqlalchemy_brooq.admin import jobs
 from sqlalchemy_brooq.admin.bulk import CANCELABLE
+from sqlalchemy_brooq.admin.details import get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
-from sqlalchemy_brooq.admin.redact import RawJson
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor
 from sqlalchemy_brooq.admin.stats import topic_stats
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -36,7 +37,7 @@ def list_jobs(engine: Engine, query: JobQuery, limit: int = 1_000_000, **options
 
 
 def get_job(engine: Engine, job_id: UUID, **options: Any) -> JobView:
-    return jobs.get_job(transactions_on(engine), job_id, timeout=TIMEOUT, **options)
+    return get_details(transactions_on(engine), job_id, Redactor(), timeout=TIMEOUT, **options).job
 
 
 # -- iter_jobs

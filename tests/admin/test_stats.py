@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, func, select, text
+from sqlalchemy import URL, Engine, create_engine, text
 
 from sqlalchemy_brooq.admin import stats
+from sqlalchemy_brooq.admin.jobs import QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.stats import TopicStats
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.states import JobState
 from tests.support.catalogs import run_sql
+from tests.support.commands import invoke, invoke_json
 from tests.support.queues import transactions_on
 from tests.support.rows import insert_jobs
 
@@ -41,7 +44,7 @@ def test_stats_count_each_topic(engine: Engine) -> None:
     assert a.oldest_ready_seconds == pytest.approx(1_200, abs=60)
     a.oldest_ready_seconds = None
     zeros = {"done": 0, "dead": 0, "canceled": 0}
-    assert a == TopicStats("a", ready=4, scheduled=2, failed=1, last_hour=zeros)
+    assert a == TopicStats("a", ready=4, scheduled=2, failed=1, last_hour=zeros, unserved=True)
     assert b == TopicStats("b", in_flight=4, dead=7, last_hour={**zeros, "done": 5})
     assert c == TopicStats("c", last_hour={**zeros, "canceled": 1})
     assert [one.topic for one in get_stats(engine, "c", "a", "nowhere")] == ["a", "c"]
@@ -76,15 +79,28 @@ def test_latest_dead_samples_most_recent_jobs(engine: Engine) -> None:
         assert connection.execute(stats_sql.latest_dead(3)).all() == [("t", 1)]
 
 
-def test_timed_out_count_does_not_affect_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timed_out_counts_are_estimated(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    insert_jobs(engine, "pending", count=3_000, payload="to_jsonb(repeat('x', 1500))")
     insert_jobs(engine, "dead")
-    monkeypatch.setattr(stats_sql, "dead", lambda _topics: select(func.pg_sleep(60)))
+    insert_jobs(engine, "processing")
+    monkeypatch.setattr(stats, "ESTIMATE_BYTES", 2**20)
 
-    (counts,) = stats.topic_stats(transactions_on(engine), timeout=timedelta(seconds=1))
+    def fetch(transactions: Any, statement: Any, timeout: timedelta) -> Any:
+        if timeout == timedelta(milliseconds=1) and "in_flight" not in statement.selected_columns:
+            raise QueryTimeout
+        return fetch_rows(transactions, statement, TIMEOUT)
 
-    assert (counts.dead, counts.dead_at_least) == (None, 1)
-    assert counts.ready == 0
-    assert counts.last_hour == {"done": 0, "dead": 1, "canceled": 0}
+    monkeypatch.setattr(stats, "fetch_rows", fetch)
+
+    (counts,) = invoke_json(engine.url, "stats", "--timeout", "1ms")
+    table = invoke("stats", "--timeout", "1ms", url=engine.url).out
+
+    assert counts["ready"] == pytest.approx(3_000, rel=0.5)
+    assert counts["dead"] >= counts["dead_at_least"] == 1
+    assert counts["unserved"] is True
+    assert {"ready", "dead", "in_flight"}.intersection(counts["estimated"]) == {"ready", "dead"}
+    assert "~" in table
+    assert "?" not in table
 
 
 def test_throughput_buckets_ignore_session_time_zone(engine: Engine, database_url: URL) -> None:

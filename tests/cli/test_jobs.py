@@ -20,6 +20,7 @@ from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.cli.options import database_engine
 from tests.support.catalogs import run_sql
 from tests.support.commands import Terminal, brooq_worker, invoke, invoke_json, render_url
+from tests.support.incident import insert_worker
 from tests.support.processes import ROOT
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
@@ -262,7 +263,7 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
     lines = invoke("stats", url=database_url).out.splitlines()
     assert [line.split() for line in lines] == [
         ["TOPIC", "READY", "SCHEDULED", "BLOCKED", "IN", "FLIGHT", "FAILED", "DEAD", "OLDEST", "DONE/H"],
-        ["t", "3", "1", "0", "0", "1", "0", "15m", "0"],
+        ["t", "3", "1", "0", "0", "1", "0", "15m", "0", "no", "worker"],
         ["u", "0", "0", "0", "1", "0", "1", "-", "2"],
     ]
     only_u = invoke_json(database_url, "stats", "--topic", "u")
@@ -276,6 +277,9 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "failed": 0,
             "dead": 1,
             "dead_at_least": None,
+            "estimated": [],
+            "paused": False,
+            "unserved": False,
             "oldest_ready_seconds": None,
             "last_hour": {"done": 2, "dead": 1, "canceled": 0},
         }
@@ -290,7 +294,7 @@ def test_thousands_of_topics(engine: Engine, database_url: URL) -> None:
 
 
 def test_json_keys_are_documented(engine: Engine, database_url: URL) -> None:
-    reference = (ROOT / "docs/reference/command-line.md").read_text()
+    reference = "".join((ROOT / f"docs/reference/{page}.md").read_text() for page in ("command-line", "http-api"))
     (job_id,) = insert_jobs(engine, "done")
 
     (stats,) = invoke_json(database_url, "stats")
@@ -359,6 +363,8 @@ def test_schema_option_and_search_path(
     for command in (("show",), ("replay",), ("cancel",)):
         assert invoke(*command, job["id"], "--schema", schema, url=empty_database_url).code == 0
     assert invoke("stats", "--schema", schema, url=empty_database_url).out.count("\n") == 2
+    for arguments in (("workers",), ("pause", "t")):
+        assert invoke(*arguments, "--schema", schema, url=empty_database_url).code == 0
     assert invoke("check", "--schema", schema, url=empty_database_url).code == 0
     path = empty_database_url.update_query_dict({"options": '-csearch_path="odd\\ ""Name"'})
     assert len(json.loads(invoke("jobs", "--json", url=path).out)) == 2
@@ -589,3 +595,21 @@ def test_replay_of_unfinished_job_fails(engine: Engine, database_url: URL) -> No
     assert result.out.startswith("replayed 1 job; 1 not replayable; 1 not found\n")
     assert "only done, dead and canceled jobs can be replayed" in result.err
     assert str(MISSING_ID) in result.err
+
+
+# -- pause and resume
+
+
+def test_stats_mark_paused_and_unserved_topics(engine: Engine, database_url: URL) -> None:
+    for topic in ("held", "t", "typo"):
+        insert_jobs(engine, "pending", topic=topic)
+    insert_jobs(engine, "pending", topic="later", available_at="now() + interval '1 h'")
+    insert_worker(engine)
+
+    assert invoke("pause", "held", url=database_url).out == "paused held\n"
+
+    rows = invoke("stats", url=database_url).out.splitlines()[1:]
+    assert [row.rpartition("0")[2].strip() for row in rows] == ["paused", "", "", "no worker"]
+    assert invoke("resume", "held", url=database_url).out == "resumed held\n"
+    assert invoke("resume", "held", url=database_url).out == "held is not paused\n"
+    assert invoke("pause", "Not Valid", url=database_url).code == 2

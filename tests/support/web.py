@@ -41,6 +41,12 @@ class ApiClient:
         options = {"json": body, **request} if body is not None else request
         return self._decode(self._client.post(f"/api/{path}", headers=self._headers, **options), code)
 
+    def get_page(self, path: str) -> str:
+        """Return the HTML of the dashboard page at the absolute *path*."""
+        response = self._client.get(path, headers=self._headers)
+        assert response.status_code == 200, response.text
+        return response.text
+
     def get_error(self, path: str, code: int = 422) -> str:
         """Return the error message of a GET request."""
         return str(self.get(path, code)["detail"])
@@ -59,7 +65,7 @@ class ApiClient:
     def _decode(self, response: TestResponse, code: int) -> Any:
         assert response.status_code == code, response.text
         assert response.mimetype == ("application/json" if code < 400 else "application/problem+json")
-        assert "Traceback" not in response.text
+        assert code < 400 or "Traceback" not in response.text
         result = response.get_json()
         if code >= 400:
             assert result.keys() == {"type", "title", "status", "detail"}

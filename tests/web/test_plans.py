@@ -15,7 +15,9 @@ from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, Backend
 from tests.support.catalogs import run_sql
+from tests.support.incident import insert_child, insert_worker
 from tests.support.plans import job_scans, pages
+from tests.support.rows import insert_jobs
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +39,7 @@ QUERIES: Final = {
     "dead by topic": JobQuery(states=DEAD, topics=("history-0",)),
     "dead by unknown topic": JobQuery(states=DEAD, topics=("nothing",)),
     "dead and failed": JobQuery(states=DEAD | {JobState.FAILED}),
+    "failure group": JobQuery(states=DEAD | {JobState.FAILED}, error_type="ValueError"),
     "key": JobQuery(key="key-999983"),
     "no such key": JobQuery(key="nothing"),
     "key by topic": JobQuery(key="key-999983", topics=("history-3",)),
@@ -91,6 +94,8 @@ def checker(history_of_module: Engine) -> PlanChecker:
 
 def backend_queries(backend: Backend) -> Iterator[Callable[[], Any]]:
     yield backend.list_holders
+    yield backend.list_workers
+    yield backend.list_failures
     yield backend.get_retention
     yield partial(backend.list_running, 20)
     yield partial(backend.list_dead, 20)
@@ -132,3 +137,14 @@ def test_key_search_probes_index_per_topic(engine: Engine) -> None:
         # A full index scan would read more than 100 pages.
         checker.check(partial(checker.backend.list_jobs, query, None, 50), max_pages=100)
         checker.check(partial(checker.backend.count_jobs, query), max_pages=100)
+
+
+def test_job_details_do_not_scan_the_backlog(engine: Engine) -> None:
+    ids = insert_jobs(engine, "pending", count=20_000, concurrency_key="'hot'")
+    child = insert_child(engine, ids[0], ids[1:10])
+    insert_worker(engine, limits={"t": {"fifo": True}})
+    run_sql(engine, "ANALYZE job")
+    checker = PlanChecker(engine)
+
+    for job_id in (ids[5], child):
+        checker.check(partial(checker.backend.get_job, job_id), max_pages=100)

@@ -10,6 +10,7 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import URL, CompoundSelect, Engine, NullPool, create_engine, text
 from sqlalchemy.exc import OperationalError
 
+import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.models import Job, metadata
@@ -18,9 +19,12 @@ from sqlalchemy_brooq.worker.maintenance import (
     SAMPLE_INTERVALS,
     Sampler,
 )
+from tests.support.catalogs import run_sql
 from tests.support.clocks import Clock
 from tests.support.databases import Admin, fresh_database
-from tests.support.queues import add_jobs, transactions_on
+from tests.support.metrics import values
+from tests.support.queues import MakeQueue, add_jobs, transactions_on
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:  # its module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor
@@ -283,3 +287,17 @@ def count_blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[An
     with engine.connect() as connection:
         plan = connection.scalar(text(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {compile_sql(statement)}"))
     return int(plan[0]["Plan"]["Shared Hit Blocks"] + plan[0]["Plan"]["Shared Read Blocks"])
+
+
+def test_paused_topic_does_not_fire_the_backlog_alert(engine: Engine, make_queue: MakeQueue) -> None:
+    registry = CollectorRegistry()
+    run_sql(engine, "INSERT INTO job (topic, available_at) VALUES ('paused', 'yesterday'), ('late', 'yesterday')")
+    with engine.begin() as connection:
+        brooq.pause(connection, "paused")
+
+    make_queue(engine, registry=registry).start()
+
+    eventually(lambda: len(values(registry, "brooq_ready_oldest_age_seconds")) == 2)
+    ages = values(registry, "brooq_ready_oldest_age_seconds")
+    assert ages[("paused",)] == 0
+    assert ages[("late",)] > 600

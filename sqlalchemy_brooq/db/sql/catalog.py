@@ -142,6 +142,11 @@ def row_estimates(schema: str | None) -> TextClause:
     return _about_table(schema, sql)
 
 
+def table_size(schema: str | None) -> TextClause:
+    """Select the size of the table in bytes, without indexes and TOAST."""
+    return _about_table(schema, "SELECT pg_relation_size(oid) FROM target")
+
+
 def foreign_keys(schema: str | None) -> TextClause:
     """Select (table, constraint) of the foreign keys that reference the table, without the copies on partitions."""
     sql = """

@@ -33,6 +33,7 @@ from sqlalchemy_brooq.db.sql.common import (
     AnySelect,
     blocked,
     clamp_nullable,
+    clamp_timestamp,
     entering,
     in_array,
     in_states,
@@ -40,7 +41,7 @@ from sqlalchemy_brooq.db.sql.common import (
     leased,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, with_copied_edges
-from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
 from sqlalchemy_brooq.states import (
     CLAIMABLE,
     HELD,
@@ -64,6 +65,10 @@ PRIVATE_FIELDS: Final[Mapping[str, str]] = {
 }
 """Fields that may hold application data and are only selected on request, mapped to their column names."""
 JSON_FIELDS: Final = ("payload", "result")
+MAX_LISTED_BYTES: Final = 10_000
+"""The size limit of each payload or result in a list."""
+TOO_LARGE: Final = '"(too large to show here)"'
+"""The JSON that replaces a value above a size limit. Truncated JSON could not be masked."""
 
 IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(None)
 """Matches jobs that cannot be replayed, because their payload was removed."""
@@ -106,15 +111,47 @@ def match_payload(path: Sequence[str], value: str) -> ColumnElement[bool]:
     return func.jsonb_extract_path_text(JOB.c.payload, *path) == value
 
 
-def job_details(job_id: UUID, private: Collection[str], *, pretty: bool = False) -> AnySelect:
-    """Select a job and its links to other jobs. If *pretty*, the server indents the payload and the result."""
-    links = (JOB.c.meta[name].astext.label(name) for name in ("chained_by", "replays"))
+def error_type() -> ColumnElement[str]:
+    """Return the start of ``last_error``, which is the name of the exception's class."""
+    return func.btrim(func.substring(JOB.c.last_error, "^[^:\n]{1,100}"))
+
+
+def job_details(
+    job_id: UUID, private: Collection[str], *, pretty: bool = False, max_bytes: int | None = None
+) -> AnySelect:
+    """Select a job with its optional columns, its metadata and its replay. If *pretty*, the server indents JSON."""
+    meta = ("chained_by", "replays", "schedule", "scheduled_at")
+    documents = {"errors": JOB.c.errors, "progress": JOB.c.progress, "headers": JOB.c.meta["headers"]}
     return (
-        _select_jobs(private, pretty=pretty)
-        .add_columns(*links, _REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))
+        _select_jobs(private, pretty=pretty, max_bytes=max_bytes)
+        .add_columns(*JOB.c["concurrency_key", "debounce_key", "waits_for"], IS_CLEARED.label("payload_cleared"))
+        .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"))
+        .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
+        .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
+        .add_columns(_REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))
         .outerjoin_from(JOB, _REPLAY, _IS_REPLAY)
         .where(JOB.c.id == job_id)
     )
+
+
+def latest_steps(job_id: UUID, limit: int) -> AnySelect:
+    """Select a job's steps, newest first: (name, created_at, value, total). ``total`` is the number of all steps."""
+    steps = select(STEP, func.count().over().label("total")).where(STEP.c.job_id == job_id)
+    step = steps.order_by(STEP.c.created_at.desc(), STEP.c.name).limit(limit).subquery().c
+    value = _json_text(step.value, MAX_LISTED_BYTES)
+    return select(step.name, clamp_timestamp(step.created_at), value, step.total).order_by(step.created_at.desc())
+
+
+def parents(job_id: UUID, limit: int, parent_id: UUID | None = None) -> AnySelect:
+    """Select any *limit* parents of a job, or only *parent_id*: (id, topic, state, required)."""
+    statement = _relatives(DEPENDENCY.c.parent_id).where(DEPENDENCY.c.job_id == job_id).limit(limit)
+    return statement if parent_id is None else statement.where(DEPENDENCY.c.parent_id == parent_id)
+
+
+def children(job_id: UUID, limit: int) -> AnySelect:
+    """Select any *limit* children of a job, with the columns of `parents`."""
+    is_indexed = DEPENDENCY.c.job_id != DEPENDENCY.c.parent_id
+    return _relatives(DEPENDENCY.c.job_id).where(DEPENDENCY.c.parent_id == job_id, is_indexed).limit(limit)
 
 
 def page(where: Conditions, private: Collection[str], limit: int, *, by_end: bool, after: Sequence[Any]) -> AnySelect:
@@ -157,6 +194,15 @@ def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySel
     jobs = matching(where, limit, for_replay=for_replay).subquery()
     replayed = func.count().filter(jobs.c.is_replayed)
     return select(jobs.c.state, func.count().label("jobs"), replayed.label("replayed")).group_by(jobs.c.state)
+
+
+def make_ready(job_id: UUID) -> Executable:
+    """Make a job ready if it only waits for its time and is not locked; returns its topic."""
+    is_delayed = in_states(CLAIMABLE), JOB.c.available_at > func.now(), JOB.c.waits_for.is_(None)
+    locked = select(JOB.c.id).where(JOB.c.id == job_id, *is_delayed).with_for_update(skip_locked=True, key_share=True)
+    # For a failed job, updated_at is the end of its last attempt.
+    statement = update(JOB).values(available_at=func.now(), updated_at=JOB.c.updated_at)
+    return statement.where(in_array(JOB.c.id, locked.correlate(None))).returning(JOB.c.topic)
 
 
 def cancel_where(*conditions: ColumnElement[bool]) -> Update:
@@ -204,7 +250,9 @@ def job_statuses() -> AnySelect:
     return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(IN_BATCH)
 
 
-def _select_jobs(private: Collection[str], *, pretty: bool = False) -> AnySelect:
+def _select_jobs(
+    private: Collection[str], *, pretty: bool = False, max_bytes: int | None = MAX_LISTED_BYTES
+) -> AnySelect:
     timestamps = JOB.c["available_at", "claimed_at", "locked_until", "created_at", "updated_at"]
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
@@ -213,11 +261,27 @@ def _select_jobs(private: Collection[str], *, pretty: bool = False) -> AnySelect
         blocked().label("is_blocked"),
     )
     for name in sorted(set(private)):
-        # JSON is selected as text, because decoding it could change a number.
         column = JOB.c[PRIVATE_FIELDS[name]]
-        value = func.jsonb_pretty(column) if pretty and name in JSON_FIELDS else cast(column, Text)
+        value = _json_text(column, max_bytes, pretty=pretty) if name in JSON_FIELDS else column
         statement = statement.add_columns(value.label(name))
     return statement
+
+
+def _json_text(column: ColumnElement[Any], max_bytes: int | None, *, pretty: bool = False) -> ColumnElement[Any]:
+    """Return JSON as text, because decoding it could change a number."""
+    text = func.jsonb_pretty(column) if pretty else cast(column, Text)
+    if max_bytes is None:
+        return text
+    # The stored size is known without reading the value, but may be that of a compressed one.
+    sizes = func.pg_column_size(column), func.octet_length(text)
+    return case(*((size > max_bytes, TOO_LARGE) for size in sizes), else_=text)
+
+
+def _relatives(job_id: ColumnElement[UUID]) -> AnySelect:
+    # The LIMIT forces one index lookup per dependency, instead of a join that could scan all jobs.
+    job = select(JOB.c.topic, JOB.c.state).where(JOB.c.id == job_id).limit(1).lateral()
+    state = func.coalesce(job.c.state, "deleted", type_=Text).label("state")
+    return select(job_id.label("id"), job.c.topic, state, DEPENDENCY.c.required).outerjoin_from(DEPENDENCY, job, true())
 
 
 def _keyed_topics() -> AnySelect:

@@ -164,6 +164,15 @@ def unkeyed_offers(*, fifo: bool) -> AnySelect:
     return _offer(job.c.priority, _NO_KEY, array([job.c.id]), false())
 
 
+def fifo_head(topic: str, key: str | None) -> AnySelect:
+    """Select, for display, the ID of a key's running job, or else that of its first waiting job, or NULL."""
+    has_key = JOB.c.concurrency_key.is_(None) if key is None else func.hashtextextended(key, _ZERO) == _KEY
+    jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, has_key).order_by(JOB.c.created_at, JOB.c.id).limit(_ONE)
+    waiting = jobs.where(leaving(Event.CLAIMED) if key is None else _IN_KEY_ORDER, not_expired())
+    head = func.coalesce(jobs.where(leased()).scalar_subquery(), waiting.scalar_subquery())
+    return select(head.label("id")).params(topic_name=topic)
+
+
 def claim_selected() -> Executable:
     """Claim the jobs ``ids``, unless they are locked or have changed; returns (id, claimed_at).
 

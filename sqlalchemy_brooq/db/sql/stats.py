@@ -9,8 +9,9 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import case, cast, func, literal_column, select
+from sqlalchemy import case, cast, func, literal_column, select, true, union_all
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
+from sqlalchemy.sql.visitors import replacement_traverse
 from sqlalchemy.types import Float
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -23,9 +24,10 @@ from sqlalchemy_brooq.db.sql.common import (
     state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
-from sqlalchemy_brooq.db.sql.jobs import match_topics
-from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, PRIORITIES, TERMINAL, JobState
+from sqlalchemy_brooq.db.sql.jobs import error_type, match_states, match_topics
+from sqlalchemy_brooq.db.sql.workers import served_topics
+from sqlalchemy_brooq.models import JOB, PAUSE
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, PRIORITIES, TERMINAL, JobState
 
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
@@ -88,6 +90,60 @@ def ready_ages() -> AnySelect:
     oldest = select(func.min(JOB.c.available_at)).where(*ready)
     by_priority = (oldest.where(JOB.c.priority == literal_column(str(n))).scalar_subquery() for n in PRIORITIES)
     return select(topics.c.topic, _age(func.least(*by_priority))).where(topics.c.topic.is_not(None))
+
+
+def backlog_ages() -> AnySelect:
+    """Like `ready_ages`, without the paused topics, whose jobs are meant to wait."""
+    ages = ready_ages().subquery()
+    return select(ages).where(ages.c.topic.not_in(select(PAUSE.c.topic)))
+
+
+def paused(topics: Collection[str] = ()) -> AnySelect:
+    """Select the paused topics in order: (topic, paused)."""
+    statement = select(PAUSE.c.topic, true().label("paused")).order_by(PAUSE.c.topic)
+    return statement.where(PAUSE.c.topic.in_(topics)) if topics else statement
+
+
+def unserved() -> AnySelect:
+    """Select the topics that have ready jobs and no live worker, unless they are paused: (topic, unserved)."""
+    ages = backlog_ages().subquery()
+    statement = select(ages.c.topic, true().label("unserved")).order_by(ages.c.topic)
+    return statement.where(ages.c.seconds.is_not(None), ages.c.topic.not_in(served_topics()))
+
+
+def running_by_worker(topic: str, key: str | None) -> AnySelect:
+    """Count a topic's running jobs, and those with the concurrency key *key*: (topic, locked_by, jobs, same_key)."""
+    same_key = func.count().filter(func.coalesce(JOB.c.concurrency_key, "") == (key or "")).label("same_key")
+    counts = _by_topic([topic], JOB.c.locked_by, func.count().label("jobs"), same_key)
+    return counts.where(leased()).group_by(JOB.c.locked_by)
+
+
+def often_requeued(times: int, limit: int) -> AnySelect:
+    """Select the unfinished jobs that were requeued most, and at least *times*: (id, topic, requeues, total)."""
+    jobs = select(*JOB.c["id", "topic", "requeues"], func.count().over().label("total"))
+    jobs = jobs.where(*match_states(CLAIMABLE | HELD, ()), JOB.c.requeues >= times)
+    return jobs.order_by(JOB.c.requeues.desc(), JOB.c.id).limit(limit)
+
+
+def failure_groups(period: timedelta, max_jobs: int, limit: int) -> AnySelect:
+    """Group up to *max_jobs* retrying jobs, and as many that died within *period*, largest group first.
+
+    The columns are (topic, error_type, failed, dead, latest, asked_at).
+    """
+    jobs = select(*JOB.c["topic", "state", "updated_at"], error_type().label("error_type")).limit(max_jobs)
+    died = jobs.where(in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - period)
+    job = union_all(jobs.where(in_states({JobState.FAILED})), died.order_by(JOB.c.updated_at.desc())).subquery().c
+    counts = (func.count().filter(job.state == state_literal(state)) for state in (JobState.FAILED, JobState.DEAD))
+    group = job.topic, job.error_type
+    groups = select(*group, *counts, clamp_timestamp(func.max(job.updated_at)), func.now()).where(job.error_type != "")
+    return groups.group_by(*group).order_by(func.count().desc(), *group).limit(limit)
+
+
+def sampled(statement: AnySelect, fraction: float) -> AnySelect:
+    """Return *statement*, changed to read only a random *fraction* of the pages of ``job``."""
+    sample = JOB.tablesample(func.system(100 * fraction))
+    replacements: dict[Any, Any] = dict(zip(JOB.c, sample.c, strict=True))
+    return replacement_traverse(statement, {}, lambda element, **_: replacements.get(element))
 
 
 def current_bucket(width: timedelta) -> AnySelect:

@@ -139,6 +139,7 @@ def _tables() -> dict[str, list[Any]]:
             sa.Column("slots", sa.Integer(), nullable=False),
             sa.Column("started_at", TIMESTAMP, server_default=NOW, nullable=False),
             sa.Column("seen_at", TIMESTAMP, server_default=NOW, nullable=False),
+            sa.Column("expires_at", TIMESTAMP, nullable=False),
             sa.PrimaryKeyConstraint("name", name=op.f("brooq_worker_pkey")),
         ],
     }

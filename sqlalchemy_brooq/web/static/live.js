@@ -72,7 +72,7 @@
     statusBar.dataset.state = state;
     document.documentElement.classList.toggle("stale", state === "failed");
     if (statusLabel.textContent !== text) statusLabel.textContent = text; // screen readers announce every assignment
-    pauseButton.textContent = paused ? "Resume" : "Pause";
+    pauseButton.textContent = paused ? "Resume updates" : "Pause updates";
   }
 
   function showError(partial, message) {

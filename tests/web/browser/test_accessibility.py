@@ -27,6 +27,7 @@ from tests.support.browser import (
     refresh_until,
     save_screenshot,
 )
+from tests.support.incident import BLOCKED_JOB_ID, insert_sample_incident
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import count_by_state
 from tests.support.sample_jobs import DEAD_JOB_ID, RUNNING_JOB_ID, SCHEDULED_JOB_ID, insert_sample_jobs
@@ -41,13 +42,15 @@ CONTRAST_RULES: Final = ("color-contrast", "link-in-text-block")
 TOUCH_RULES: Final = ("target-size", "scrollable-region-focusable")
 # path -> name and height of its screenshot
 MAIN_PAGES: Final = {
-    "/": ("dashboard-overview", 736),
+    "/": ("dashboard-overview", 830),
     "/jobs?state=dead&state=canceled&clock=ended&within=1d": ("dashboard-jobs", 800),
-    f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", 900),
+    f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", 1000),
 }
 OTHER_PAGES: Final = (
     f"/jobs/{RUNNING_JOB_ID}",
     f"/jobs/{SCHEDULED_JOB_ID}",
+    f"/jobs/{BLOCKED_JOB_ID}",
+    "/workers",
     "/retention",
     "/jobs/bulk?action=replay&everything=1&state=dead",
     "/jobs?state=invalid",
@@ -69,6 +72,7 @@ def test_pages_are_accessible(
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.web.views.PAGE_SIZE", 14)
     insert_sample_jobs(engine)
+    insert_sample_incident(engine)
     base_url = serve(Queue(engine), anonymous=Role.WRITE, masks=["card.number"], budget=timedelta(seconds=20))
     page = open_page("about:blank")
     for path in (*MAIN_PAGES, *OTHER_PAGES):
@@ -144,7 +148,7 @@ def test_query_timeouts_are_explained(engine: Engine, serve: Serve, open_page: O
     with engine.begin() as connection:
         connection.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
         page = open_page(base_url, color_scheme="dark", viewport=PHONE)
-        for selector in ("#summary", "#activity", "#running", "#dead"):
+        for selector in ("#summary", "#activity", "#running", "#failures", "#dead"):
             expect(page.locator(selector)).to_contain_text("took longer than 30ms")
         assert find_violations(page) == []
         page.goto(f"{base_url}/retention")

@@ -19,6 +19,7 @@ from tests.support.browser import (
     find_violations,
     insert_rows,
 )
+from tests.support.incident import failed_attempt, insert_steps, insert_worker
 
 pytestmark = BROWSER_MARKS
 
@@ -48,7 +49,10 @@ def malicious_rows() -> list[dict[str, Any]]:
         "result": list(ATTACKS.values()),
         "last_error": f"{ALL_ATTACKS}\n{ATTACKS['long']}",
         "attempts": 2,
-        "meta": {"chained_by": ALL_ATTACKS, "replays": ALL_ATTACKS},
+        "meta": {"chained_by": ALL_ATTACKS, "replays": ALL_ATTACKS, "schedule": ALL_ATTACKS, "headers": ATTACKS},
+        "errors": [failed_attempt(1, worker=ATTACKS["long"], error=ALL_ATTACKS, traceback=ALL_ATTACKS)],
+        "progress": {"done": 1, "total": 2, "message": ALL_ATTACKS},
+        "concurrency_key": ALL_ATTACKS,
     }
     return [
         {"id": uuid4(), "topic": ALL_ATTACKS, "state": "processing", "idempotency_key": ALL_ATTACKS, **fields, **lease},
@@ -66,6 +70,8 @@ def assert_no_overflow(page: Page) -> None:
 def test_job_data_is_escaped(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
     jobs = malicious_rows()
     insert_rows(engine, *jobs)
+    insert_steps(engine, jobs[0]["id"], {ALL_ATTACKS: ATTACKS})
+    insert_worker(engine, ALL_ATTACKS, version=ALL_ATTACKS, topics=[ALL_ATTACKS], limits={ALL_ATTACKS: ATTACKS})
     base_url = serve()
     page = open_page(base_url)
     requests: list[str] = []
@@ -80,8 +86,14 @@ def test_job_data_is_escaped(engine: Engine, serve: Serve, open_page: OpenPage) 
         expect(page.locator("#payload")).to_contain_text("onerror=alert('image')")
         expect(page.locator("#payload .codepoint", has_text="U+202E").first).to_be_visible()
         expect(page.locator("#error")).to_contain_text("<base href=")
+        expect(page.locator("#attempts pre")).to_contain_text(ATTACKS["svg"])
+        expect(page.locator("#progress")).to_contain_text(ATTACKS["svg"])
+        assert page.locator("main img, main script").count() == 0
         assert page.locator("#payload *:not(.codepoint), #error *:not(.codepoint)").count() == 0
         assert_no_overflow(page)
+    page.goto(f"{base_url}/workers")
+    expect(page.locator(".live-workers")).to_contain_text(ATTACKS["image"])
+    assert_no_overflow(page)
     page.goto(f"{base_url}/jobs")
     assert_no_overflow(page)
     page.goto(base_url)

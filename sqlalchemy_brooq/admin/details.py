@@ -1,0 +1,294 @@
+"""Everything about one job: its failed attempts, progress, steps, parents and children, and why it is not running.
+
+The dataclasses are also part of the JSON of ``brooq-worker show`` and of the HTTP API.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from sqlalchemy import Executable
+
+from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows, to_view
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql import workers as workers_sql
+from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS
+from sqlalchemy_brooq.db.sql.limits import fifo_head
+from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.states import CLAIMABLE, JobState
+from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util.durations import largest_units
+
+MAX_LISTED: Final = 20
+"""How many steps, parents and children are listed."""
+MAX_COUNTED: Final = 10_000
+"""How many parents and children are counted."""
+_UNFINISHED: Final = ("failed", "processing", "pending")
+_LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
+
+_Fetch: TypeAlias = Callable[[Executable], Sequence[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Reason:
+    """Why a job is not running. `job_id` is the job that it waits for, if any."""
+
+    code: str
+    text: str
+    job_id: UUID | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FailedAttempt:
+    """An entry of a job's error history."""
+
+    attempt: int | None
+    at: datetime | None
+    worker: str | None
+    error: str | None
+    traceback: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The latest progress that a handler reported."""
+
+    done: float | None
+    total: float | None
+    message: str | None
+
+    @property
+    def fraction(self) -> float | None:
+        """The finished part from 0 to 1, or ``None`` without a total."""
+        return min(max(self.done or 0, 0), self.total) / self.total if self.total else None
+
+    def __str__(self) -> str:
+        counts = " of ".join(f"{round(number, 2):,}" for number in (self.done, self.total) if number is not None)
+        return ": ".join(filter(None, (counts, self.message)))
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A finished step, or a sleep."""
+
+    name: str
+    created_at: datetime
+    result: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Relative:
+    """A parent or child, whose state may also be `deleted`. `required` is false for a dependency given as `after`."""
+
+    id: UUID
+    topic: str | None
+    state: str
+    required: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Relatives:
+    """Parents or children: a short list, unsuccessful ones first, and counts, which are lower bounds if `is_more`."""
+
+    jobs: list[Relative]
+    states: dict[str, int]
+    is_more: bool
+
+
+@dataclass(frozen=True)
+class JobDetails:
+    """A job and what belongs to it."""
+
+    job: JobView
+    reason: Reason | None
+    expires_at: datetime | None
+    concurrency_key: str | None
+    debounce_key: str | None
+    schedule: str | None
+    scheduled_at: datetime | None
+    payload_cleared: bool
+    headers: dict[str, Any]
+    errors: list[FailedAttempt]
+    progress: Progress | None
+    steps: list[Step]
+    """The latest `MAX_LISTED` steps, oldest first."""
+    step_count: int
+    parents: Relatives
+    children: Relatives
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return a flat dictionary for `redact.to_json`."""
+        return self.job.to_detailed_dict() | {name: value for name, value in vars(self).items() if name != "job"}
+
+
+def get_details(
+    transactions: Transactions,
+    job_id: UUID,
+    redactor: Redactor,
+    *,
+    payload: bool = True,
+    pretty: bool = False,
+    max_bytes: int | None = None,
+    timeout: timedelta,
+) -> JobDetails:
+    """Return the details of a job.
+
+    Args:
+        transactions: Opens a transaction for each query.
+        job_id: The job's ID.
+        redactor: Applied to every JSON value.
+        payload: Include the payload, the headers, and the results of the job and its steps.
+        pretty: Indent the payload and the result.
+        max_bytes: Replace a larger payload or result with a placeholder.
+        timeout: The time limit of each query.
+
+    Raises:
+        JobNotFound: The job does not exist.
+    """
+    fetch = partial(fetch_rows, transactions, timeout=timeout)
+    private = [name for name in PRIVATE_FIELDS if payload or name not in JSON_FIELDS]
+    rows = fetch(jobs_sql.job_details(job_id, private, pretty=pretty, max_bytes=max_bytes))
+    if not rows:
+        raise JobNotFound(job_id)
+    (row,) = rows
+
+    def load(name: str, kind: type) -> Any:
+        document = redactor.redact(RawJson(getattr(row, name) or "null"), name)
+        return _if_instance(json.loads(document.text), kind) or kind()
+
+    steps = fetch(jobs_sql.latest_steps(job_id, MAX_LISTED))
+    parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
+    return JobDetails(
+        job=to_view(row).redacted(redactor),
+        reason=_explain(fetch, row, parents),
+        expires_at=row.expires_at,
+        concurrency_key=row.concurrency_key,
+        debounce_key=row.debounce_key,
+        schedule=row.schedule,
+        scheduled_at=_parse_timestamp(row.scheduled_at),
+        payload_cleared=row.payload_cleared,
+        headers=load("headers", dict) if payload else {},
+        errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
+        progress=_to_progress(load("progress", dict)),
+        steps=[
+            Step(name, created_at, redactor.redact(RawJson(value), name) if payload else None)
+            for name, created_at, value, _ in reversed(steps)
+        ],
+        step_count=steps[0].total if steps else 0,
+        parents=parents,
+        children=_get_relatives(fetch, partial(jobs_sql.children, job_id)),
+    )
+
+
+def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> Relatives:
+    try:
+        limit, rows = MAX_COUNTED, fetch(select_up_to(MAX_COUNTED + 1))
+    except QueryTimeout:
+        limit, rows = MAX_LISTED, fetch(select_up_to(MAX_LISTED + 1))
+    counted = sorted(rows[:limit], key=lambda row: (_LIST_ORDER.index(row.state), row.id))
+    states = dict(Counter(row.state for row in counted))
+    return Relatives([Relative(*row) for row in counted[:MAX_LISTED]], states, len(rows) > limit)
+
+
+# -- why a job is not running
+
+
+def _explain(fetch: _Fetch, job: Any, parents: Relatives) -> Reason | None:
+    """Return why *job*, a row of ``job_details``, is not running, or ``None`` if it is running or finished."""
+    if job.state not in CLAIMABLE:
+        return None
+    if job.expires_at is not None and job.expires_at <= job.asked_at:
+        return Reason("expired", "expired; any worker will cancel it")
+    try:
+        if job.waits_for is not None:
+            return _explain_blocked(fetch, job, parents)
+        return _explain_delayed(job) if job.available_at > job.asked_at else _explain_ready(fetch, job)
+    except QueryTimeout as error:
+        return Reason("unknown", f"unknown, because {error}")
+
+
+def _explain_blocked(fetch: _Fetch, job: Any, parents: Relatives) -> Reason:
+    # waits_for may not be among the listed parents, and is outdated until a worker has looked at the job.
+    for parent in (*fetch(jobs_sql.parents(job.id, 1, job.waits_for)), *parents.jobs):
+        if parent.state in _UNFINISHED:
+            return Reason("blocked", f"blocked by its parent {parent.topic} ({parent.state})", parent.id)
+    return Reason("blocked", "blocked until a worker has checked its parents")
+
+
+def _explain_delayed(job: Any) -> Reason:
+    delay = " ".join(largest_units(job.available_at - job.asked_at)) or "less than 1s"
+    if job.state == JobState.FAILED:
+        return Reason("retry", f"waiting for a retry in {delay}")
+    return Reason("scheduled", f"scheduled to {'run' if job.claimed_at is None else 'continue'} in {delay}")
+
+
+def _explain_ready(fetch: _Fetch, job: Any) -> Reason:
+    if fetch(stats_sql.paused([job.topic])):
+        return Reason("paused", "its topic is paused")
+    workers = fetch(workers_sql.live(job.topic))
+    if not workers:
+        return Reason("no_worker", "no worker serves its topic")
+    running = fetch(stats_sql.running_by_worker(job.topic, job.concurrency_key))
+    is_fifo = any(worker.limits.get(job.topic, {}).get("fifo") for worker in workers)
+    heads = fetch(fifo_head(job.topic, job.concurrency_key)) if is_fifo else ()
+    ahead = next((head.id for head in heads if head.id != job.id), None)
+    # During a deploy, workers can have different limits. Those with a free slot decide.
+    free = [worker for worker in workers if worker.busy < worker.slots]
+    limits = [_find_limit(worker, job.topic, running, ahead) for worker in free or workers]
+    if limits[0] is not None and all(limits):
+        return limits[0]
+    if not free:
+        return Reason("busy", f"all slots are busy on the {pluralize(len(workers), 'worker')} for its topic")
+    return Reason("ready", "ready, and a worker has a free slot")
+
+
+def _find_limit(worker: Any, topic: str, running: Sequence[Any], ahead: UUID | None) -> Reason | None:
+    """Return the limit that keeps *worker* from claiming the job. *ahead* precedes the job in the order of its key."""
+    limits = worker.limits.get(topic, {})
+    if limits.get("fifo") and ahead:
+        return Reason("fifo", "held by fifo, behind an earlier job with the same key", ahead)
+    counts = {
+        "key_concurrency": sum(row.same_key for row in running),
+        "global_concurrency": sum(row.jobs for row in running),
+        "local_concurrency": sum(row.jobs for row in running if row.locked_by == worker.name),
+    }
+    for name, count in counts.items():
+        if name in limits and count >= limits[name]:
+            return Reason(name, f"held by {name}={limits[name]} ({count:,} running)")
+    if "rate_limit" in limits and worker.busy < worker.slots:
+        return Reason("rate_limit", f"held by rate_limit={limits['rate_limit']}")
+    return None
+
+
+# -- JSON columns, in which a mask or plain SQL may have put a value of any type
+
+
+def _to_attempt(entry: dict[str, Any]) -> FailedAttempt:
+    texts = (_if_instance(entry.get(name), str) for name in ("worker", "error", "traceback"))
+    return FailedAttempt(_if_instance(entry.get("attempt"), int), _parse_timestamp(entry.get("at")), *texts)
+
+
+def _to_progress(value: dict[str, Any]) -> Progress | None:
+    done, total = (_if_instance(value.get(name), int, float) for name in ("done", "total"))
+    return Progress(done, total, _if_instance(value.get("message"), str)) if value else None
+
+
+def _if_instance(value: Any, *types: type) -> Any:
+    return value if isinstance(value, types) else None
+
+
+def _parse_timestamp(value: Any) -> datetime | None:
+    with suppress(TypeError, ValueError):
+        return datetime.fromisoformat(value)
+    return None

@@ -1,0 +1,45 @@
+"""Statements for the list of workers. It is for display only: claims and leases never read it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from sqlalchemy import delete, func, select
+from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.sql.expression import Executable
+
+from sqlalchemy_brooq.db.sql.common import AnySelect, leased
+from sqlalchemy_brooq.models import JOB, WORKERS
+
+_IS_LIVE: Final = WORKERS.c.expires_at > func.now()
+
+
+def register(worker: Mapping[str, Any], ttl: timedelta) -> Executable:
+    """List *worker*, given as column values, for the next *ttl*. Also deletes the rows that killed workers left."""
+    others = select(WORKERS.c.name).where(~_IS_LIVE, WORKERS.c.name != worker["name"]).with_for_update(skip_locked=True)
+    purge = delete(WORKERS).where(WORKERS.c.name.in_(others)).cte("purge")
+    statement = insert(WORKERS).values(**worker, expires_at=func.now() + ttl).add_cte(purge)
+    renewed = {name: statement.excluded[name] for name in ("seen_at", "expires_at")}
+    return statement.on_conflict_do_update(index_elements=[WORKERS.c.name], set_=renewed)
+
+
+def unregister(name: str) -> Executable:
+    """Remove a worker from the list."""
+    return delete(WORKERS).where(WORKERS.c.name == name)
+
+
+def live(topic: str | None = None) -> AnySelect:
+    """Select the live workers by name, with their number of ``busy`` slots; if given, only those that serve *topic*."""
+    leases = select(JOB.c.locked_by, func.count().label("jobs")).where(leased()).group_by(JOB.c.locked_by).subquery()
+    busy = func.least(func.coalesce(leases.c.jobs, 0), WORKERS.c.slots)  # the other leases are prefetched jobs
+    columns = WORKERS.c["name", "host", "version", "topics", "limits", "slots", "started_at", "seen_at"]
+    workers = select(*columns, busy.label("busy"), func.now().label("asked_at")).where(_IS_LIVE)
+    workers = workers.outerjoin_from(WORKERS, leases, leases.c.locked_by == WORKERS.c.name).order_by(WORKERS.c.name)
+    return workers if topic is None else workers.where(WORKERS.c.topics.contains([topic]))
+
+
+def served_topics() -> AnySelect:
+    """Select the topics that have a live worker."""
+    return select(func.jsonb_array_elements_text(WORKERS.c.topics)).where(_IS_LIVE)

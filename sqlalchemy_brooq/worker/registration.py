@@ -1,0 +1,80 @@
+"""Keeps a worker's row in ``brooq_worker``, from which operators learn which workers and topics are live."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.sql import workers as workers_sql
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.version import __version__
+from sqlalchemy_brooq.worker.attempt import Handler
+from sqlalchemy_brooq.worker.service import Service
+
+REGISTRATION_TIMEOUT: Final = 2.0
+"""Seconds that a write may occupy the reaper's connection."""
+MIN_TTL: Final = timedelta(seconds=6)
+MAX_TTL: Final = timedelta(seconds=45)
+"""Bounds of the time for which a silent worker stays listed. Between them, it is the lease."""
+RENEWALS_PER_TTL: Final = 3
+LOCK_TIMEOUT: Final = "10ms"
+_LIMITS: Final = ("local_concurrency", "global_concurrency", "key_concurrency", "fifo", "rate_limit", "rate_burst")
+
+
+class Registration(Service):
+    """Lists the worker called *worker* until it withdraws. Failures affect neither its jobs nor its health."""
+
+    name = "registration"
+    essential = False
+
+    def __init__(
+        self, transactions: Transactions, worker: str, config: Config, handlers: Mapping[str, Handler]
+    ) -> None:
+        super().__init__()
+        ttl = min(max(config.lease, MIN_TTL), MAX_TTL)
+        row = {
+            "name": worker,
+            "host": socket.gethostname(),
+            "version": __version__,
+            "topics": sorted(handlers),
+            "limits": {topic: limits for topic, handler in handlers.items() if (limits := _limits_of(handler))},
+            "slots": config.workers,
+        }
+        self.period = ttl.total_seconds() / RENEWALS_PER_TTL
+        self._transactions = transactions
+        self._statement = workers_sql.register(row, ttl)
+        self._unregister = workers_sql.unregister(worker)
+        self._warned = False
+
+    def withdraw(self) -> None:
+        """Delete the row in the background, and then exit. If that fails, the row expires."""
+        self._statement = self._unregister
+        self.wake()
+
+    def run_once(self) -> float:
+        """Write or delete the row."""
+        statement = self._statement
+        try:
+            with self._transactions() as connection:
+                connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+                connection.execute(statement)
+            self._warned = False
+        except SQLAlchemyError as error:  # no fast retries, because each error makes the reaper reconnect
+            if not self._warned and self._statement is not self._unregister:
+                log.warning("could not update the list of workers; jobs are not affected: %s", format_error(error))
+            self._warned = True
+        if statement is self._unregister:
+            self.stop()
+        return self.period
+
+
+def _limits_of(handler: Handler) -> dict[str, Any]:
+    return {name: value for name in _LIMITS if (value := getattr(handler.options, name))}

@@ -1,0 +1,43 @@
+"""Following an incident through the dashboard."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from playwright.sync_api import expect
+from sqlalchemy import Engine
+
+from sqlalchemy_brooq.web import Role
+from tests.support.browser import BROWSER_MARKS, OpenPage, Serve, refresh_until
+from tests.support.incident import SMTP_ERROR, failed_attempt, insert_worker, update_job
+from tests.support.rows import insert_jobs
+
+pytestmark = BROWSER_MARKS
+
+
+def test_pause_inspect_and_retry(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    (job_id,) = insert_jobs(engine, "failed", topic="mail", available_at="now() + interval '1 h'")
+    update_job(engine, job_id, last_error=SMTP_ERROR, errors=[failed_attempt(1), failed_attempt(2)])
+    page = open_page(serve(anonymous=Role.WRITE, budget=timedelta(seconds=20)))
+
+    page.get_by_role("button", name="Pause mail").click()
+    expect(page.locator(".topics .tag")).to_have_text("paused")
+    page.get_by_role("link", name="SMTPServerDisconnected").click()
+    page.locator("#results .id").click()
+    expect(page.locator("#reason")).to_contain_text("waiting for a retry")
+    expect(page.locator("#attempt-2 pre")).to_be_visible()
+    page.click("#attempt-1 summary")
+    update_job(engine, job_id, progress={"done": 3, "total": 4, "message": None})
+    refresh_until(page, "#job", "3 of 4")
+    expect(page.locator("#progress progress")).to_have_js_property("position", 0.75)
+    expect(page.locator("#attempt-1 pre")).to_be_visible()
+
+    page.click("#run-now")
+    expect(page.locator("#reason")).to_contain_text("paused")
+    page.get_by_role("link", name="Overview").click()
+    page.get_by_role("button", name="Resume mail").click()
+    expect(page.locator(".topics .tag")).to_have_text("no worker")
+    page.get_by_role("link", name="Workers", exact=True).click()
+    expect(page.locator("#unserved")).to_contain_text("mail")
+    insert_worker(engine, topics=["mail"])
+    refresh_until(page, "#workers", "0 of 4")

@@ -1,0 +1,135 @@
+"""Pausing topics, running jobs early, recent failures and the topic table."""
+
+from __future__ import annotations
+
+import html
+import logging
+import re
+from datetime import timedelta
+
+import pytest
+from sqlalchemy import Engine, text
+
+from tests.support.catalogs import run_sql
+from tests.support.commands import invoke_json
+from tests.support.incident import insert_child, insert_worker
+from tests.support.queues import count_by_state
+from tests.support.rows import insert_jobs
+from tests.support.waiting import job_row
+from tests.support.web import READ_TOKEN, ApiClient, bearer
+
+LATER = "now() + interval '1 h'"
+
+
+@pytest.fixture
+def api(engine: Engine, caplog: pytest.LogCaptureFixture) -> ApiClient:
+    caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
+    return ApiClient(engine, budget=timedelta(seconds=30))
+
+
+def audit_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
+    lines = (record.getMessage() for record in caplog.records if record.name.endswith("audit"))
+    return [line.removeprefix("token at 127.0.0.1 ") for line in lines]
+
+
+def test_pause_and_resume(api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:
+    assert api.post("topics/mail/pause") == {"paused": True, "changed": True}
+    assert api.post("topics/mail/pause") == {"paused": True, "changed": False}
+    assert [(topic["topic"], topic["paused"]) for topic in api.get("topics")["topics"]] == [("mail", True)]
+    assert api.post("topics/mail/resume") == {"paused": False, "changed": True}
+    assert api.get("topics")["topics"] == []
+    assert audit_lines(caplog) == ["paused 1: topics=mail", "paused 0: topics=mail", "resumed 1: topics=mail"]
+    api.post("topics/Not%20Valid/pause", code=422)
+
+
+def test_run_now(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:
+    ids = [insert_jobs(engine, state, available_at=LATER)[0] for state in ("pending", "failed")]
+
+    for job_id in ids:
+        before = job_row(engine, job_id)
+        assert api.post(f"jobs/{job_id}/run")["is_ready"]
+        assert [name for name, value in job_row(engine, job_id).items() if value != before[name]] == ["available_at"]
+
+    assert audit_lines(caplog) == [f"expedited 1: {job_id}" for job_id in ids]
+    api.post("jobs/00000000-0000-0000-0000-000000000007/run", code=404)
+
+
+def test_run_now_leaves_other_jobs_alone(engine: Engine, api: ApiClient) -> None:
+    (ready,) = insert_jobs(engine, "pending")
+    locked, canceled = (insert_jobs(engine, state, available_at=LATER)[0] for state in ("pending", "canceled"))
+    blocked = insert_child(engine, ready)
+
+    with engine.begin() as connection:
+        connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": locked})
+        for job_id in (blocked, ready, locked, canceled):
+            before = job_row(engine, job_id)
+            api.post(f"jobs/{job_id}/run", code=409)
+            assert job_row(engine, job_id) == before
+
+    assert ["Run now" in api.get_page(f"/jobs/{job_id}") for job_id in (blocked, locked)] == [False, True]
+
+
+def test_readers_cannot_pause_or_run(engine: Engine, api: ApiClient) -> None:
+    (job_id,) = insert_jobs(engine, "pending", available_at=LATER)
+    reader, client = ApiClient(api.app, READ_TOKEN), api.app.test_client()
+
+    for path in ("/api/topics/t/pause", "/topics/pause", f"/api/jobs/{job_id}/run", f"/jobs/{job_id}/run"):
+        assert client.post(path, data={"topic": "t"}, headers=bearer(READ_TOKEN)).status_code == 403
+
+    assert 'method="post"' not in reader.get_page("/") + reader.get_page(f"/jobs/{job_id}")
+    assert [client.get(path).status_code for path in ("/api/workers", "/api/failures", "/workers")] == [401, 401, 302]
+
+
+def test_failure_groups_link_to_their_jobs(engine: Engine, api: ApiClient) -> None:
+    ids = insert_jobs(engine, "dead", count=2, last_error="'KeyError: ' || random()")
+    ids += insert_jobs(engine, "failed", last_error="'KeyError'")
+    insert_jobs(engine, "dead", last_error="'KeyError2: x'")
+    insert_jobs(engine, "dead", topic="u", last_error="'KeyError: x'")
+    insert_jobs(engine, "dead", last_error="'KeyError: x'", updated_at="now() - interval '2 days'")
+    insert_jobs(engine, "done", last_error="'KeyError: x'")
+    insert_jobs(engine, "dead")
+
+    groups = [tuple(group.values())[:4] for group in api.get("failures")["failures"]]
+    (link,) = re.findall('id="failure-1" href="(.+?)"', api.get_page("/"))
+
+    assert groups == [("t", "KeyError", 1, 2), ("t", "KeyError2", 0, 1), ("u", "KeyError", 0, 1)]
+    assert set(re.findall('id="row-(.+?)"', api.get_page(html.unescape(link)))) == set(map(str, ids))
+    assert len(invoke_json(engine.url, "jobs", "--error-type", "KeyError2")) == 1
+    assert api.post("jobs/replay", {"filter": {"states": ["dead"], "error_type": "KeyError2"}, "expected": 1})[
+        "changed"
+    ]
+
+
+def test_topics_are_paginated(engine: Engine, api: ApiClient) -> None:
+    run_sql(engine, "INSERT INTO job (topic) SELECT 't' || n FROM generate_series(10, 39) AS n")
+    insert_worker(engine, topics=[f"t{n}" for n in range(10, 39)])
+
+    pages = [api.get_page(f"/parts/glance{query}") for query in ("", "?page=2", "?page=99", "?page=-1", "?page=x")]
+
+    assert [page.count('class="topic"') for page in pages] == [25, 5, 5, 25, 25]
+    assert 'hx-get="/parts/glance?page=2"' in pages[1]
+    assert "ready jobs of <code>t39</code>." in pages[0]
+
+
+def test_empty_topic_list_is_rejected(engine: Engine, api: ApiClient) -> None:
+    insert_jobs(engine, "pending")
+    insert_jobs(engine, "dead")
+
+    for action, state in (("cancel", "pending"), ("replay", "dead")):
+        problem = api.post(f"jobs/{action}", {"filter": {"topics": [], "states": [state]}, "expected": 1}, 422)
+        assert problem["detail"].startswith("filter.topics:")
+
+    assert count_by_state(engine) == {"pending": 1, "dead": 1}
+
+
+def test_interrupted_bulk_action_is_audited(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:
+    insert_jobs(engine, "pending", count=2)
+    insert_jobs(engine, "pending", topic="kept")
+    run_sql(engine, "ALTER TABLE job ADD CHECK (topic <> 'kept' OR state = 'pending')")
+
+    api.post("jobs/cancel", {"filter": {"states": ["pending"]}, "expected": 3}, 503)
+
+    assert audit_lines(caplog) == [
+        "canceled 2: states=pending",
+        "canceled 0: states=pending (interrupted by IntegrityError)",
+    ]
