@@ -137,7 +137,7 @@ class _Demo:
         _print_heading(f"{'5. Check the database':<45}{'expected':>8}{'found':>8}")
         orders = len(self._order_ids)
         with self._sessions() as session:
-            jobs = session.scalars(select(Job)).all()
+            jobs = session.scalars(select(Job).where(_ORDER_ID.is_not(None))).all()
             entries = Counter(session.scalars(select(shop.LedgerEntry.order_id)))
         checks = [
             ("Jobs done (two per order)", 2 * orders, sum(job.state == "done" for job in jobs)),

@@ -6,7 +6,7 @@ import random
 from decimal import Decimal
 from typing import Final
 
-from sqlalchemy import Engine, ForeignKey, insert, select, update
+from sqlalchemy import Engine, ForeignKey, func, insert, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
@@ -74,6 +74,7 @@ def create_queue(engine: Engine, config: brooq.Config | None = None) -> brooq.Qu
     queue = brooq.Queue(engine, config)
     queue.register("sale.record", record_sale, brooq.HandlerOptions(transactional=True))
     queue.register("receipt.send", send_receipt, brooq.HandlerOptions(keep_result=True))
+    queue.task("sales.report", cron="* * * * *", transactional=True)(report_sales)
     return queue
 
 
@@ -106,6 +107,11 @@ def record_sale(claim: brooq.Claim, session: Session) -> None:
     order = session.get_one(Order, claim.payload["order_id"])
     session.execute(insert(LedgerEntry).values(order_id=order.id, amount=order.total))
     session.execute(update(Product).filter_by(name=order.product_name).values(units_sold=Product.units_sold + 1))
+
+
+def report_sales(session: Session) -> str:
+    """Return the revenue so far. Each minute has one such job, however many workers there are."""
+    return str(session.scalar(select(func.sum(LedgerEntry.amount))) or 0)
 
 
 def send_receipt(claim: brooq.Claim) -> dict[str, str]:

@@ -105,7 +105,7 @@ def _plan(row: Any, unfinished: Collection[UUID], limit: int | None, ahead: time
     else:
         due = list(islice(ticks.between(start, now), limit))
     fired_until = due[-1] if len(due) == limit else now
-    return Plan(row, [prepare_job(row, tick) for tick in due], fired_until, next(ticks.after(fired_until)))
+    return Plan(row, [prepare_job(row, tick) for tick in due], fired_until, ticks.first_after(fired_until))
 
 
 def _read_timing(row: Any) -> tuple[Ticks, timedelta]:

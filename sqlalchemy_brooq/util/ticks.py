@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
-from itertools import count, takewhile
+from functools import lru_cache
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -17,6 +17,8 @@ from sqlalchemy_brooq.util import short_repr
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _CRON_FIELDS: Final = 5
+_CACHE_SIZE: Final = 4_096
+"""cronsim would take most of the time to fire a batch, in which few expressions differ."""
 
 
 class Ticks(NamedTuple):
@@ -26,15 +28,16 @@ class Ticks(NamedTuple):
     every: timedelta | None
     timezone: str
 
-    def after(self, start: datetime) -> Iterator[datetime]:
-        """Return the endless sequence of ticks that are later than *start*."""
-        if every := self.every:
-            return (_EPOCH + n * every for n in count((start - _EPOCH) // every + 1))
-        return _cron_ticks(str(self.cron).split(), _zone(self.timezone), start)
+    def first_after(self, start: datetime) -> datetime:
+        """Return the first tick that is later than *start*."""
+        if self.every:
+            return start + self.every - (start - _EPOCH) % self.every
+        return _next_cron_tick(self.cron, self.timezone, start.replace(microsecond=0))
 
     def between(self, start: datetime, end: datetime) -> Iterator[datetime]:
-        """Return the ticks after *start*, up to and including *end*."""
-        return takewhile(lambda tick: tick <= end, self.after(start))
+        """Yield the ticks after *start*, up to and including *end*."""
+        while (start := self.first_after(start)) <= end:
+            yield start
 
     def latest(self, start: datetime, end: datetime) -> list[datetime]:
         """Return the last tick of `between`, if there is one, without visiting all the others."""
@@ -44,6 +47,7 @@ class Ticks(NamedTuple):
         return found[-1:]
 
 
+@lru_cache(_CACHE_SIZE)
 def validate_cron(expression: str) -> str:
     """Return *expression*, or raise ``ValueError`` if it is malformed or matches no date."""
     try:
@@ -63,15 +67,16 @@ def validate_timezone(name: str) -> str:
     return name
 
 
+@lru_cache(_CACHE_SIZE)  # zoneinfo keeps only eight
 def _zone(name: str) -> tzinfo:
     return UTC if name == "UTC" else ZoneInfo(name)
 
 
-def _cron_ticks(fields: list[str], zone: tzinfo, previous: datetime) -> Iterator[datetime]:
+@lru_cache(_CACHE_SIZE)
+def _next_cron_tick(expression: str, timezone: str, start: datetime) -> datetime:
+    fields = expression.split()
     # cronsim runs a fixed time once on daylight-saving days only if there is no field for seconds.
     second = timedelta(seconds=int(fields.pop(0)) if len(fields) > _CRON_FIELDS and fields[0].isdigit() else 0)
-    for local in CronSim(" ".join(fields), (previous - second).astimezone(zone)):
-        tick = local.astimezone(UTC) + second
-        if tick > previous:  # from within a repeated hour, cronsim can return a time in its first occurrence
-            previous = tick
-            yield tick
+    matches = CronSim(" ".join(fields), (start - second).astimezone(_zone(timezone)))
+    # From within a repeated hour, cronsim can return a time in its first occurrence.
+    return next(tick for match in matches if (tick := match.astimezone(UTC) + second) > start)

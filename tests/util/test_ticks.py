@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
-from itertools import islice
 
 import pytest
 
@@ -24,7 +23,7 @@ at = datetime.fromisoformat
     ],
 )
 def test_cron(cron: str, zone: str, start: str, expected: list[str]) -> None:
-    assert list(islice(Ticks(cron, None, zone).after(at(start)), 2)) == list(map(at, expected))
+    assert list(Ticks(cron, None, zone).between(at(start), at(expected[-1]))) == list(map(at, expected))
 
 
 @pytest.mark.parametrize("cron", ["30 2 * * *", "0,30 2,3 * * *", "*/20 * * * *", "15 */2 * * *"])
@@ -40,7 +39,7 @@ def test_restart_at_any_time_finds_the_same_ticks(cron: str, start: str) -> None
 
 
 def test_interval_is_aligned_to_the_epoch() -> None:
-    assert next(Ticks(None, timedelta(days=7), "Asia/Tokyo").after(at("2026-01-02T05:00Z"))) == at("2026-01-08T00:00Z")
+    assert Ticks(None, timedelta(days=7), "Asia/Tokyo").first_after(at("2026-01-02T05:00Z")) == at("2026-01-08T00:00Z")
 
 
 def test_latest_does_not_visit_every_tick() -> None:

@@ -220,7 +220,7 @@ def test_behind_pgbouncer(make_queue: MakeQueue) -> None:
 
 @pytest.mark.slow
 def test_idle_check_does_not_grow_with_the_table(engine: Engine) -> None:
-    buffers = []
+    engine, buffers = create_engine(engine.url, poolclass=NullPool), []
     for count in (10, 100_000):
         run_sql(
             engine,
