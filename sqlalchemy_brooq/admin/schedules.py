@@ -11,7 +11,7 @@ from uuid import UUID
 from sqlalchemy import Connection
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
-from sqlalchemy_brooq.admin.redact import RawJson
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor
 from sqlalchemy_brooq.config import MAX_DURATION
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import schedules as sql
@@ -39,11 +39,20 @@ class SchedulePage(NamedTuple):
 
 
 def list_schedules(
-    transactions: Transactions, prefix: str, after: str | None, limit: int, *, payload: bool = False, timeout: timedelta
+    transactions: Transactions,
+    prefix: str,
+    after: str | None,
+    limit: int,
+    redactor: Redactor | None = None,
+    *,
+    timeout: timedelta,
 ) -> SchedulePage:
-    """Return up to *limit* schedules whose name starts with *prefix* and follows *after*."""
-    rows = fetch_rows(transactions, sql.page(prefix, after, limit + 1, payload=payload), timeout)
-    schedules = [row._asdict() | ({"payload": RawJson(row.payload)} if payload else {}) for row in rows[:limit]]
+    """Return up to *limit* schedules whose name starts with *prefix* and follows *after*. *redactor* adds payloads."""
+    rows = fetch_rows(transactions, sql.page(prefix, after, limit + 1, payload=redactor is not None), timeout)
+    schedules = [row._asdict() for row in rows[:limit]]
+    if redactor is not None:
+        for schedule in schedules:
+            schedule["payload"] = redactor.redact(RawJson(schedule["payload"]))
     return SchedulePage(schedules, rows[limit - 1].name if len(rows) > limit else None)
 
 

@@ -130,7 +130,7 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
 
 
 @contextmanager
-def _connect(url: str | None, schema: str | None) -> Iterator[Transactions]:
+def connect(url: str | None, schema: str | None) -> Iterator[Transactions]:
     """Check the job table, and yield a function that begins short transactions."""
     with database_engine(url, schema) as engine:
         with short_transaction(engine) as connection:
@@ -172,7 +172,7 @@ def jobs_command(
     are truncated in a terminal, but not in a pipe or a file. For a payload or result above 10 kB, use "show".
     """
     query = _build_query(**filters)
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         # Fetch one extra job to find out whether there is another page.
         jobs = iter_jobs(transactions, query, limit=limit + 1, after=after, private=fields, timeout=timeout)
         try:
@@ -227,7 +227,7 @@ def show_command(job_id: UUID, no_payload: bool, as_json: bool, url: str | None,
 
     Exits with code 1 if the job does not exist.
     """
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         details = get_details(
             transactions, job_id, Redactor(), payload=not no_payload, pretty=not as_json, timeout=timedelta(0)
         )
@@ -340,7 +340,7 @@ def stats_command(
     A topic is marked if it is paused, or if it has ready jobs and no worker. A count that exceeds --timeout is
     estimated from a sample, and shown like "~7000".
     """
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         stats = topic_stats(transactions, topics, timeout=timeout)
     if as_json:
         output.print_json_array(map(asdict, stats))
@@ -373,7 +373,7 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
     A name consists of the host, the process ID and a random part. A worker leaves the list when it begins to stop, or
     within a minute if it is killed.
     """
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         workers = live_workers(transactions, timeout=timedelta(0))
     if as_json:
         output.print_json_array(workers)
@@ -401,7 +401,7 @@ def pause_command(topic: str, url: str | None, schema: str | None) -> None:
 
     Running jobs finish, and jobs can still be enqueued. The pause outlasts restarts and deploys.
     """
-    with _connect(url, schema) as transactions, transactions() as connection:
+    with connect(url, schema) as transactions, transactions() as connection:
         changed = pause(connection, topic)
     click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
 
@@ -411,7 +411,7 @@ def pause_command(topic: str, url: str | None, schema: str | None) -> None:
 @database_options
 def resume_command(topic: str, url: str | None, schema: str | None) -> None:
     """Let the workers claim the jobs of TOPIC again."""
-    with _connect(url, schema) as transactions, transactions() as connection:
+    with connect(url, schema) as transactions, transactions() as connection:
         changed = resume(connection, topic)
     click.echo(f"resumed {topic}" if changed else f"{topic} is not paused")
 
@@ -434,7 +434,7 @@ def enqueue_command(topic: str, payload: str, url: str | None, schema: str | Non
     """
     try:
         job = Job(topic, json.loads(sys.stdin.read() if payload == "-" else payload), **options)
-        with _connect(url, schema) as transactions, transactions() as connection:
+        with connect(url, schema) as transactions, transactions() as connection:
             enqueued = enqueue(connection, job)
     except json.JSONDecodeError as error:
         raise UsageError(f"the payload is not valid JSON: {error}") from None
@@ -459,7 +459,7 @@ def cancel_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: st
     states = query.states or CANCELABLE
     if not states <= CANCELABLE:
         raise UsageError("only pending, failed and processing jobs can be canceled")
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         selection = _select("cancel", transactions, ids, replace(query, states=states), yes)
         with _report("cancel", selection, by_id=bool(ids)) as (result, progress):
             cancel_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
@@ -481,7 +481,7 @@ def replay_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: st
     if not ids and not (filters["states"] and query.states <= TERMINAL):
         raise UsageError("only finished jobs can be replayed: pass --state dead, canceled or done")
     replays: dict[UUID, Enqueued] | None = {} if ids else None
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         selection = _select("replay", transactions, ids, query, yes)
         try:
             with _report("replay", selection, by_id=bool(ids)) as (result, progress):

@@ -11,7 +11,7 @@ from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage, format_timing, list_schedules, run_now, set_paused
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import UsageError
-from sqlalchemy_brooq.cli.jobs import _connect
+from sqlalchemy_brooq.cli.jobs import connect
 from sqlalchemy_brooq.cli.options import database_options, json_option
 
 _COLUMNS: Final = ("NAME", "TOPIC", "WHEN", "STATUS", "NEXT", "LAST JOB")
@@ -41,7 +41,7 @@ def schedules_command(
     """  # noqa: D301 - click's marker for preformatted text
     if action != "list" and not name:
         raise UsageError(f"the name of a schedule is missing: use `schedules {action} NAME`")
-    with _connect(url, schema) as transactions:
+    with connect(url, schema) as transactions:
         if action == "list":
             _print_page(list_schedules(transactions, name, after, limit, timeout=timedelta(0)), as_json)
         elif action == "run":

@@ -78,6 +78,30 @@ def show_retention() -> schemas.Retention:
     return schemas.Retention(ttl_seconds=ttls, **asdict(retention))
 
 
+@api.operation("GET", "/schedules")
+def list_schedules(params: schemas.ScheduleSearch) -> schemas.ScheduleList:
+    """List schedules by name."""
+    return schemas.ScheduleList(**current_backend().list_schedules(params)._asdict())
+
+
+@api.operation("POST", "/schedules/{name}/pause")
+def pause_schedule(name: str) -> schemas.ScheduleChange:
+    """Pause a schedule."""
+    return current_backend().change_schedule("pause", name, current_user())
+
+
+@api.operation("POST", "/schedules/{name}/resume")
+def resume_schedule(name: str) -> schemas.ScheduleChange:
+    """Resume a schedule."""
+    return current_backend().change_schedule("resume", name, current_user())
+
+
+@api.operation("POST", "/schedules/{name}/run")
+def run_schedule(name: str) -> schemas.ScheduleChange:
+    """Enqueue a job of a schedule now."""
+    return current_backend().change_schedule("run", name, current_user())
+
+
 @api.operation("GET", "/jobs")
 def list_jobs(params: schemas.JobSearch) -> schemas.JobList:
     """List jobs, newest first."""

@@ -18,7 +18,7 @@ from flask import current_app
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
-from sqlalchemy_brooq.admin import bulk, jobs, stats
+from sqlalchemy_brooq.admin import bulk, jobs, schedules, stats
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.states import Enqueued, JobState
-from sqlalchemy_brooq.web.schemas import Changes, Replay
+from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
 audit_log = logging.getLogger("sqlalchemy_brooq.web.audit")
 
@@ -194,6 +194,22 @@ class Backend:
             counts.changed += changed
         return changed
 
+    def list_schedules(self, search: ScheduleSearch) -> schedules.SchedulePage:
+        """Return a page of schedules."""
+        redactor = self._redactor if "payload" in search.include else None
+        return self._query(schedules.list_schedules, search.prefix, search.after, search.limit, redactor)
+
+    def change_schedule(self, action: ScheduleAction, name: str, user: str) -> ScheduleChange:
+        """Pause, resume or run a schedule, or raise `ScheduleNotFoundError`."""
+        counts, job_id = bulk.BulkResult(), None
+        event = "ran" if action == "run" else f"{action}d"
+        with _translate_errors(), self._audit(event, f"schedule={name}", user, counts):
+            if action == "run":
+                job_id, counts.changed = schedules.run_now(self._transaction, name), 1
+            else:
+                counts.changed += schedules.set_paused(self._transaction, name, action == "pause")
+        return ScheduleChange(changed=bool(counts.changed), job_id=job_id)
+
     def _select_ids(self, selection: _Selection, expected: int | None) -> list[UUID]:
         if not isinstance(selection, JobQuery):
             if len(selection) > MAX_BULK_JOBS:
@@ -209,10 +225,10 @@ class Backend:
 
     @contextmanager
     def _audit(
-        self, event: str, selection: _Selection, user: str, counts: bulk.BulkResult
+        self, event: str, selection: _Selection | str, user: str, counts: bulk.BulkResult
     ) -> Iterator[Callable[[], None]]:
         """Yield a callback that logs each committed batch, so that the log stays accurate if the process is killed."""
-        description = _describe_selection(selection)
+        description = _escape_for_log(selection) if isinstance(selection, str) else _describe_selection(selection)
         logged = 0
 
         def log_progress(*, always: bool = False, note: str = "") -> None:

@@ -11,6 +11,7 @@ from flask import Response, render_template, request
 from werkzeug.exceptions import HTTPException
 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
+from sqlalchemy_brooq.admin.schedules import ScheduleNotFoundError
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.backend import DatabaseUnavailableError, TooManyJobsError
@@ -24,6 +25,7 @@ _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
     InvalidQuery: HTTPStatus.UNPROCESSABLE_ENTITY,
     InvalidJob: HTTPStatus.UNPROCESSABLE_ENTITY,
     JobNotFound: HTTPStatus.NOT_FOUND,
+    ScheduleNotFoundError: HTTPStatus.NOT_FOUND,
     TooManyJobsError: HTTPStatus.CONFLICT,
     QueryTimeout: HTTPStatus.SERVICE_UNAVAILABLE,
     DatabaseUnavailableError: HTTPStatus.SERVICE_UNAVAILABLE,

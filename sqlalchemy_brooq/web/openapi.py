@@ -27,7 +27,7 @@ _ViewT = TypeVar("_ViewT", bound=Callable[..., object])
 _JSON: Final = "application/json"
 _MAX_QUERY_PARAMETERS: Final = 200
 _ID_PARAMETER: Final = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "format": "uuid"}}
-_TOPIC_SCHEMA: Final = {"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,254}$"}
+_PATH_PATTERNS: Final = {"topic": "^[a-z0-9][a-z0-9._-]{0,254}$", "name": r"^[^/\x00][^\x00]*$"}
 
 
 class ApiBlueprint(Blueprint):
@@ -41,13 +41,13 @@ class ApiBlueprint(Blueprint):
         """Register a view. Its docstring becomes the summary, and its return type the response schema.
 
         The view may take the arguments ``params`` (the query string) and ``body``, annotated with request models, and
-        ``job_id`` or ``topic`` if *path* contains ``{id}`` or ``{topic}``.
+        ``job_id``, ``topic`` or ``name`` if *path* contains ``{id}``, ``{topic}`` or ``{name}``.
         """
 
         def register(view: _ViewT) -> _ViewT:
             operation = _Operation(method, path, view)
             self._operations.append(operation)
-            rule = path.format(id="<uuid:job_id>", topic="<topic>")
+            rule = path.format(id="<uuid:job_id>", topic="<topic>", name="<path:name>")
             self.add_url_rule(rule, view.__name__, operation.handle, methods=[method])
             return view
 
@@ -100,8 +100,9 @@ class _Operation:
         if "job_id" in self._types:
             operation["parameters"].append(_ID_PARAMETER)
             errors.append(404)
-        if "topic" in self._types:
-            operation["parameters"].append({**_ID_PARAMETER, "name": "topic", "schema": _TOPIC_SCHEMA})
+        for name in _PATH_PATTERNS.keys() & self._types:
+            schema = {"type": "string", "pattern": _PATH_PATTERNS[name]}
+            operation["parameters"].append({**_ID_PARAMETER, "name": name, "schema": schema})
             errors.append(404)
         if "body" in self._types:
             body = {_JSON: {"schema": _json_schema(self._types["body"], "validation", schemas)}}

@@ -92,6 +92,7 @@ _TimeBound = Annotated[
     WithJsonSchema({"anyOf": [_TIMESTAMP_SCHEMA, _DURATION_SCHEMA]}),
 ]
 _Timestamp = Annotated[datetime, AfterValidator(lambda value: value.astimezone(UTC))]
+ScheduleAction: TypeAlias = Literal["pause", "resume", "run"]
 _FinishedState: TypeAlias = Literal["done", "dead", "canceled"]
 
 
@@ -218,6 +219,22 @@ class ThroughputParams(RequestModel):
         if self.period < timedelta(milliseconds=self.buckets):
             raise ValueError("period must be at least 1ms per bucket")
         return self
+
+
+class ScheduleSearch(RequestModel):
+    """The parameters of a list of schedules."""
+
+    prefix: _String = Field("", description="Only schedules whose name starts with this.")
+    include: list[Literal["payload"]] = Field([], description="Additional fields to return.")
+    limit: int = Field(50, ge=1, le=500, description="The page size.")
+    after: _Name | None = Field(None, description="The `next` value of the previous page.")
+
+
+class ScheduleForm(BaseModel):
+    """An action on the dashboard's list of schedules."""
+
+    name: _Name
+    action: ScheduleAction
 
 
 # Responses
@@ -377,6 +394,43 @@ class JobList(BaseModel):
     jobs: list[Job]
     next: str | None = Field(description="The cursor of the next page.")
     ended_since: str | None = Field(description="How far back finished jobs were searched.")
+
+
+class Schedule(BaseModel):
+    """The schedule of a periodic job."""
+
+    name: str
+    topic: str
+    cron: str | None
+    every_seconds: float | None
+    timezone: str
+    priority: int
+    missed: str
+    catch_up_seconds: float
+    overlap: str
+    paused: bool
+    declared: bool = Field(description="Whether the schedule comes from code.")
+    status: Literal["active", "paused", "invalid", "undeclared"]
+    next_at: _Timestamp | None = Field(description="The next tick of an active schedule.")
+    last_job_id: UUID | None
+    last_job_state: JobState | None
+    last_error: str | None
+    asked_at: _Timestamp = Field(description="The database time of the query.")
+    payload: Any = Field(None, description="Only if requested with `include`. Masked values are •••.")
+
+
+class ScheduleList(BaseModel):
+    """A page of schedules."""
+
+    schedules: list[Schedule]
+    next: str | None = Field(description="The value of `after` for the next page.")
+
+
+class ScheduleChange(BaseModel):
+    """The result of pausing, resuming or running a schedule."""
+
+    changed: bool
+    job_id: UUID | None = Field(description="The job that was enqueued, if any.")
 
 
 class Replay(BaseModel):

@@ -26,6 +26,7 @@ from sqlalchemy_brooq.web import charts, formatting, timeline
 from sqlalchemy_brooq.web.auth import current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, current_backend
 from sqlalchemy_brooq.web.forms import BulkForm, Pagination, SearchForm
+from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, validate
 
 PAGE_SIZE: Final = 50
 TOPICS_PER_PAGE: Final = 25
@@ -33,6 +34,7 @@ _OVERVIEW_LIST_SIZE: Final = 8
 # Selected by the "note" parameter after a redirect. flash() would need a session secret.
 _MESSAGES: Final = {
     "canceled": "Job canceled. If it is running, its handler is notified at its next check.",
+    "enqueued": "Job enqueued. The schedule's next tick is unchanged.",
     "finished": "The job had already finished.",
     "replayed": "Job replayed. This is the new job.",
     "already-replayed": "The job was already replayed. This is the existing replay.",
@@ -203,6 +205,27 @@ def replay(job_id: UUID) -> ResponseReturnValue:
     return _redirect_to_job(job_id, "locked" if changes.held else "unfinished")
 
 
+@views.get("/schedules")
+def schedules() -> str:
+    """List the schedules."""
+    return render_template("schedules.html", **_schedules_context())
+
+
+@views.get("/schedules/part")
+def schedules_partial() -> Response:
+    """Render the table of schedules."""
+    return _render_partial("schedules", **_schedules_context())
+
+
+@views.post("/schedules")
+def change_schedule() -> ResponseReturnValue:
+    """Pause or resume a schedule, or run it and redirect to the job."""
+    form = validate(ScheduleForm, request.form.to_dict())
+    if job_id := current_backend().change_schedule(form.action, form.name, current_user()).job_id:
+        return _redirect_to_job(job_id, "enqueued")
+    return redirect(url_for(".schedules", **_schedule_params()), HTTPStatus.SEE_OTHER)
+
+
 @views.get("/retention")
 def retention() -> str:
     """Show the retention periods and the number of jobs due for deletion."""
@@ -276,6 +299,15 @@ def _job_context(job_id: UUID) -> dict[str, Any]:
     details = current_backend().get_job(job_id, for_page=True)
     events, segments = timeline.iter_events(details.job), timeline.build_segments(details.job)
     return {"details": details, "job": details.job, "events": events, "segments": segments}
+
+
+def _schedules_context() -> dict[str, Any]:
+    search = validate(ScheduleSearch, _schedule_params())
+    return {"params": _schedule_params(), "page": _catch_timeout(current_backend().list_schedules, search)}
+
+
+def _schedule_params() -> dict[str, Any]:
+    return {name: value for name in ("prefix", "after") if (value := request.args.get(name))}
 
 
 def _catch_timeout(query: Callable[..., object], *args: object, **kwargs: object) -> object:

@@ -111,5 +111,5 @@ class Scheduler(Service):
     @contextmanager
     def _transaction(self) -> Iterator[Connection]:
         with self._connection.transaction(timeout=TRANSACTION_TIMEOUT) as connection:
-            connection.execute(sql.set_timeouts(TRANSACTION_TIMEOUT))
+            connection.execute(sql.configure_transaction(TRANSACTION_TIMEOUT))
             yield connection

@@ -37,7 +37,7 @@ def documented_operations() -> dict[tuple[str, str], dict[str, Any]]:
 
 def routes(app: Flask) -> set[tuple[str, str]]:
     return {
-        (re.sub(r"<(?:uuid:)?(?:job_)?([a-z]+)>", r"{\1}", rule.rule), method.lower())
+        (re.sub(r"<(?:uuid:|path:)?(?:job_)?([a-z]+)>", r"{\1}", rule.rule), method.lower())
         for rule in app.url_map.iter_rules()
         if rule.rule.startswith("/api/")
         for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}

@@ -31,6 +31,7 @@ from tests.support.incident import BLOCKED_JOB_ID, insert_sample_incident
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import count_by_state
 from tests.support.sample_jobs import DEAD_JOB_ID, RUNNING_JOB_ID, SCHEDULED_JOB_ID, insert_sample_jobs
+from tests.support.schedules import insert_sample_schedules
 from tests.support.web import (
     TOKEN,
 )
@@ -51,6 +52,7 @@ OTHER_PAGES: Final = (
     f"/jobs/{SCHEDULED_JOB_ID}",
     f"/jobs/{BLOCKED_JOB_ID}",
     "/workers",
+    "/schedules",
     "/retention",
     "/jobs/bulk?action=replay&everything=1&state=dead",
     "/jobs?state=invalid",
@@ -72,6 +74,7 @@ def test_pages_are_accessible(
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.web.views.PAGE_SIZE", 14)
     insert_sample_jobs(engine)
+    insert_sample_schedules(engine)
     insert_sample_incident(engine)
     base_url = serve(Queue(engine), anonymous=Role.WRITE, masks=["card.number"], budget=timedelta(seconds=20))
     page = open_page("about:blank")
