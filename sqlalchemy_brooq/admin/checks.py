@@ -119,7 +119,7 @@ def run_checks(
         yield from _run(engine, "indexes", _check_indexes)
         yield from _run(engine, "rights", _check_privileges)
         yield from _run(engine, "topics", _check_topics, topics)
-        yield from _run(engine, "workers", _check_workers)
+        yield from _run(engine, "workers", _check_workers, topics)
         yield from _run(engine, "ready jobs", _check_ready_jobs, topics, long_wait)
         yield from _run(engine, "leases", _check_leases, max(MIN_LEASE_GRACE, 2 * reaper_period))
         yield from _run(engine, "requeues", _check_requeues)
@@ -349,15 +349,19 @@ def _check_topics(connection: Connection, handled: frozenset[str] | None) -> Ite
         yield _problem(f"no handler for {pluralize(len(rows) - MAX_LISTED_TOPICS, 'more topic')} with waiting jobs")
 
 
-def _check_workers(connection: Connection) -> Iterator[Finding]:
-    if topics := [_format_topic(row.topic) for row in connection.execute(stats_sql.unserved())]:
+def _check_workers(connection: Connection, handled: frozenset[str] | None) -> Iterator[Finding]:
+    # Topics without a handler are reported by _check_topics().
+    rows = [row for row in connection.execute(stats_sql.unserved()) if handled is None or row.topic in handled]
+    if topics := [_format_topic(row.topic) for row in rows]:
         yield _problem(
             f"topics with ready jobs and no worker: {_join_topics(topics)}",
             "start a worker for each topic, or check its spelling",
             f"to list the live workers and their topics: {_format_command(connection, 'workers')}",
         )
     else:
-        yield _ok("every topic with ready jobs has a live worker or is paused")
+        yield _ok(
+            f"every {'' if handled is None else 'registered '}topic with ready jobs has a live worker or is paused"
+        )
 
 
 def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, max_wait: timedelta) -> Iterator[Finding]:

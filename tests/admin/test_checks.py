@@ -46,7 +46,7 @@ def test_healthy_database_passes(engine: Engine) -> None:
     assert {finding.level for finding in findings} == {Level.OK}
     assert [finding.check for finding in findings] == [
         *("database", "version", "clock", "schema", "indexes", "rights", "topics"),
-        *("ready jobs", "leases"),
+        *("workers", "ready jobs", "leases", "requeues"),
         *("autovacuum", "dead rows", "old transactions", "wake-up"),
     ]
 
@@ -286,8 +286,10 @@ def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -
     assert [(finding.check, finding.level) for finding in findings] == [
         ("rights", Level.PROBLEM),
         ("topics", Level.UNKNOWN),
+        ("workers", Level.UNKNOWN),
         ("ready jobs", Level.UNKNOWN),
         ("leases", Level.UNKNOWN),
+        ("requeues", Level.UNKNOWN),
     ]
     assert "failed: " in findings[1].text
     assert "permission denied for table job" in findings[1].text
@@ -374,6 +376,7 @@ def test_application_additions_are_notes(engine: Engine, statement: str) -> None
 
 
 def test_advice_repairs_invalid_index(engine: Engine) -> None:
+    insert_worker(engine)
     run_sql(engine, "DROP INDEX job_leased")
     (create,) = single_problem(engine, "indexes").advice
     with engine.begin() as other:
@@ -594,7 +597,8 @@ def test_topic_without_worker_is_reported_unless_paused(engine: Engine) -> None:
     with engine.begin() as connection:
         brooq.pause(connection, "typo")
 
-    assert [(found.level, found.text) for found in findings_for(engine)] == [("note", "skipped paused topics: typo")]
+    (finding,) = findings_for(engine, topics=frozenset({"t", "typo"}))
+    assert (finding.level, finding.text) == (Level.NOTE, "skipped paused topics: typo")
 
 
 def test_often_requeued_job_is_reported(engine: Engine) -> None:
