@@ -46,8 +46,8 @@ class JobKeywords(JobDefaults, total=False):
 
     available_at: datetime | None
     headers: Mapping[str, str] | None
-    depends_on: Iterable[Job | UUID | str]
-    after: Iterable[Job | UUID | str]
+    depends_on: Iterable[Job | UUID | str] | None
+    after: Iterable[Job | UUID | str] | None
 
 
 class TaskKeywords(CallKeywords, JobDefaults, total=False):

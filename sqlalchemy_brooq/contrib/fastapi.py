@@ -39,7 +39,7 @@ def mount_dashboard(app: Starlette, queue: brooq.Queue, path: str = "/queue", **
 
     Args:
         app: The application.
-        queue: A bound queue.
+        queue: The queue, which may be bound later.
         path: The URL prefix.
         options: The keyword arguments of ``sqlalchemy_brooq.web.create_app``.
     """

@@ -129,3 +129,14 @@ def test_flow_control_defaults(session: Session) -> None:
         assert job.concurrency_key == "c:eu"
         assert job.expires_at is not None
         assert round((job.expires_at - job.created_at) / timedelta(hours=1)) == 1
+
+
+def test_factory_keeps_parents_from_generator(engine: Engine, session: Session) -> None:
+    queue = brooq.Queue(engine)
+    task = queue.task(report)
+    child = task.using(depends_on=(task.using(delay="1h").job(DAY) for _ in range(2)))
+    session.add_all([child.job(DAY), child.job(DAY)])
+
+    assert testing.drain(session, queue) == []
+    testing.advance(session, "1h")
+    assert [record.outcome for record in testing.drain(session, queue)] == ["done"] * 4
