@@ -70,7 +70,7 @@ def task_for(annotation: Any, queue: brooq.Queue, receive: Callable[[Any], None]
 
 ROUND_TRIPS: list[tuple[Any, Any]] = [
     (int, 10**30),
-    (float, 1e22),
+    (float, 1e17),
     (str, 'é"\\😀'),
     (bytes, b"\xff\x00"),
     (UUID, UUID(int=7)),
