@@ -6,6 +6,7 @@ Nothing here is recursive, because a chain can be deeper than Python's stack.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
 from graphlib import CycleError, TopologicalSorter
 from uuid import UUID
 
@@ -29,14 +30,17 @@ def new_ancestors(jobs: Iterable[Job]) -> list[Job]:
     return found[given:]
 
 
-def cascade(connection: Connection, jobs: list[Job]) -> list[Job]:
+def cascade(connection: Connection, jobs: list[Job]) -> tuple[list[Job], datetime | None]:
     """Return the ancestors to insert with *jobs*, and keep retention from deleting the parents that exist.
+
+    Also returns the ``created_at`` of the newest stored parent, if that is later than the start of the transaction.
 
     Raises:
         JobNotFound: A parent neither exists nor can be inserted.
     """
     ancestors: list[Job] = []
     known: set[UUID] = set()
+    times: list[datetime] = []
     while jobs:
         new = new_ancestors(jobs)
         ancestors += new
@@ -44,7 +48,9 @@ def cascade(connection: Connection, jobs: list[Job]) -> list[Job]:
         stored = {
             id_: parent for job in jobs + new for parent in parents_of(job) if (id_ := _id_of(parent)) not in known
         }
-        known.update(connection.scalars(keep_parents(), {"job_id": list(stored)}) if stored else ())
+        found = connection.execute(keep_parents(), {"job_id": list(stored)}).all() if stored else ()
+        known.update(id_ for id_, _ in found)
+        times += (created_at.astimezone(UTC) for _, created_at in found if created_at)
         jobs = []
         for id_ in stored.keys() - known:
             parent = stored[id_]
@@ -52,7 +58,7 @@ def cascade(connection: Connection, jobs: list[Job]) -> list[Job]:
                 raise JobNotFound(id_)
             jobs.append(parent)  # it was enqueued without a session, which would have reset it after the rollback
         ancestors += jobs
-    return ancestors
+    return ancestors, max(times, default=None)
 
 
 def reject_cycles(jobs: Iterable[Job]) -> None:

@@ -140,9 +140,11 @@ def insert_graph(
         JobNotFound: A parent does not exist. Nothing was written.
     """
     if any("waits_for" in row.extra for row in rows):
-        ancestors = graph.cascade(connection, [row.job for row in rows])
+        ancestors, newest = graph.cascade(connection, [row.job for row in rows])
         rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
         graph.reject_cycles(row.job for row in rows)
+        if newest is not None:
+            rows = [_order_after(newest, row) for row in rows]
         results = _insert_parents_first(connection, rows, options)
         changes.has_blocked = True
     else:
@@ -252,6 +254,13 @@ def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list
             extra = {"created_at": start + timedelta(microseconds=offset), **rows[index].extra}
             rows[index] = rows[index]._replace(extra=extra)
     return rows
+
+
+def _order_after(newest_parent: datetime, row: InsertParams) -> InsertParams:
+    """Keep a child without a key behind its parents. With ``fifo``, they would otherwise wait for each other."""
+    if "waits_for" not in row.extra or "concurrency_key" in row.extra:
+        return row
+    return row._replace(extra={"created_at": newest_parent + timedelta(microseconds=1), **row.extra})
 
 
 def _savepoint(connection: Connection) -> AbstractContextManager[Any]:

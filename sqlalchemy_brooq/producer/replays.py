@@ -52,7 +52,7 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: PendingCha
         The ID of each new job, by the ID of its original.
     """
     copies: dict[UUID, UUID] = {}
-    keyed: list[UUID] = []
+    parents: list[UUID] = []
     remaining, requested = list(ids), set(ids)
     while remaining:
         originals = {new_id(): job_id for job_id in dict.fromkeys(remaining[:_MAX_STATEMENT_JOBS])}
@@ -66,9 +66,9 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: PendingCha
             copies[originals[row.id]] = row.id
             changes.counts[row.topic, True] += 1
             changes.has_blocked |= bool(children or row.waits_for)
-        keyed += [row.id for row in rows if children and row.concurrency_key]
-    if keyed:
-        _move_descendants_back(connection, keyed)
+        parents += inserted if children else ()
+    if parents:
+        _move_descendants_back(connection, parents)
     return copies
 
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from tests.support.queues import MakeQueue
+from tests.support.queues import MakeQueue, add_jobs
 
 
 class Recorder:
@@ -56,6 +56,32 @@ def test_fifo_job_holds_its_place(engine: Engine, session: Session, make_queue: 
     assert fifo.drain(session) == ["retry", "snooze"]
     testing.advance(session, "1h")
     assert fifo.drain(session) == ["snooze", "last", "dead"]
+
+
+@pytest.mark.parametrize("key", ["a", None])
+def test_replayed_parent_precedes_its_blocked_child(
+    engine: Engine, session: Session, make_queue: MakeQueue, key: str | None
+) -> None:
+    fifo = Recorder(make_queue(engine), fifo=True)
+    fifo.errors = {"parent": brooq.FailJob("no")}
+    parents = [job("parent", key), job("slow", "b", delay="1h")]
+    session.add_all([job("child", key, depends_on=parents), job("next", key)])
+    assert fifo.drain(session) == ["parent"]
+
+    brooq.replay(session, parents[0].id)
+
+    assert fifo.drain(session) == ["next", "parent"]
+    testing.advance(session, "1h")
+    assert fifo.drain(session) == ["slow", "child"]
+
+
+def test_child_follows_parent_of_newer_transaction(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    session.execute(text("SELECT 1"))
+    child = job("child", None, depends_on=add_jobs(engine, job("parent", None)))
+    session.add(job("grandchild", None, depends_on=[child]))
+    session.commit()
+
+    assert Recorder(make_queue(engine), fifo=True).drain(session) == ["parent", "child", "grandchild"]
 
 
 def test_key_concurrency_only_counts_running_jobs(engine: Engine, session: Session, make_queue: MakeQueue) -> None:

@@ -150,6 +150,7 @@ def test_slot_of_dead_worker_returns_with_its_lease(engine: Engine, start: Start
 
 
 @pytest.mark.parametrize(("option", "pending"), [("global_concurrency", 0), ("local_concurrency", 1)])
+@pytest.mark.slow
 def test_canceled_handler_only_counts_locally(engine: Engine, start: Start, option: str, pending: int) -> None:
     first, _ = add_jobs(engine, brooq.Job("t", "block"), brooq.Job("t"))
     queue = start({option: 1}, poll_interval="20ms")
@@ -173,6 +174,7 @@ def test_rate_limit_spans_workers(engine: Engine, start: Start) -> None:
 
 
 @pytest.mark.parametrize(("burst", "done"), [(None, 1), (3, 3)])
+@pytest.mark.slow
 def test_rate_limit_survives_restart_until_removed(engine: Engine, start: Start, burst: int | None, done: int) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
     for _ in range(2):
@@ -199,6 +201,26 @@ def test_no_topic_starves(engine: Engine, make_queue: MakeQueue, endless: str, o
     eventually(lambda: job_row(engine, last)["state"] == "done")
 
 
+def test_one_claim_serves_every_key_before_any_second_job(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", "block", concurrency_key=key) for key in "aaabbbccc"))
+    start({"key_concurrency": 3}, workers=3)
+
+    wait_for_states(engine, processing=3, pending=6)
+    assert LeaseLog(engine).peak(per_key=True) == 1
+
+
+@pytest.mark.parametrize("options", [SHARED_LIMITS[0], SHARED_LIMITS[2]], ids=str)
+@pytest.mark.slow
+def test_expired_job_does_not_start(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    start(options, reaper_period="1h")
+    run_plain_jobs(engine)
+
+    expired = brooq.Job("t", "expired", concurrency_key="a", expires="0s")
+    add_jobs(engine, expired, brooq.Job("t", "live", concurrency_key="a"))
+
+    assert eventually(lambda: [claim.payload for claim in LeaseLog(engine).claims]) == ["live"]
+
+
 def test_limited_jobs_are_not_prefetched(engine: Engine, start: Start) -> None:
     add_jobs(engine, *(brooq.Job("t", "block") for _ in range(5)))
     start({"global_concurrency": 5}, workers=2, prefetch=10)
@@ -221,6 +243,7 @@ def test_claim_waits_for_uncommitted_rival(engine: Engine, start: Start) -> None
 
 
 @pytest.mark.parametrize("options", SHARED_LIMITS, ids=str)
+@pytest.mark.slow
 def test_count_sees_rival_that_the_lock_did_not(engine: Engine, start: Start, options: dict[str, Any]) -> None:
     add_jobs(engine, brooq.Job("t", concurrency_key="a"))
     execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('t')")
@@ -266,6 +289,7 @@ def test_lost_response_does_not_leak_a_slot(engine: Engine, start: Start) -> Non
 @pytest.mark.parametrize(
     "options", [{"local_concurrency": 2}, {"global_concurrency": 2}, {"key_concurrency": 2}], ids=str
 )
+@pytest.mark.slow
 def test_rejected_job_neither_blocks_nor_bypasses(engine: Engine, start: Start, options: dict[str, Any]) -> None:
     add_jobs(engine, *(brooq.Job("t", payload, concurrency_key="a") for payload in ["bad", *["block"] * 5]))
     execute(engine, "ALTER TABLE job ADD CHECK (payload <> '\"bad\"') NOT VALID")
@@ -278,6 +302,7 @@ def test_rejected_job_neither_blocks_nor_bypasses(engine: Engine, start: Start, 
 
 
 @pytest.mark.parametrize(("options", "done"), [({"key_concurrency": 1}, 2), ({"fifo": True}, 1)], ids=str)
+@pytest.mark.slow
 def test_locked_job_only_blocks_its_fifo_key(engine: Engine, start: Start, options: dict[str, Any], done: int) -> None:
     first, *_ = add_jobs(engine, *(brooq.Job("t", concurrency_key=key) for key in "aab"))
     with engine.begin() as connection:

@@ -219,9 +219,9 @@ def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime
 
 
 @cache
-def prefer_indexes() -> Executable:
+def prefer_indexes(idle_timeout: str = "5s") -> AnySelect:
     """Make the transaction use index scans whatever the statistics say, and end it if the worker freezes."""
-    settings = {**INDEX_SCANS_ONLY, "idle_in_transaction_session_timeout": "5s"}
+    settings = {**INDEX_SCANS_ONLY, "idle_in_transaction_session_timeout": idle_timeout}
     return select(*(func.set_config(name, value, True) for name, value in settings.items()))
 
 

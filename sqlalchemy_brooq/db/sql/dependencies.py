@@ -25,6 +25,7 @@ from sqlalchemy_brooq.db.sql.common import (
     AnySelect,
     PackedArray,
     blocked,
+    clamp_timestamp,
     entering,
     in_array,
     in_states,
@@ -56,8 +57,12 @@ _ENDED_PARENTS: Final = select(JOB.c.id).where(JOB.c.awaited, in_states(TERMINAL
 
 @cache
 def keep_parents() -> Executable:
-    """Select the IDs in the array ``job_id`` that exist. The lock stops retention, but neither claims nor outcomes."""
-    return select(JOB.c.id).where(IN_BATCH).with_for_update(read=True, key_share=True)
+    """Select the IDs in the array ``job_id`` that exist, each with its ``created_at`` if that is after ``now()``.
+
+    The lock stops retention, but neither claims nor outcomes.
+    """
+    later = case((JOB.c.created_at > func.now(), clamp_timestamp(JOB.c.created_at)))
+    return select(JOB.c.id, later).where(IN_BATCH).with_for_update(read=True, key_share=True)
 
 
 @cache
@@ -246,10 +251,10 @@ def blocked_descendants() -> Executable:
 
 @cache
 def move_to_back() -> Executable:
-    """Move the jobs in the array ``job_id`` that have a concurrency key to the end of their FIFO queues, in order."""
+    """Move the jobs in the array ``job_id`` to the end of their FIFO queues, in order."""
     given = select(unnest_params("job", {"id": UUID_ARRAY}, numbered=True)).subquery("given")
     created_at = func.statement_timestamp() + given.c.n * literal_column("interval '1 microsecond'")
-    return _update(JOB.c.id == given.c.id, JOB.c.concurrency_key.is_not(None)).values(created_at=created_at)
+    return _update(JOB.c.id == given.c.id).values(created_at=created_at)
 
 
 def _children(parent_id: ColumnElement[Any]) -> AnySelect:

@@ -226,7 +226,7 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
 
 @cache
 def replay_batch() -> Executable:
-    """Insert the `COPIES` of finished jobs, with their parents; returns (id, topic, waits_for, concurrency_key).
+    """Insert the `COPIES` of finished jobs, with their parents; returns (id, topic, waits_for).
 
     Jobs that have a replay, a cleared payload or a failed parent are skipped. The payload is copied on the server,
     because decoding it in Python could change a number.
@@ -240,7 +240,7 @@ def replay_batch() -> Executable:
     is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
     rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
     replays = insert(JOB).from_select(list(values), rows, include_defaults=False).on_conflict_do_nothing()
-    return with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for", "concurrency_key"]))
+    return with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for"]))
 
 
 @cache

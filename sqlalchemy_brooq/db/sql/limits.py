@@ -20,7 +20,6 @@ from sqlalchemy.types import BigInteger, Double, Integer, Text
 from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
-    INDEX_SCANS_ONLY,
     INTEGER_ARRAY,
     TEXT_ARRAY,
     UUID_ARRAY,
@@ -33,15 +32,14 @@ from sqlalchemy_brooq.db.sql.common import (
     leaving,
     not_expired,
     not_paused,
+    prefer_indexes,
     unnest_params,
 )
 from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
 from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, Event, JobState
 
-_LOCAL_SETTINGS: Final = {
-    "idle_in_transaction_session_timeout": "2s",  # takes the lock from a frozen worker
-    **INDEX_SCANS_ONLY,
-}
+_IDLE_TIMEOUT: Final = "2s"
+"""How long a frozen worker keeps the lock of a topic."""
 
 _TOPIC: Final = bindparam("topic_name", type_=Text())
 _WANT: Final = bindparam("want", type_=Integer())
@@ -92,7 +90,7 @@ def lock_topic() -> Executable:
     # ON CONFLICT alone would wait for a worker that has updated the row.
     create = insert(LIMIT).from_select(["topic"], select(_TOPIC).where(~exists().where(is_topic)))
     row = select(func.coalesce(_seconds(LIMIT.c.spent_until), _ZERO)).where(is_topic).with_for_update(skip_locked=True)
-    settings = [func.set_config(name, value, true()) for name, value in _LOCAL_SETTINGS.items()]
+    settings = prefer_indexes(_IDLE_TIMEOUT).selected_columns
     lock = select(row.label("spent_until"), _seconds(func.clock_timestamp()).label("now"), *settings)
     return lock.add_cte(create.on_conflict_do_nothing().cte("created"))
 
