@@ -65,6 +65,26 @@ def test_expiry_applies_to_retries(engine: Engine, session: Session, make_queue:
     assert (job.state, job.attempts, len(job.errors or ())) == ("canceled", 2, 2)
 
 
+def test_paused_limited_and_blocked_jobs_expire(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.handler("paused")(lambda _: None)
+    queue.handler("fifo", fifo=True)(raiser(brooq.Snooze("1d")))
+    brooq.pause(session, "paused")
+    head = brooq.Job("fifo", concurrency_key="k")
+    brooq.enqueue(session, head)
+    blocked = brooq.Job("t", depends_on=[head], expires="1h")
+    waiting = [blocked, brooq.Job("paused", expires="1h"), brooq.Job("fifo", concurrency_key="k", expires="1h")]
+    child = brooq.Job("t", depends_on=[blocked])
+    session.add_all([*waiting, child])
+    testing.drain(session, queue)
+
+    testing.advance(session, "1h")
+    testing.drain(session, queue)
+
+    assert {(job.state, job.attempts, "expired" in str(job.last_error)) for job in waiting} == {("canceled", 0, True)}
+    assert (head.state, child.state) == ("pending", "canceled")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["watchdog", "free slot"])
 def test_prefetched_job_expires_but_running_job_does_not(
