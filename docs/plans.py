@@ -17,6 +17,7 @@ from sqlalchemy.dialects.postgresql import psycopg as dialects
 
 from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import enqueue as enqueue_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import retention
@@ -94,6 +95,13 @@ def plans(connection: Connection) -> Iterator[Plan]:
             {"batch": 1000, "requeue_topic": [], "requeue_limit": []},
         ),
         ("job_expiring", "cancel expired jobs", leases_sql.cancel_expired(), {"batch": 1000}),
+        ("job_awaited", "find ended parents", dependencies_sql.ended_parents(), {"after_parent": ids[0], "batch": 200}),
+        (
+            "job_waiting",
+            "find their children",
+            dependencies_sql.lock_children(),
+            {"parent_id": ids[:1], "parent_after_id": ids[:1], "batch": 200},
+        ),
         (
             "job_terminal",
             "delete old jobs",

@@ -18,7 +18,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Summa
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from sqlalchemy_brooq.states import BLOCKED, TERMINAL, JobState, OutcomeLabel
+from sqlalchemy_brooq.states import TERMINAL, JobState, OutcomeLabel
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 T = TypeVar("T")
@@ -136,11 +136,11 @@ class SampleKind(Enum):
         return self in (SampleKind.READY_AGES, SampleKind.SCHEDULE_DELAYS)
 
     def series(self, topics: Iterable[str]) -> list[Series]:
-        """Return the series that this query can produce for *topics*."""
+        """Return the series of *topics* that are reported even if they are 0."""
         if self.is_age:
             return [(topic,) for topic in topics]
-        states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else {*JobState, BLOCKED} - TERMINAL
-        return [(topic, str(state)) for topic in topics for state in states]
+        states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else frozenset(JobState) - TERMINAL
+        return [(topic, state.value) for topic in topics for state in states]
 
 
 class Sample(NamedTuple):
@@ -234,4 +234,5 @@ def _merge_samples(caches: Iterable[SampleCache], kind: SampleKind) -> dict[Seri
             topics |= cache.topics
     newest = {sample.table: sample.values for _, sample in sorted(entries, key=lambda entry: entry[0])}
     combine: Callable[[Iterable[float]], float] = max if kind.is_age else sum
-    return {series: combine(values.get(series, 0.0) for values in newest.values()) for series in kind.series(topics)}
+    reported = set(kind.series(topics)).union(*newest.values())  # adds the series of blocked jobs
+    return {series: combine(values.get(series, 0.0) for values in newest.values()) for series in reported}

@@ -92,10 +92,10 @@ class Batch:
             watches = {child.id: child.parent_id for child in children if child.parent_id in flagged}
             execute(sql.watch_parents(), {"watch_id": list(watches), "watch_parent_id": list(watches.values())})
             self.topics.update(flagged.values())
-        if decided := [child.id for child in children if child.parent_id is None]:
-            canceled = execute(sql.cancel_children(), {"job_id": decided}).all()
-            self.topics.update(execute(sql.release_children(), {"job_id": decided}).scalars())
-            self.canceled += canceled
+        if ready := [child.id for child in children if not (child.parent_id or child.failure)]:
+            self.topics.update(execute(sql.release_children(), {"job_id": ready}).scalars())
+        if failed := [child.id for child in children if child.failure]:
+            self.canceled += execute(sql.cancel_children(), {"job_id": failed})
 
 
 class Resolver(Service):

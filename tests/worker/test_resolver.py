@@ -109,6 +109,11 @@ def test_parent_deleted_by_hand_counts_as_failed(engine: Engine) -> None:
     assert statuses(engine, *children) == ["canceled", "ready"]
 
 
+def test_flag_that_another_resolver_has_cleared_is_not_written_again(engine: Engine) -> None:
+    with engine.begin() as connection:
+        assert connection.execute(sql.unflag_parents(), {"job_id": add_jobs(engine, Job("t"))}).rowcount == 0
+
+
 def test_idle_resolver_sends_one_statement(engine: Engine) -> None:
     with open_resolver(engine) as service:
         service.run_once()

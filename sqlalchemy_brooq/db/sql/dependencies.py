@@ -96,10 +96,10 @@ def is_needed() -> ColumnElement[bool]:
     return _first(_children(JOB.c.id).where(needs_parent)).is_not(None)
 
 
-def failure() -> ColumnElement[str]:
+def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
     """Describe a job's first required parent that is dead, canceled or deleted; NULL if there is none."""
     state = func.coalesce(_PARENT_STATE, "deleted")
-    failed = _edges().where(_EDGE.required, ~_is_one_of(state, {*_ACTIVE, JobState.DONE}))
+    failed = _edges(job_id).where(_EDGE.required, ~_is_one_of(state, {*_ACTIVE, JobState.DONE}))
     return _first(failed.with_only_columns("parent " + cast(_EDGE.parent_id, Text) + " is " + state))
 
 
@@ -147,11 +147,14 @@ def lock_children() -> Executable:
 
 @cache
 def next_parents() -> Executable:
-    """Select (id, parent_id) of the jobs in the array ``job_id``: the next unfinished parent to watch, or NULL."""
-    key = _EDGE.job_id, _EDGE.parent_id
+    """Select (id, parent_id, failure) of the jobs in the array ``job_id``.
+
+    ``parent_id`` is the next unfinished parent to watch. Only if there is none is the `failure` looked up.
+    """
     remaining = select(_EDGE.parent_id).where(_EDGE.job_id == JOB.c.id, _EDGE.parent_id <= JOB.c.waits_for)
-    unfinished = remaining.where(_is_one_of(_PARENT_STATE, _ACTIVE)).order_by(*(column.desc() for column in key))
-    return select(JOB.c.id, _first(unfinished).label("parent_id")).where(IN_BATCH)
+    parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, _ACTIVE)).order_by(_EDGE.parent_id.desc()))
+    jobs = select(JOB.c.id, parent_id.label("parent_id")).where(IN_BATCH).cte("jobs").prefix_with("MATERIALIZED")
+    return select(jobs, case((jobs.c.parent_id.is_(None), failure(jobs.c.id))).label("failure"))
 
 
 @cache
@@ -173,19 +176,19 @@ def watch_parents() -> Executable:
 
 @cache
 def cancel_children() -> Executable:
-    """Cancel the jobs in the array ``job_id`` that have a `failure`; returns (id, topic, attempts, last_error).
+    """Cancel the jobs in the array ``job_id`` with their `failure`; returns (id, topic, attempts, last_error).
 
     They keep ``waits_for``, which shows a replay that they were never released.
     """
     values = {"state": entering(Event.CANCELED), "last_error": FAILURE_PREFIX + failure(), "updated_at": func.now()}
-    canceled = update(JOB).where(IN_BATCH, failure().is_not(None)).values(values)
+    canceled = update(JOB).where(IN_BATCH).values(values)
     return canceled.returning(*JOB.c["id", "topic", "attempts", "last_error"])
 
 
 @cache
 def release_children() -> Executable:
-    """Make the unfinished jobs in the array ``job_id`` ready; returns their topics."""
-    released = update(JOB).where(IN_BATCH, ~in_states(TERMINAL))
+    """Make the jobs in the array ``job_id`` ready; returns their topics."""
+    released = update(JOB).where(IN_BATCH)
     return released.values(waits_for=null(), available_at=func.now(), updated_at=func.now()).returning(JOB.c.topic)
 
 
@@ -195,7 +198,7 @@ def unflag_parents() -> Executable:
     given = JOB_IDS.subquery("given")
     watchers = select(JOB.c.id).where(blocked(), JOB.c.waits_for.between(given.c.id, given.c.id)).correlate(given)
     unwatched = select(given.c.id).where(_first(watchers.order_by(JOB.c.waits_for)).is_(None))
-    return _update_unlocked(in_array(JOB.c.id, unwatched)).values(awaited=null())
+    return _update_unlocked(in_array(JOB.c.id, unwatched) & JOB.c.awaited).values(awaited=null())
 
 
 # Replaying
