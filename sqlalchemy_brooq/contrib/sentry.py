@@ -100,4 +100,5 @@ def _redact(event: Any, _hint: Any) -> Any:
 
 def _has_sql(breadcrumb: dict[str, Any]) -> bool:
     category, message = str(breadcrumb.get("category")), str(breadcrumb.get("message"))
-    return category == "query" or category.startswith("sqlalchemy.") or bool(_SQL_DETAILS.search(message))
+    # The prefix covers SQLAlchemy's echo, and this library's records of earlier failures.
+    return category == "query" or category.startswith("sqlalchemy") or bool(_SQL_DETAILS.search(message))

@@ -32,7 +32,7 @@ def test_one_redacted_event_per_failure(engine: Engine, log_level: int) -> None:
         "user": "KeyError",
         "psycopg": "DataError",
         "psycopg2": "RuntimeError",
-        "asyncpg": "DBAPIError",
+        "asyncpg": "LookupError",
         "commit": "IntegrityError",
         "timeout": "AttemptTimeout",
         "middleware": "OSError",
@@ -74,7 +74,10 @@ def register_database_failures(queue: brooq.Queue, engine: Engine) -> None:
     async def unencodable(claim: Claim) -> None:
         url = engine.url.set(drivername="postgresql+asyncpg")
         async with create_async_engine(url, poolclass=NullPool).connect() as connection:
-            await connection.execute(text("SELECT CAST(:secret AS uuid)"), {"secret": f"x{claim.payload}"})
+            try:
+                await connection.execute(text("SELECT CAST(:secret AS uuid)"), {"secret": f"x{claim.payload}"})
+            except Exception as error:  # its type depends on the version of SQLAlchemy
+                raise LookupError from error
 
     @queue.handler("commit", transactional=True)
     def deferred(claim: Claim, session: Session) -> None:

@@ -145,7 +145,7 @@ def test_unsampled_attempt_runs_normally(engine: Engine, make_queue: MakeQueue, 
         brooq.tracing.disable()
 
     assert exporter.get_finished_spans() == ()
-    stored = get_current_span(PROPAGATOR.extract(committed_jobs(engine)[1].headers)).get_span_context()
+    stored = get_current_span(PROPAGATOR.extract(committed_jobs(engine)[1].meta["headers"])).get_span_context()
     assert stored.is_valid
     assert not stored.trace_flags.sampled
 
