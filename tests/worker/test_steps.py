@@ -147,6 +147,19 @@ def test_sleeps_beside_a_step(session: Session, queue: brooq.Queue, style: str) 
     assert calls == ["slow"]
 
 
+def test_sleeping_job_holds_its_key_and_children_and_can_expire(session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", lambda claim: claim.payload and claim.sleep("nap", "1d"), fifo=True)
+    sleeper = Job("t", True, concurrency_key="a")
+    waiting = [Job("t", concurrency_key="a"), Job("t", concurrency_key="b", depends_on=[sleeper])]
+    expiring = Job("t", True, concurrency_key="c", expires="1h")
+    session.add_all([sleeper, *waiting, expiring])
+
+    assert [record.outcome for record in drain(session, queue)] == ["requeued"] * 2
+    advance(session, "1d")
+    drain(session, queue)
+    assert [job.state for job in (sleeper, *waiting, expiring)] == ["done", "done", "done", "canceled"]
+
+
 def test_crash_everywhere_follows_sleeps(session: Session, queue: brooq.Queue) -> None:
     sent: list[str] = []
 
