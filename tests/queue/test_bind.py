@@ -156,5 +156,5 @@ def test_worker_binds_queue_to_database_url(tmp_path: Path, engine: Engine, keyw
 
     result = brooq_worker("run", "shop:queue", "--burst", cwd=tmp_path, DATABASE_URL=render_url(engine.url))
 
-    assert (result.code, count_by_state(engine)) == (0, {"done": 1})
+    assert (result.code, count_by_state(engine)) == (0, {"done": 1}), result.err
     assert "Traceback" not in result.err
