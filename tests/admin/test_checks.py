@@ -234,6 +234,7 @@ def test_unhandled_ready_jobs_are_reported_once(engine: Engine) -> None:
     insert_jobs(engine, "pending", topic="mail", available_at="now() - interval '3 h'")
 
     assert [finding.check for finding in findings_for(engine, topics=frozenset({"bank"}))] == ["topics"]
+    insert_worker(engine, topics=["mail"])
     assert [finding.check for finding in findings_for(engine, topics=frozenset({"mail"}))] == ["ready jobs"]
 
 
