@@ -197,8 +197,10 @@ class PageRunner:
                     self._start_server(server, arguments)
                 case ["brooq-worker", "web", *arguments] if "--help" not in arguments:
                     self._start_dashboard(arguments)
-                # "check" and "config" import the application.
-                case _ if {"|", ">", "alembic", "check", "config", "curl", "flask", "psql", "pytest"} & set(words):
+                # "run", "check" and "config" import the application.
+                case _ if {"|", ">", "run", "alembic", "check", "config", "curl", "flask", "psql", "pytest"} & set(
+                    words
+                ):
                     self._set_output(self._shell(line, f"{block.location}: {line}"))
                 case ["brooq-worker", *arguments]:
                     result = invoke(*arguments, url=self._database, cwd=self._directory)

@@ -178,12 +178,13 @@ def test_burst_waits_for_limits_and_children(engine: Engine) -> None:
     assert count_by_state(engine) == {"done": 8, "canceled": 1}
 
 
-def test_burst_waits_for_a_locked_fifo_job(engine: Engine, session: Session) -> None:
-    add(engine, Job("ordered", concurrency_key="a", delay="1h"), Job("ordered", concurrency_key="b"))
+@pytest.mark.parametrize("topic", ["mail.send", "ordered"])
+def test_burst_waits_for_a_locked_job(engine: Engine, session: Session, topic: str) -> None:
+    add(engine, Job(topic, concurrency_key="a", delay="1h"), Job(topic, concurrency_key="b"))
     session.execute(text("SELECT FROM job FOR UPDATE"))
     unlock = threading.Timer(0.8, session.rollback)
     unlock.start()
-    result = burst(engine)
+    result = burst(engine, "--topic", topic)
     unlock.join()
 
     assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})

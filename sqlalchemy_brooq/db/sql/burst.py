@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import cache
 
-from sqlalchemy import bindparam, exists, func, select
-from sqlalchemy.sql.expression import ColumnElement, Executable
+from sqlalchemy import all_, any_, bindparam, exists, func, select
+from sqlalchemy.sql.expression import Executable
 
-from sqlalchemy_brooq.db.sql.common import leased, leaving, not_paused
+from sqlalchemy_brooq.db.sql.common import TEXT_ARRAY, leased, leaving, not_paused
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
@@ -20,12 +20,13 @@ def jobs_left() -> Executable:
     It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics`` and
     ``fifo_topics``, which is a subset.
     """
-    served = _in_topics("topics") & not_paused(JOB.c.topic)
-    waiting, is_due, is_fifo = leaving(Event.CLAIMED), JOB.c.available_at <= func.now(), _in_topics("fifo_topics")
+    topics, fifo = bindparam("topics", type_=TEXT_ARRAY), bindparam("fifo_topics", type_=TEXT_ARRAY)
+    served = (JOB.c.topic == any_(topics)) & not_paused(JOB.c.topic)
+    waiting, is_due, is_fifo = leaving(Event.CLAIMED), JOB.c.available_at <= func.now(), JOB.c.topic == any_(fifo)
     key = JOB.c.topic, JOB.c.concurrency_key
     head_is_due = func.first_value(is_due).over(partition_by=key, order_by=(JOB.c.created_at, JOB.c.id))
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")
-    ready = exists().where(served, waiting, ~is_fifo, is_due) | exists().where(queued.c.can_start)
+    ready = exists().where(served, waiting, JOB.c.topic != all_(fifo), is_due) | exists().where(queued.c.can_start)
     expired = exists().where(waiting, JOB.c.expires_at <= func.now())
     return select(
         ready.label("ready"),
@@ -33,7 +34,3 @@ def jobs_left() -> Executable:
         probe().selected_columns.is_due.label("releasable"),
         (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
     )
-
-
-def _in_topics(parameter: str) -> ColumnElement[bool]:
-    return JOB.c.topic.in_(bindparam(parameter, expanding=True))
