@@ -12,8 +12,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import Column, Connection
-from sqlalchemy.dialects.postgresql import Insert
+from sqlalchemy import Column, Connection, Insert
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only

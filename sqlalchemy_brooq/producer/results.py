@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.sql.enqueue import find_outcome
 from sqlalchemy_brooq.errors import JobNotFound, JobUnsuccessful
-from sqlalchemy_brooq.producer.api import parse_job_id
+from sqlalchemy_brooq.models import parse_job_id
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 

@@ -31,10 +31,10 @@ from tests.support.recording import committed_jobs
 
 @pytest.mark.parametrize("name", ["depends_on", "after"])
 @pytest.mark.parametrize("other", [{"delay": "1s"}, {"available_at": datetime.now(UTC)}, {"debounce_key": "k"}])
-def test_conflicting_arguments_are_rejected(name: Any, other: dict[str, Any]) -> None:
+def test_conflicting_arguments_are_rejected(name: str, other: dict[str, Any]) -> None:
     with pytest.raises(InvalidJob, match=next(iter(other))):
-        Job("t", **{name: [uuid4()]} | other)
-    Job("t", **{name: []} | other)
+        Job("t", **dict[str, Any]({name: [uuid4()]}), **other)
+    Job("t", **dict[str, Any]({name: []}), **other)
 
 
 def test_invalid_parents_are_rejected() -> None:
