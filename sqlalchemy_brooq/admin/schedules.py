@@ -12,7 +12,6 @@ from sqlalchemy import Connection
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor
-from sqlalchemy_brooq.config import MAX_DURATION
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
@@ -22,7 +21,7 @@ from sqlalchemy_brooq.producer.insert import insert_transient
 from sqlalchemy_brooq.producer.ticks import prepare_job
 from sqlalchemy_brooq.schedules import restart
 from sqlalchemy_brooq.util import short_repr
-from sqlalchemy_brooq.util.durations import format_duration
+from sqlalchemy_brooq.util.durations import MAX_DURATION, format_duration
 
 LOCK_TIMEOUT: Final = "5s"
 

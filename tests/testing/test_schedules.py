@@ -125,3 +125,17 @@ def test_async_session(database_url: URL, driver: str) -> None:
     asyncio.run(main())
 
     assert seen == {1: ({}, True), 2: ({"tenant": "a"}, True), 3: ({}, None)}
+
+
+def test_ticks_of_a_paused_fifo_topic_run_in_order_and_can_be_replayed(engine: Engine, session: Session) -> None:
+    queue, ticks = brooq.Queue(engine), []
+    queue.register("s", lambda claim: ticks.append(claim.scheduled_at), every="1h", missed="all", fifo=True)
+    brooq.pause(session, "s")
+    testing.advance(session, "3h")
+    assert testing.drain(session, queue) == []
+
+    brooq.resume(session, "s")
+    brooq.replay(session, testing.drain(session, queue)[0].job_id)
+    testing.drain(session, queue)
+
+    assert ticks == [ticks[0] + timedelta(hours=hours) for hours in (0, 1, 2, 0)]

@@ -235,3 +235,13 @@ def test_idle_check_does_not_grow_with_the_table(engine: Engine) -> None:
                 buffers.append(min(explain(connection, check, {"names": ["x"]}, mode).buffers for _ in range(2)))
 
     assert max(buffers) <= 3 * min(buffers)
+
+
+@pytest.mark.slow
+def test_set_schema(empty_engine: Engine, tmp_path: Path) -> None:
+    run_sql(empty_engine, "CREATE SCHEMA queue")
+    assert invoke("migrate", "--schema", "queue", url=empty_engine.url).code == 0
+    (tmp_path / "app.py").write_text(f"{APP}brooq.set_schema('queue')")
+
+    with RunningWorker("app:queue", cwd=tmp_path, DATABASE_URL=render_url(empty_engine.url)):
+        eventually(lambda: run_sql(empty_engine, "SELECT id FROM queue.job WHERE state = 'done'"))

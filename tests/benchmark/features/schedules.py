@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
 from collections.abc import Iterator
 from datetime import timedelta
 
-import psutil
 from sqlalchemy import NullPool, create_engine
 
 import sqlalchemy_brooq as brooq
@@ -26,6 +26,10 @@ def _idle_buffers(database: Database) -> int:
         return min(explain(connection, check, {"names": [TOPIC]}, "auto").buffers for _ in range(2))
 
 
+def _resident_kilobytes(pid: int) -> int:
+    return int(subprocess.check_output(["ps", "-o", "rss=", "-p", str(pid)]))
+
+
 def _fire(trial: FeatureTrial, count: int) -> tuple[float, float, int]:
     """Return the seconds to fire *count* schedules, the peak MB of a worker, and the buffers of a check afterwards."""
     with trial.database() as database, temporary_progress(1) as progress:
@@ -41,11 +45,11 @@ def _fire(trial: FeatureTrial, count: int) -> tuple[float, float, int]:
                 worker.start()
             while database.has_rows("SELECT 1 FROM brooq_schedule WHERE due_at <= now()"):
                 assert time.monotonic() < started + 90, "the schedules were not fired in time"
-                time.sleep(0.2)
-                peak = max(peak, *(psutil.Process(worker.pid).memory_info().rss for worker in workers))
+                time.sleep(0.5)
+                peak = max(peak, *(_resident_kilobytes(worker.pid) for worker in workers))
             seconds = time.monotonic() - started
         assert database.has_rows(f"SELECT 1 FROM job HAVING count(*) = {count}")
-        return seconds, peak / 2**20, _idle_buffers(database)
+        return seconds, peak / 1_024, _idle_buffers(database)
 
 
 def _tick_delays(trial: FeatureTrial, count: int) -> list[float]:
