@@ -43,7 +43,7 @@ CONTRAST_RULES: Final = ("color-contrast", "link-in-text-block")
 TOUCH_RULES: Final = ("target-size", "scrollable-region-focusable")
 # path -> name and height of its screenshot
 MAIN_PAGES: Final = {
-    "/": ("dashboard-overview", 830),
+    "/": ("dashboard-overview", 820),
     "/jobs?state=dead&state=canceled&clock=ended&within=1d": ("dashboard-jobs", 800),
     f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", 1000),
 }
