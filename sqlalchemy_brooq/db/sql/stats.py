@@ -139,7 +139,7 @@ def failure_groups(period: timedelta, max_jobs: int, limit: int) -> AnySelect:
     return groups.group_by(*group).order_by(func.count().desc(), *group).limit(limit)
 
 
-def sampled(statement: AnySelect, fraction: float) -> AnySelect:
+def sampled(statement: AnySelect, fraction: float) -> Any:
     """Return *statement*, changed to read only a random *fraction* of the pages of ``job``."""
     sample = JOB.tablesample(func.system(100 * fraction))
     replacements: dict[Any, Any] = dict(zip(JOB.c, sample.c, strict=True))
