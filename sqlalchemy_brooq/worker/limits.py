@@ -188,7 +188,7 @@ class KeyRotation:
 
     def search_parameters(self, want: int) -> dict[str, Any]:
         """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
-        ranges = []
+        ranges: list[tuple[int, int, int]] = []
         for priority, cursor in self.cursors.items():
             ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
         arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))

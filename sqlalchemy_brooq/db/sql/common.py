@@ -222,7 +222,9 @@ def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime
 def prefer_indexes(idle_timeout: str = "5s") -> AnySelect:
     """Make the transaction use index scans whatever the statistics say, and end it if the worker freezes."""
     settings = {**INDEX_SCANS_ONLY, "idle_in_transaction_session_timeout": idle_timeout}
-    return select(*(func.set_config(name, value, True) for name, value in settings.items()))
+    # Literals, because every limited claim sends them, and each parameter takes time.
+    pairs: Any = ([literal_column(f"'{text}'") for text in pair] for pair in settings.items())
+    return select(*(func.set_config(name, value, true()) for name, value in pairs))
 
 
 def set_statement_timeout() -> Executable:

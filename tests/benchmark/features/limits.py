@@ -78,7 +78,7 @@ def _rate(
             for worker in workers:
                 worker.start()
             eventually(progress.started_count)
-            time.sleep(0.4 * trial.scale)
+            time.sleep(0.3 * processes * trial.scale)
             before, started_at = progress.started_count(), time.monotonic()
             eventually(lambda: progress.all_started() or time.monotonic() > started_at + 2)
             return max(progress.started_count() - before, 1) / (time.monotonic() - started_at)
