@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import threading
+import itertools
 from collections import Counter
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -15,6 +16,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import CommandResult, RunningWorker, invoke, render_url
 from tests.support.graphs import chain
@@ -182,10 +184,15 @@ def test_burst_waits_for_limits_and_children(engine: Engine) -> None:
 def test_burst_waits_for_a_locked_job(engine: Engine, session: Session, topic: str) -> None:
     add(engine, Job(topic, concurrency_key="a", delay="1h"), Job(topic, concurrency_key="b"))
     session.execute(text("SELECT FROM job FOR UPDATE"))
-    unlock = threading.Timer(0.8, session.rollback)
-    unlock.start()
-    result = burst(engine, "--topic", topic)
-    unlock.join()
+    checks = itertools.count(1)
+
+    def unlock_at_second_check() -> Any:
+        if next(checks) == 2:
+            session.rollback()
+        return jobs_left()
+
+    with patch("sqlalchemy_brooq.worker.worker.jobs_left", unlock_at_second_check):
+        result = burst(engine, "--topic", topic)
 
     assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})
 
