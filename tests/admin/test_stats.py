@@ -67,7 +67,7 @@ def test_job_is_ready_at_available_at(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic, available_at) VALUES ('t', now())"))
 
-        assert connection.execute(stats_sql.waiting()).all() == [("t", 1, 0, 0)]
+        assert connection.execute(stats_sql.waiting()).all() == [("t", 1, 0, 0, 0)]
 
 
 def test_latest_dead_samples_most_recent_jobs(engine: Engine) -> None:
