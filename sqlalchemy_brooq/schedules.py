@@ -134,7 +134,10 @@ _DUE_AT: Final = (
     f"CASE WHEN {_EDITED} THEN fired_until WHEN NOT paused THEN next_at ELSE NULL::timestamp with time zone END"
 )
 # An UPDATE sees the old value of paused. So this skips the ticks of a pause even if no worker has noticed it.
-_SKIP_PAUSE: Final = func.greatest(sa.column("fired_until"), sa.case((SCHEDULE.c.paused, _PRESENT)))
+# It has a subquery because Citus rejects the current time in a CASE.
+_SKIP_PAUSE: Final = func.greatest(
+    sa.column("fired_until"), sa.select(_PRESENT).where(SCHEDULE.c.paused).correlate(SCHEDULE).scalar_subquery()
+)
 for _column in (
     Column("declarations", ARRAY(sa.Text)),
     Column("job_options", JSONB),

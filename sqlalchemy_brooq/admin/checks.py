@@ -18,8 +18,8 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import Final
 
-from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import OperationalError, SQLAlchemyError
+from sqlalchemy import Connection, Engine, select
+from sqlalchemy.exc import NotSupportedError, OperationalError, ProgrammingError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
@@ -28,6 +28,7 @@ from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import Difference, check_schema, schema_state, table_differences, translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql.claim import settle_and_claim
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
@@ -116,8 +117,10 @@ def run_checks(
     yield revision
     if revision.level is Level.OK:
         yield from _run(engine, "schema", _check_table)
+        yield from _run(engine, "schema", _check_citus)
         yield from _run(engine, "indexes", _check_indexes)
         yield from _run(engine, "rights", _check_privileges)
+        yield from _run(engine, "claim", _check_claim)
         yield from _run(engine, "topics", _check_topics, topics)
         yield from _run(engine, "workers", _check_workers, topics)
         yield from _run(engine, "ready jobs", _check_ready_jobs, topics, long_wait)
@@ -139,6 +142,7 @@ def check_startup(connection: Connection) -> None:
     """
     check_schema(connection)
     findings = [*_check_writable(connection), *_check_version(connection), *_check_privileges(connection)]
+    findings += _check_citus(connection)
     with suppress(OperationalError), connection.begin_nested():  # do not wait for a migration's lock
         connection.execute(set_lock_timeout(), {"limit": STARTUP_LOCK_TIMEOUT})
         findings += _check_table(connection, columns_only=True)
@@ -318,6 +322,31 @@ def _check_privileges(connection: Connection) -> Iterator[Finding]:
         )
     else:
         yield _ok("this role can read and write the tables")
+
+
+def _check_citus(connection: Connection) -> Iterator[Finding]:
+    if not connection.scalar(select(catalog_sql.HAS_CITUS)):
+        return
+    is_distributed = connection.scalar(catalog_sql.is_in_distributed_schema(translated_schema(connection)))
+    if is_distributed:
+        yield _note("the table is in a distributed schema; the vacuum checks do not cover the node that stores it")
+    elif is_distributed is not None:
+        yield _problem(
+            "the table job is not in a distributed schema, but Citus distributes other tables: a job that is enqueued"
+            " with their rows can be lost in a crash, or run before they are visible",
+            "keep the jobs and their data in one schema, and run SELECT citus_schema_distribute('<schema>')",
+        )
+
+
+def _check_claim(connection: Connection) -> Iterator[Finding]:
+    plan = catalog_sql.Explain(settle_and_claim())
+    try:
+        connection.execute(plan, plan.compile(connection).params)  # NULL for each parameter
+    except (NotSupportedError, ProgrammingError) as error:
+        advice = "fix the problems above, or remove the rule, policy or extension that causes this error"
+        yield _problem(f"no job can be claimed: {format_error(error)}", advice)
+    else:
+        yield _ok("the server can plan the statement that claims jobs")
 
 
 # -- jobs

@@ -19,6 +19,7 @@ from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate
+from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS
 from sqlalchemy_brooq.db.sql.enqueue import default_isolation
 from sqlalchemy_brooq.util.compat import invalidate_pool, socket_of
 from sqlalchemy_brooq.util.forks import detach_socket
@@ -243,7 +244,8 @@ class PrivateConnection:
             raise cast(DBAPIError, DBAPIError.instance(None, None, error, dbapi.Error)) from error
 
     def _set_generic_plans(self, connection: Connection) -> None:
-        setting = select(func.set_config("plan_cache_mode", "force_generic_plan", False))
+        # Citus needs the parameter values to plan a statement that it splits up.
+        setting = select(func.set_config("plan_cache_mode", "force_generic_plan", False)).where(~HAS_CITUS)
         with contextlib.nullcontext() if self._autocommit else connection.begin():
             connection.execute(setting)
         self._generic_plans_set_on = self._connection

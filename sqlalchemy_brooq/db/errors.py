@@ -35,6 +35,9 @@ _TRANSIENT_CLASSES: Final = (*OUTAGE_CLASSES, "25", "40")
 LOCK_ERRORS: Final = frozenset({LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED})
 """Conflicts with another transaction, after which a retry may succeed."""
 
+_CITUS_CONTEXT: Final = "while executing command on "
+"""Citus appends this line, untranslated, to the context of every error from a node."""
+
 _QUOTED_VALUES: Final = re.compile(r"\n(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: ).*", re.DOTALL)
 
 
@@ -59,7 +62,9 @@ def is_transient(error: DBAPIError) -> bool:
 def is_from_function(error: BaseException) -> bool:
     """Return whether *error* is a non-transient error from a database function, such as an application's trigger."""
     context = getattr(getattr(getattr(error, "orig", None), "diag", None), "context", None)
-    return bool(context) and not (sqlstate(error) or "").startswith(_TRANSIENT_CLASSES)
+    if not context or context.startswith(_CITUS_CONTEXT):
+        return False
+    return not (sqlstate(error) or "").startswith(_TRANSIENT_CLASSES)
 
 
 def is_row_rejected(error: BaseException) -> bool:

@@ -45,7 +45,7 @@ def test_healthy_database_passes(engine: Engine) -> None:
 
     assert {finding.level for finding in findings} == {Level.OK}
     assert [finding.check for finding in findings] == [
-        *("database", "version", "clock", "schema", "indexes", "rights", "topics"),
+        *("database", "version", "clock", "schema", "indexes", "rights", "claim", "topics"),
         *("workers", "ready jobs", "leases", "requeues"),
         *("autovacuum", "dead rows", "old transactions", "wake-up"),
     ]
@@ -612,3 +612,9 @@ def test_often_requeued_job_is_reported(engine: Engine) -> None:
     assert finding.text.startswith("1 job requeued")
     assert str(job_id) in finding.text
     assert "max_requeues" in " ".join(finding.advice)
+
+
+def test_claim_that_cannot_be_planned_is_reported(engine: Engine) -> None:
+    run_sql(engine, "CREATE RULE audit AS ON UPDATE TO job DO ALSO NOTIFY audit")
+
+    assert "DO ALSO rules are not supported" in single_problem(engine, "claim").text

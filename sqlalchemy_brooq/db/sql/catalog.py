@@ -9,7 +9,9 @@ from datetime import timedelta
 from typing import Any, Final
 
 from sqlalchemy import bindparam, case, cast, column, func, literal, select, table, text
-from sqlalchemy.sql.expression import ColumnElement, TableClause, TextClause
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause
 from sqlalchemy.types import BigInteger, Float, Text
 
 from sqlalchemy_brooq.db.sql.common import AnySelect
@@ -19,6 +21,8 @@ INVALID_SUFFIX: Final = " (not valid)"
 """What `definitions` appends to the definition of an invalid index."""
 PRIVILEGES: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
 """What a worker needs on every table."""
+HAS_CITUS: Final = func.to_regclass("pg_catalog.pg_dist_partition").is_not(None)
+"""Whether the database has the Citus extension."""
 
 _TARGET_CTE: Final = """
     WITH target AS (
@@ -41,6 +45,20 @@ _PG_LOCKS: Final = _catalog("pg_locks", "pid", "granted", "database", "locktype"
 _INDEX_BUILDS: Final = _catalog(
     "pg_stat_progress_create_index", "relid", "phase", "blocks_done", "blocks_total", "tuples_done", "tuples_total"
 )
+
+
+class Explain(Executable, ClauseElement):
+    """Plans *statement* without executing it."""
+
+    inherit_cache = False
+
+    def __init__(self, statement: Any) -> None:
+        self.statement = statement
+
+
+@compiles(Explain)
+def _compile_explain(element: Explain, compiler: SQLCompiler, **options: Any) -> str:
+    return f"EXPLAIN {compiler.process(element.statement, **options)}"
 
 
 def table_comments(schema: str | None) -> AnySelect:
@@ -152,6 +170,15 @@ def foreign_keys(schema: str | None) -> TextClause:
     sql = """
         SELECT conrelid::regclass::text AS table, conname AS constraint FROM pg_catalog.pg_constraint
         WHERE contype = 'f' AND confrelid = (SELECT oid FROM target) AND conparentid = 0 ORDER BY 1, 2
+    """
+    return _about_table(schema, sql)
+
+
+def is_in_distributed_schema(schema: str | None) -> TextClause:
+    """Select whether Citus keeps the table in one shard on a node; NULL if nothing is distributed. Requires Citus."""
+    sql = """
+        SELECT bool_or(logicalrelid = target.oid AND partmethod = 'n' AND repmodel = 's')
+        FROM target, pg_catalog.pg_dist_partition WHERE colocationid <> 0
     """
     return _about_table(schema, sql)
 

@@ -36,6 +36,7 @@ from sqlalchemy_brooq.db.sql.common import (
     TEXT_ARRAY,
     TIMESTAMP,
     TIMESTAMP_ARRAY,
+    UTC_ZONE,
     UUID_ARRAY,
     WORKER,
     AnySelect,
@@ -50,6 +51,7 @@ from sqlalchemy_brooq.db.sql.common import (
     lock_held,
     not_expired,
     not_paused,
+    per_row,
     state_literal,
     unnest_params,
     update_joined,
@@ -102,7 +104,8 @@ CLAIMED: Final = (
     JOB.c.claimed_at,
     JOB.c.locked_until,
     cast(JOB.c.meta, Text).label("meta"),
-    func.date_part(literal_column("'epoch'"), JOB.c.expires_at).label("expires_at"),  # a float can be infinite
+    # A float can be infinite. With a fixed time zone it is IMMUTABLE, which Citus requires in RETURNING.
+    func.date_part(literal_column("'epoch'"), func.timezone(UTC_ZONE, JOB.c.expires_at)).label("expires_at"),
 )
 """The columns that a claim returns. JSON is returned as text, so an undecodable payload only fails its own attempt."""
 
@@ -257,14 +260,14 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     return _done_values(outcome) | {
         "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
-        "available_at": func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at),
+        "available_at": per_row(func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at)),
         "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
         "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),
-        "errors": case((outcome["traceback"].is_(None), JOB.c.errors), else_=errors),
+        "errors": per_row(case((outcome["traceback"].is_(None), JOB.c.errors), else_=errors)),
         "progress": func.coalesce(cast(outcome["progress"], JSONB), JOB.c.progress),
-        "payload": case((outcome["clear_payload"], json_object()), else_=JOB.c.payload),
-        "meta": case((outcome["clear_payload"], meta.concat(cleared)), else_=JOB.c.meta),
+        "payload": per_row(case((outcome["clear_payload"], json_object()), else_=JOB.c.payload)),
+        "meta": per_row(case((outcome["clear_payload"], meta.concat(cleared)), else_=JOB.c.meta)),
     }
 
 
@@ -274,6 +277,7 @@ def claim_cte(ids: AnySelect, returning: Sequence[Any] = CLAIMED) -> CTE:
     *ids* is materialized, because PostgreSQL may re-run ``IN (SELECT ... LIMIT)`` for each row and exceed the limit.
     """
     picked = ids.cte("picked").prefix_with("MATERIALIZED")
+    clock = select(func.clock_timestamp()).cte("clock")  # Citus rejects a VOLATILE function in the UPDATE itself
     return (
         update(JOB)
         .where(in_array(JOB.c.id, select(picked.c.id)))
@@ -283,7 +287,7 @@ def claim_cte(ids: AnySelect, returning: Sequence[Any] = CLAIMED) -> CTE:
             locked_by=WORKER,
             locked_until=func.now() + LEASE,
             # Part of the fence, so it must differ between claims; now() can be equal in two transactions.
-            claimed_at=func.clock_timestamp(),
+            claimed_at=select(clock).scalar_subquery(),
             updated_at=func.now(),
         )
         .returning(*returning)

@@ -77,6 +77,7 @@ CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": 
 INDEX_SCANS_ONLY: Final = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
 """With outdated statistics, the planner would otherwise read a whole backlog, or compile a statement for 100 ms."""
 
+UTC_ZONE: Final = literal_column("'UTC'", Text())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
 LEASE: Final = bindparam("lease", type_=Interval())
@@ -105,6 +106,19 @@ def lock_held(claims: FromClause, *conditions: ColumnElement[bool]) -> CTE:
 def update_joined(rows: CTE) -> Update:
     """Update the jobs in ``rows.id``. The new values can refer to the other columns of *rows*."""
     return update(JOB).where(JOB.c.id == rows.c.id, in_array(JOB.c.id, select(rows.c.id)))
+
+
+def per_row(value: ColumnElement[Any]) -> ColumnElement[Any]:
+    """Wrap an expression of an UPDATE in a subquery, which Citus leaves to the node that has the row.
+
+    It otherwise rejects STABLE functions (timestamp arithmetic, JSON builders) of a column, and in CASE or COALESCE.
+    """
+    return select(value).correlate_except(None).scalar_subquery()
+
+
+def materialized(rows: AnySelect) -> AnySelect:
+    """Select *rows* through a CTE. Citus generates invalid SQL for an INSERT that selects directly from a table."""
+    return select(rows.cte(nesting=True).prefix_with("MATERIALIZED"))
 
 
 def append_error(error: ColumnElement[str], traceback: ColumnElement[str]) -> ColumnElement[Any]:

@@ -44,6 +44,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_array,
     in_states,
     job_column,
+    per_row,
     state_literal,
     unnest_params,
 )
@@ -271,7 +272,7 @@ def move_to_back() -> Executable:
     """Move the jobs in the array ``job_id`` to the end of their FIFO queues, in order."""
     given = select(unnest_params("job", {"id": UUID_ARRAY}, numbered=True)).subquery("given")
     created_at = func.statement_timestamp() + given.c.n * literal_column("interval '1 microsecond'")
-    return _update(JOB.c.id == given.c.id).values(created_at=created_at)
+    return _update(JOB.c.id == given.c.id).values(created_at=per_row(created_at))
 
 
 def _children(parent_id: ColumnElement[Any]) -> AnySelect:

@@ -17,7 +17,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, UTC_ZONE, AnySelect, leaving, materialized
 from sqlalchemy_brooq.db.sql.jobs import cancel_where
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
@@ -45,7 +45,6 @@ OPTIONAL_TYPES: Final[dict[str, Any]] = {
 DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at")
 """The columns that `debounce_job` replaces."""
 _TYPES: Final = PARAMETER_TYPES | OPTIONAL_TYPES | {"max_delay": sa.Interval()}
-_UTC: Final[ColumnElement[str]] = sa.literal_column("'UTC'")
 _ID_AND_TIMESTAMPS: Final = (JOB.c.id, JOB.c.available_at, JOB.c.created_at, JOB.c.expires_at)
 LOOKUP_COLUMNS: Final = ("id", "topic", "idempotency_key")
 """The parameters of `find_jobs`."""
@@ -76,10 +75,12 @@ def debounce_job(*extra: str) -> Executable:
     The update locks the row, so workers skip it until the commit. If a worker has claimed it first, a new job is
     inserted. Nothing is written or returned if the id exists. Parameters: those of `insert_job`, and ``max_delay``.
     """
-    values, max_delay = _single_job_values(extra), _parameter("max_delay")
+    values = _single_job_values(extra)
+    # A literal, because Citus does not pass on parameters in ON CONFLICT.
+    max_delay = cast(bind("max_delay", type_=sa.Interval, literal_execute=True), sa.Interval)
     values["available_at"] = func.least(values["available_at"], _add(func.now(), max_delay))
     row = select(*values.values()).where(~sa.exists().where(JOB.c.id == values["id"]))
-    statement = insert(JOB).from_select(list(values), row, include_defaults=False)
+    statement = insert(JOB).from_select(list(values), materialized(row), include_defaults=False)
     changes: dict[str, Any] = {name: statement.excluded[name] for name in DEBOUNCED_COLUMNS}
     changes["available_at"] = func.least(changes["available_at"], _add(JOB.c.created_at, max_delay))
     key = [JOB.c.topic, JOB.c.debounce_key]
@@ -231,7 +232,7 @@ def _column_values(given: Mapping[str, ColumnElement[Any]], extra: Collection[st
 
 def _add(timestamp: ColumnElement[Any], duration: ColumnElement[Any]) -> ColumnElement[Any]:
     # The sum is computed in UTC: in the session's time zone a day may have 23 hours.
-    return func.timezone(_UTC, func.timezone(_UTC, timestamp) + duration)
+    return func.timezone(UTC_ZONE, func.timezone(UTC_ZONE, timestamp) + duration)
 
 
 def _insert(columns: Iterable[str], rows: AnySelect) -> Insert:

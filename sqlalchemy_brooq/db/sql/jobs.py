@@ -39,6 +39,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_states,
     json_object,
     leased,
+    materialized,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, with_copied_edges
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
@@ -239,7 +240,7 @@ def replay_batch() -> Executable:
     values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values()
     is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
     rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
-    replays = insert(JOB).from_select(list(values), rows, include_defaults=False).on_conflict_do_nothing()
+    replays = insert(JOB).from_select(list(values), materialized(rows), include_defaults=False).on_conflict_do_nothing()
     return with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for"]))
 
 

@@ -24,6 +24,7 @@ from sqlalchemy_brooq.db.sql.common import (
     leased,
     leaving,
     lock_held,
+    per_row,
     unnest_params,
     update_joined,
 )
@@ -162,10 +163,10 @@ def _reap_values(poisoned: ColumnElement[bool]) -> dict[str, Any]:
     return {
         "state": case((poisoned, entering(Event.DEAD)), else_=entering(Event.REQUEUED)),
         "requeues": case((poisoned, JOB.c.requeues), else_=func.least(JOB.c.requeues, MAX_INTEGER - 1) + 1),
-        "available_at": case((poisoned, JOB.c.available_at), else_=func.now()),
+        "available_at": per_row(case((poisoned, JOB.c.available_at), else_=func.now())),
         "locked_by": case((poisoned, JOB.c.locked_by), else_=null()),
         "locked_until": case((poisoned, JOB.c.locked_until), else_=null()),
-        "last_error": case((poisoned, error), else_=JOB.c.last_error),
-        "errors": case((poisoned, append_error(error, error)), else_=JOB.c.errors),
+        "last_error": per_row(case((poisoned, error), else_=JOB.c.last_error)),
+        "errors": per_row(case((poisoned, append_error(error, error)), else_=JOB.c.errors)),
         "updated_at": func.now(),
     }

@@ -115,7 +115,7 @@ def insert_declared() -> Executable:
     rows = select(*(value.label(name) for name, value in values.items())).where(
         ~exists().where(_C.name == values["name"])
     )
-    inserted = insert(SCHEDULE).from_select(list(values), rows.order_by(values["name"]))
+    inserted = insert(SCHEDULE).from_select(list(values), common.materialized(rows.order_by(values["name"])))
     return inserted.on_conflict_do_nothing().returning(_C.name)
 
 

@@ -7,7 +7,7 @@ from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import Executable
 from sqlalchemy.types import Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, WORKER, held
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, WORKER, held, materialized
 from sqlalchemy_brooq.models import JOB, STEP
 
 _COLUMNS = (STEP.c.name, cast(STEP.c.value, Text).label("value"), STEP.c.created_at, func.now().label("now"))
@@ -31,7 +31,7 @@ def save_step() -> Executable:
     )
     return (
         insert(STEP)
-        .from_select(["job_id", "name", "value"], row)
+        .from_select(["job_id", "name", "value"], materialized(row))
         .on_conflict_do_update(index_elements=["job_id", "name"], set_={"value": STEP.c.value})
         .returning(*_COLUMNS)
     )

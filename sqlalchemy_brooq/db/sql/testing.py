@@ -9,7 +9,7 @@ from sqlalchemy import bindparam, case, cast, column, func, literal, select, tab
 from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, processing
+from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, per_row, processing
 from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import Event
 
@@ -35,20 +35,15 @@ def advance_time() -> Executable:
     unlocked = select(JOB.c.id).with_for_update(skip_locked=True, key_share=True).cte("unlocked")
     timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
     timestamps["available_at"] = case((JOB.c.waits_for.is_(None), timestamps["available_at"]), else_=JOB.c.available_at)
-    return (
-        update(JOB)
-        .where(JOB.c.id == unlocked.c.id)
-        .values(
-            **timestamps,
-            claimed_at=case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - by),
-            locked_until=JOB.c.locked_until - by - _MICROSECOND,
-        )
-    )
+    timestamps["claimed_at"] = case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - by)
+    timestamps["locked_until"] = JOB.c.locked_until - by - _MICROSECOND
+    values = {name: per_row(value) for name, value in timestamps.items()}
+    return update(JOB).where(JOB.c.id == unlocked.c.id).values(values)
 
 
 def advance_steps() -> Update:
     """Subtract the interval ``by`` from the timestamps of all steps, from which sleeps are measured."""
-    return update(STEP).values(created_at=STEP.c.created_at - bindparam("by", type_=Interval))
+    return update(STEP).values(created_at=per_row(STEP.c.created_at - bindparam("by", type_=Interval)))
 
 
 def job_state() -> AnySelect:

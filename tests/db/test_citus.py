@@ -1,0 +1,288 @@
+"""Every feature in a Citus distributed schema. ``BROOQ_TEST_CITUS_URL`` names a coordinator with two or more nodes."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from secrets import token_hex
+from typing import Any, Final
+
+import pytest
+from sqlalchemy import Engine, create_engine, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job, testing
+from sqlalchemy_brooq.admin.checks import Level
+from sqlalchemy_brooq.db.errors import is_row_rejected
+from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.migrations.runner import database_url
+from tests.support.catalogs import run_sql
+from tests.support.checks import findings_for, single_problem
+from tests.support.commands import invoke
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows, create_probe_table
+from tests.support.rows import STATE_COLUMNS, insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.web import ApiClient
+
+CITUS_URL: Final = os.environ.get("BROOQ_TEST_CITUS_URL", "")
+DISTRIBUTE: Final = "SELECT citus_schema_distribute(current_schema()::regnamespace)"
+NODE: Final = "SELECT nodename, nodeport FROM citus_shards WHERE table_name = 'job'::regclass"
+APPLICATION: Final = """
+import os, sqlalchemy as sa, sqlalchemy_brooq as brooq
+queue = brooq.Queue(sa.create_engine(os.environ["DATABASE_URL"], poolclass=sa.NullPool))
+queue.register("t", lambda claim: None)
+"""
+REPEATS: Final = 15
+"""Enough executions for the driver to prepare a statement, and for the server to try a generic plan."""
+
+pytestmark = [
+    pytest.mark.skipif(not CITUS_URL, reason="BROOQ_TEST_CITUS_URL is not set"),
+    pytest.mark.slow,
+    pytest.mark.xdist_group("citus"),
+]
+
+
+@contextmanager
+def local_schema() -> Iterator[Engine]:
+    name = f"brooq_test_{token_hex(6)}"
+    engine = create_engine(database_url(CITUS_URL).update_query_dict({"options": f"-csearch_path={name}"}))
+    run_sql(engine, f"CREATE SCHEMA {name}")
+    try:
+        migrate(engine)
+        yield engine
+    finally:
+        run_sql(engine, f"DROP SCHEMA {name} CASCADE")
+        engine.dispose()
+
+
+@pytest.fixture
+def engine() -> Iterator[Engine]:
+    with local_schema() as engine:
+        run_sql(engine, DISTRIBUTE)
+        yield engine
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> Iterator[brooq.Queue]:
+    """A queue that fails the test if one of its services logs a database error."""
+    yield make_queue(engine)
+    errors = [record.exc_info[1] for record in caplog.get_records("call") if record.exc_info]
+    assert not [error for error in errors if isinstance(error, DBAPIError)]
+
+
+def fetch(engine: Engine, sql: str) -> list[Any]:
+    with engine.connect() as connection:
+        return list(connection.execute(text(sql)))
+
+
+def test_migrations_run_in_distributed_schema(engine: Engine) -> None:
+    migrate(engine, to="base")
+    migrate(engine, to="brooq0001")
+    insert_jobs(engine, "done")
+    migrate(engine)
+
+    assert count_by_state(engine) == {"done": 1}
+    assert [(each.check, each.level) for each in findings_for(engine, topics=frozenset())] == [("schema", Level.NOTE)]
+
+
+@pytest.mark.usefixtures("engine")
+def test_local_table_is_reported(make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
+    with local_schema() as local:
+        queue = make_queue(local)
+        queue.register("t", lambda _: None)
+        queue.start()
+        queue.close()
+
+        assert "not in a distributed schema" in single_problem(local, "schema").text
+        assert "not in a distributed schema" in caplog.text
+
+
+def test_check_finds_that_distributed_rows_cannot_be_claimed() -> None:
+    with local_schema() as engine:
+        run_sql(engine, "ALTER TABLE job DROP CONSTRAINT job_pkey")
+        run_sql(engine, "SELECT create_distributed_table('job', 'topic', shard_count => 2)")
+
+        assert "no job can be claimed" in single_problem(engine, "claim").text
+
+
+def test_error_from_node_is_not_blamed_on_row(engine: Engine) -> None:
+    add_jobs(engine, Job("missing"))
+
+    with pytest.raises(DBAPIError, match="while executing command") as caught:
+        fetch(engine, "SELECT topic::regclass FROM job")
+
+    assert not is_row_rejected(caught.value)
+
+
+def test_enqueue_debounce_and_cancel(engine: Engine, session: Session) -> None:
+    brooq.enqueue(session, Job("rolled-back"))
+    session.rollback()
+    brooq.enqueue_many(session, [Job("bulk") for _ in range(2_000)])
+    for n in range(REPEATS):
+        keyed = brooq.enqueue(session, Job("t", idempotency_key="k"))
+        debounced = brooq.enqueue(session, Job("t", {"n": n}, debounce_key="k", delay="1h", max_delay="1m"))
+        assert keyed.created == debounced.created == (n == 0)
+        assert brooq.cancel(session, keyed.id) == (n == 0)
+        session.commit()
+
+    row = job_row(engine, debounced.id)
+    assert (row["payload"], (row["available_at"] - row["created_at"]).total_seconds()) == ({"n": REPEATS - 1}, 60)
+    assert count_by_state(engine) == {"pending": 2_001, "canceled": 1}
+
+
+def test_steps_errors_and_results(engine: Engine, queue: brooq.Queue) -> None:
+    @queue.handler("t", keep_result=True, keep_payload=False)
+    def handle(claim: Claim) -> Any:
+        first = claim.step("first", lambda: claim.attempt)
+        claim.sleep("nap", "10ms")
+        if claim.attempt == 1:
+            raise ValueError("again")
+        claim.chain(Job("next"))
+        return first
+
+    ids = add_jobs(engine, *(Job("t", {"secret": 1}, expires="1h") for _ in range(REPEATS)))
+    queue.start()
+
+    assert [queue.result(job_id, timeout="2m") for job_id in ids] == [1] * REPEATS
+    row = job_row(engine, ids[-1])
+    assert (row["payload"], [entry["error"] for entry in row["errors"]]) == ({}, ["ValueError: again"])
+    assert count_by_state(engine) == {"done": REPEATS, "pending": REPEATS}
+
+
+def test_progress_heartbeat_and_worker_list(engine: Engine, make_queue: MakeQueue) -> None:
+    queue, finish = make_queue(engine, lease="6s"), threading.Event()
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        claim.progress(1, 2)
+        finish.wait(WAIT_TIMEOUT)
+
+    add_jobs(engine, Job("t"))
+    queue.start()
+    eventually(lambda: fetch(engine, "SELECT id FROM job WHERE progress ? 'done' AND locked_until > claimed_at + '7s'"))
+    eventually(lambda: ApiClient(engine).get("workers")["workers"])
+    finish.set()
+    queue.close()
+
+    eventually(lambda: not count_rows(engine, "brooq_worker"))
+
+
+def test_reaper_expiry_and_retention(engine: Engine, queue: brooq.Queue) -> None:
+    queue.register("t", lambda _: None, max_requeues=2)
+    insert_jobs(engine, "processing")
+    insert_jobs(engine, "processing", requeues="2")
+    run_sql(engine, "UPDATE job SET locked_until = now()")
+    insert_jobs(engine, "pending", expires_at="now()")
+    insert_jobs(engine, "done", count=5, updated_at="now() - interval '1 year'")
+    queue.start()
+
+    eventually(lambda: count_by_state(engine) == {"done": 1, "dead": 1, "canceled": 1})
+
+
+@pytest.mark.parametrize("limit", ["global_concurrency", "key_concurrency", "fifo"])
+def test_limits_hold_across_workers(engine: Engine, queue: brooq.Queue, make_queue: MakeQueue, limit: str) -> None:
+    options: dict[str, Any] = {limit: True if limit == "fifo" else 1, "rate_limit": "100/s"}
+    per_key = "SELECT count(*) FROM job WHERE state = 'processing' GROUP BY concurrency_key"
+    running: set[Any] = set()
+    for worker in (queue, make_queue(engine)):
+        worker.register("t", lambda _: running.update(fetch(engine, per_key)), **options)
+        worker.start()
+    add_jobs(engine, *(Job("t", concurrency_key=key) for key in ["a", None] * REPEATS))
+    eventually(all_settled(engine))
+
+    assert (count_by_state(engine), running) == ({"done": 2 * REPEATS}, {(1,)})
+
+
+def test_dependencies_and_replay(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    queue.register("t", lambda claim: claim.parents())
+    parents = [Job("t", delay="1h", concurrency_key="k") for _ in range(REPEATS)]
+    for parent in parents:
+        add_jobs(engine, Job("t", depends_on=[parent], concurrency_key="k"))
+    queue.start()
+    eventually(lambda: len(fetch(engine, "SELECT id FROM job WHERE awaited")) == REPEATS)
+    for parent in parents:
+        brooq.cancel(session, parent.id)
+    brooq.replay(session, parents.pop().id)  # its child is still blocked
+    session.commit()
+    eventually(all_settled(engine))
+    for parent in parents:
+        brooq.replay(session, parent.id)
+    session.commit()
+    eventually(all_settled(engine))
+
+    assert count_by_state(engine) == {"done": 2 * REPEATS, "canceled": 2 * REPEATS - 1}
+
+
+def test_schedules(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    queue.register("declared", lambda _: None, every="1s", overlap="skip")
+    session.add(stored := brooq.Schedule("stored", "stored", every="1s", paused=True))
+    session.commit()
+    queue.start()
+    stored.paused = False
+    session.commit()
+
+    eventually(lambda: len(fetch(engine, "SELECT topic FROM job GROUP BY topic HAVING count(*) > 1")) == 2)
+
+
+def test_pause_and_test_helpers(queue: brooq.Queue, session: Session) -> None:
+    queue.register("t", lambda _: None)
+    session.add(Job("t", delay="1h"))
+    testing.advance(session, "2h")
+
+    assert brooq.pause(session, "t")
+    assert not testing.drain(session, queue)
+    assert brooq.resume(session, "t")
+    assert len(testing.drain(session, queue)) == 1
+
+
+def test_commands_and_dashboard(engine: Engine, tmp_path: Path) -> None:
+    ids = [insert_jobs(engine, state)[0] for state in STATE_COLUMNS]
+    client = ApiClient(engine)
+    for page in ("/", "/jobs", "/workers", "/schedules", "/retention", *(f"/jobs/{job_id}" for job_id in ids)):
+        client.get_page(page)
+    for path in ("failures", "throughput", "holders", "retention", "jobs?key=k"):
+        client.get(path)
+    (tmp_path / "shop.py").write_text(APPLICATION)
+    bulk = "cancel --state processing --yes", "replay --state dead --yes"
+    for command in ("stats", *bulk, "run shop:queue --burst --listen=off"):
+        result = invoke(*command.split(), url=engine.url, cwd=tmp_path)
+        assert result.code == 0, result.err
+
+    assert count_by_state(engine) == {"done": 4, "dead": 1, "canceled": 2}
+
+
+@pytest.mark.parametrize("mode", ["block_writes", "auto"])
+def test_schema_moves_under_load(engine: Engine, make_queue: MakeQueue, mode: str) -> None:
+    create_probe_table(engine)
+    run_sql(engine, "ALTER TABLE probe ADD CONSTRAINT probe_pkey PRIMARY KEY (job_id, at)")  # for replication
+    queue, source = make_queue(engine), fetch(engine, NODE)
+    move = f"""
+        SELECT citus_schema_move(current_schema()::regnamespace, nodename, nodeport, '{mode}') FROM (
+            SELECT * FROM pg_dist_node WHERE groupid > 0 AND (nodename, nodeport) <> {tuple(source[0])} LIMIT 1
+        ) AS target
+    """
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        session.execute(text("INSERT INTO probe (job_id) VALUES (:id)"), {"id": claim.id})
+
+    ids = add_jobs(engine, *(Job("t") for _ in range(100)))
+    queue.start()
+    eventually(lambda: count_rows(engine))
+    with ThreadPoolExecutor() as pool:
+        moving = pool.submit(run_sql, engine, move)
+        while not moving.done():
+            ids += add_jobs(engine, Job("t"))
+        moving.result()
+    ids += add_jobs(engine, Job("t"))
+    eventually(all_settled(engine))
+
+    assert fetch(engine, NODE) != source
+    assert count_by_state(engine) == {"done": len(ids)}
+    assert sorted(row.job_id for row in fetch(engine, "SELECT job_id FROM probe")) == sorted(ids)
