@@ -12,7 +12,7 @@ import secrets
 import shlex
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
@@ -143,9 +143,13 @@ def check_startup(connection: Connection) -> None:
     check_schema(connection)
     findings = [*_check_writable(connection), *_check_version(connection), *_check_privileges(connection)]
     findings += _check_citus(connection)
-    with suppress(OperationalError), connection.begin_nested():  # do not wait for a migration's lock
-        connection.execute(set_lock_timeout(), {"limit": STARTUP_LOCK_TIMEOUT})
-        findings += _check_table(connection, columns_only=True)
+    try:
+        with connection.begin_nested():  # do not wait for a migration's lock
+            connection.execute(set_lock_timeout(), {"limit": STARTUP_LOCK_TIMEOUT})
+            findings += _check_table(connection, columns_only=True)
+    except OperationalError:
+        if connection.invalidated:
+            raise  # an outage, which the caller retries
     for finding in findings:
         if finding.level.needs_attention:
             log.warning("startup check: %s (%s)", finding.text, "; ".join(finding.advice))
