@@ -110,6 +110,9 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
     available_at, meta = values.get("available_at"), values.get("meta")
     delay = available_at.delay if isinstance(available_at, NowPlus) else None
     extra = {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values, delay)
+    if "debounce_key" in extra and job.created is False and instance_state(job).key is None:
+        # It has the id of the job that it updated, and would be skipped if it is enqueued again after a rollback.
+        job_id = values["id"] = new_id()
     if isinstance(available_at, AfterParents):
         available_at, extra["waits_for"] = BLOCKED_UNTIL, UNRESOLVED
     return InsertParams(

@@ -169,3 +169,15 @@ def test_run_follows_last_commit_of_each_key(engine: Engine) -> None:
 def test_invalid_options(options: dict[str, Any], message: str) -> None:
     with pytest.raises(brooq.InvalidJob, match=message):
         Job("reindex", **options)
+
+
+def test_same_objects_can_be_enqueued_again_after_rollback(engine: Engine, session: Session) -> None:
+    commit(engine, debounced(1))
+    jobs = [debounced(2), debounced(3)]
+    with engine.connect() as connection:
+        brooq.enqueue_many(connection, jobs)
+        connection.rollback()
+        brooq.enqueue_many(connection, jobs)
+        connection.commit()
+
+    assert payloads(session) == [3]
