@@ -39,7 +39,10 @@ _CITUS_CONTEXT: Final = "while executing command on "
 """Citus appends this line, untranslated, to the context of every error from a node."""
 
 _QUOTED_VALUES: Final = re.compile(r"\n(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: ).*", re.DOTALL)
-
+_QUOTATION: Final = re.compile(r'["«»].*["«»]', re.DOTALL)
+"""Matches the value in the message of a data exception. PostgreSQL does not escape the quotation marks inside it."""
+_INVALID_INPUT: Final = re.compile(r'(invalid input (?:syntax|value) for [^"\n]*)".*', re.DOTALL)
+"""Matches the most common data exceptions where there is only text, and no SQLSTATE."""
 
 ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).*", re.DOTALL)
 """Matches asyncpg's error for a value that it cannot encode. Both the message and its cause quote the value."""
@@ -47,10 +50,7 @@ ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).
 
 def sqlstate(error: BaseException) -> str | None:
     """Return the SQLSTATE of a SQLAlchemy exception, or ``None`` if it did not come from the server."""
-    original = getattr(error, "orig", None)
-    # psycopg2 calls it pgcode.
-    code: str | None = getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)
-    return code
+    return _driver_sqlstate(getattr(error, "orig", None))
 
 
 def is_transient(error: DBAPIError) -> bool:
@@ -129,16 +129,27 @@ def sanitize_text(text: str) -> str:
 def redact(text: str) -> str:
     """Cut *text* off where a database error inside it, as in ``f"failed: {error}"``, begins to quote values."""
     # SQLAlchemy's PendingRollbackError repeats the whole text of the database error before it.
-    return _QUOTED_VALUES.sub("", text.partition(" Original exception was: ")[0])
+    text = _QUOTED_VALUES.sub("", text.partition(" Original exception was: ")[0])
+    return _INVALID_INPUT.sub(r'\1"..."', text)
 
 
 def _message(error: BaseException) -> str:
     """Return the message of *error*, without the values that a database error quotes."""
     if primary := server_message(error):
-        return primary
+        return _mask_value(error, primary)
     original = getattr(error, "orig", None)
     if isinstance(original, BaseException):
         kind = type(original).__name__  # usually the same as that of SQLAlchemy's wrapper
         text = str(original) if kind == type(error).__name__ else f"{kind}: {original}"
-        return next(iter(text.splitlines()), "")
-    return redact(str(error))
+        return next(iter(_mask_value(error, text).splitlines()), "")
+    return _mask_value(error, redact(str(error)))
+
+
+def _mask_value(error: BaseException, message: str) -> str:
+    """Mask what a data exception quotes. Other errors quote names, such as that of a constraint."""
+    state = sqlstate(error) or _driver_sqlstate(error)
+    return _QUOTATION.sub('"..."', message) if str(state).startswith(DATA_EXCEPTION) else message
+
+
+def _driver_sqlstate(error: object) -> str | None:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # the latter in psycopg2

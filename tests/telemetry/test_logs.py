@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, NullPool, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -26,7 +26,7 @@ from tests.support.commands import RunningWorker, has_crashed, render_url
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
 from tests.support.queues import MakeQueue, add_jobs, all_settled
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, job_row
 
 CARD = "4111111111111111"
 APP_SOURCE = """
@@ -379,3 +379,29 @@ def test_argument_rejected_by_asyncpg_is_redacted(
 
     assert "invalid input for query argument $1" in caplog.text
     assert CARD not in caplog.text
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_value_in_primary_message_is_redacted(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, driver: str
+) -> None:
+    url = engine.url.set(drivername=f"postgresql+{driver}")
+    queue = make_queue(create_async_engine(url, poolclass=NullPool), max_attempts=1)
+
+    @queue.handler("t", transactional=True)
+    async def handler(claim: brooq.Claim, session: AsyncSession) -> None:
+        try:
+            await session.execute(text("SELECT CAST(:card AS text)::integer"), claim.payload)
+        except DBAPIError as error:
+            if claim.payload.get("wrap"):
+                raise RuntimeError(f"billing failed: {error}") from error
+            raise
+
+    payloads = [{"card": CARD}, {"card": f'x"{CARD}\n{CARD}'}, {"card": f"x{CARD}", "wrap": True}]
+    ids = add_jobs(engine, *(brooq.Job("t", payload) for payload in payloads))
+    with queue:
+        eventually(all_settled(engine))
+
+    for row in (job_row(engine, job_id) for job_id in ids):
+        assert "for type integer" in row.last_error
+        assert CARD not in f"{row.last_error} {row.errors} {caplog.text}"
