@@ -57,7 +57,7 @@ class PrivateConnection:
 
     It comes from a copy of the application's pool, so it has the same ``connect_args`` and connect events, but handlers
     cannot starve it. Any error other than a rejected row discards the connection, because it could have stale settings
-    after a failover, such as read-only mode. Calls from several threads are serialized.
+    after a failover, such as read-only mode. Calls from several threads take turns.
 
     Only the thread that holds ``_use_lock`` may touch the driver. psycopg calls libpq without the GIL, so closing the
     connection from another thread would free memory that is in use.
@@ -75,6 +75,7 @@ class PrivateConnection:
         self._generic_plans_set_on: Connection | None = None
         self._must_reconnect = False
         self._use_lock = threading.Lock()
+        self._next_user_lock = threading.Lock()
         self._pool = engine.pool.recreate()
         self._connection: Connection | None = None
         self._driver: Any = None
@@ -90,7 +91,8 @@ class PrivateConnection:
         """Run *statement* in its own transaction and return all rows.
 
         Raises:
-            sqlalchemy.exc.DBAPIError: The statement failed, or `expire` aborted it after *timeout* seconds.
+            sqlalchemy.exc.DBAPIError: The statement failed, `expire` aborted it after *timeout* seconds, or other
+                threads occupied the connection for that long.
         """
         with self._connected(timeout) as connection:
             self.sent_at = time.monotonic()
@@ -156,7 +158,7 @@ class PrivateConnection:
         with contextlib.suppress(Exception):  # it may be closed, or not yet open
             detach_socket(self._driver)
         self._socket.close_after_fork()
-        self._use_lock, self._state_lock = threading.Lock(), threading.Lock()
+        self._use_lock, self._next_user_lock, self._state_lock = threading.Lock(), threading.Lock(), threading.Lock()
 
     def close(self) -> None:
         """Close the connection for good. A call in progress is aborted, and closes it on return. Thread-safe."""
@@ -183,9 +185,21 @@ class PrivateConnection:
             with contextlib.suppress(Exception):
                 connection.close()
 
+    def _acquire(self, timeout: float) -> bool:
+        """Acquire ``_use_lock``. Locks are not fair, so a second one keeps a thread from taking it twice in a row."""
+        deadline = time.monotonic() + timeout
+        if not self._next_user_lock.acquire(timeout=timeout):
+            return False
+        try:
+            return self._use_lock.acquire(timeout=max(0.0, deadline - time.monotonic()))
+        finally:
+            self._next_user_lock.release()
+
     @contextlib.contextmanager
     def _connected(self, timeout: float) -> Iterator[Connection]:
-        self._use_lock.acquire()
+        # Without a limit, a thread would wait in an outage until each one before it has failed to connect.
+        if not self._acquire(timeout + CONNECT_TIMEOUT):
+            raise OperationalError(None, None, TimeoutError("the connection is busy with the worker's other queries"))
         try:
             with self._state_lock:
                 self._deadline = time.monotonic() + timeout

@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import psycopg
@@ -241,3 +242,11 @@ def test_expire_does_not_call_driver(connection: PrivateConnection, monkeypatch:
 
         with pytest.raises(psycopg.OperationalError):
             driver.execute("SELECT 1")
+
+
+def test_wait_for_busy_connection_is_limited(connection: PrivateConnection, monkeypatch: pytest.MonkeyPatch) -> None:
+    with ThreadPoolExecutor() as pool, connection.transaction(timeout=TIMEOUT) as transaction:
+        monkeypatch.setattr("sqlalchemy_brooq.db.connection.CONNECT_TIMEOUT", 0)
+        for waiter in [pool.submit(connection.fetch_all, select(1), {}, timeout=0.01) for _ in range(3)]:
+            assert isinstance(waiter.exception(TIMEOUT), OperationalError)
+        assert transaction.scalar(select(1)) == 1
