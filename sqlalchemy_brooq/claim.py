@@ -296,11 +296,8 @@ class ClaimState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
-        return partial(ClaimState, max_attempts=self.max_attempts, cause=self.cause, closed=True), (
-            self.worker,
-            self.locked_until,
-            self.meta,
-        )
+        create = partial(ClaimState, max_attempts=self.max_attempts, cause=self.cause, closed=True)
+        return create, (self.worker, self.locked_until, self.meta)
 
     def read_meta(self) -> dict[str, Any]:
         """Decode `meta`, ignoring anything but an object: plain SQL can write any JSON."""

@@ -31,7 +31,8 @@ from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, work
 from sqlalchemy_brooq.testing.worker import CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.store import LOAD_STEPS, SAVE_STEP, SETTLE, SETTLE_DONE
+from sqlalchemy_brooq.worker.steps import LOAD_STEPS, SAVE_STEP
+from sqlalchemy_brooq.worker.store import SETTLE, SETTLE_DONE
 
 # A crash before one of these statements would be no different from a crash before the next one.
 _SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout(), transaction_start(), has_written())

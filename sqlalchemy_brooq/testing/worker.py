@@ -298,7 +298,7 @@ class _InlineStore(JobStore):
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.job_id is None or request is None:
             return super()._settle_and_claim(settlements, request)
-        parameters = {"worker": self._worker, "lease": self._lease, "job_id": self.job_id}
+        parameters = {"worker": self._worker, "lease": self.lease, "job_id": self.job_id}
         rows = self._connection.fetch_all(claim_sql.claim_one(ready=False), parameters, timeout=self._timeout)
         return DispatchResult((), *self._load_claims(rows))
 

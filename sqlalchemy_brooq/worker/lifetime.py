@@ -16,6 +16,7 @@ from sqlalchemy_brooq.util.platforms import resident_memory
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.executor import Executor
+from sqlalchemy_brooq.worker.scheduler import Scheduler
 from sqlalchemy_brooq.worker.service import Service
 
 KILL_MARGIN: Final = 5.0
@@ -51,7 +52,7 @@ class Lifetime(Service):
         executor: The worker's executor.
         tracker: The worker's attempts.
         grace: The queue's ``shutdown_grace``.
-        services_busy: Returns whether a burst must wait for another service.
+        scheduler: The worker's scheduler, for which a burst waits.
         jobs_left: Returns whether a burst must wait for jobs in the database.
     """
 
@@ -64,7 +65,7 @@ class Lifetime(Service):
         executor: Executor,
         tracker: AttemptTracker,
         grace: timedelta,
-        services_busy: Callable[[], bool],
+        scheduler: Scheduler,
         jobs_left: Callable[[], bool],
     ) -> None:
         super().__init__()
@@ -74,7 +75,7 @@ class Lifetime(Service):
         self._executor = executor
         self._tracker = tracker
         self._grace = grace.total_seconds()
-        self._services_busy = services_busy
+        self._scheduler = scheduler
         self._jobs_left = jobs_left
         self._reason: StopReason | None = None
         self._kill_at: float | None = None
@@ -89,15 +90,15 @@ class Lifetime(Service):
         options, reason, quota = self._options, self._reason, self._executor.quota
         if reason:
             self._executor.requeue_waiting()
-        if len(self._tracker) or (options.burst and self._services_busy()):
+        if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):
             return self.period
         started = time.monotonic()
         if reason:
             options.request_stop(reason)
         elif quota <= 0:
-            self._retire("recycled", f"it has reached --max-jobs {options.max_jobs}")
+            self._stop_taking_jobs("recycled", f"it has reached --max-jobs {options.max_jobs}")
         elif options.burst and not self._jobs_left():
-            self._retire("finished", "no job is ready or running")
+            self._stop_taking_jobs("finished", "no job is ready or running")
         # A large FIFO backlog makes the query slow, and other services share its connection.
         return self.period + min(time.monotonic() - started, 1.0)
 
@@ -120,9 +121,9 @@ class Lifetime(Service):
     def _check_memory(self) -> None:
         with suppress(OSError):  # a handler may have used up the file descriptors
             if (used := resident_memory()) > (self._options.max_memory or math.inf):
-                self._retire("recycled", f"it uses {used / 1e6:.0f} MB of memory")
+                self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
 
-    def _retire(self, reason: StopReason, explanation: str) -> None:
+    def _stop_taking_jobs(self, reason: StopReason, explanation: str) -> None:
         if self._reason is None:
             self._executor.stop_admitting()
             self._reason = reason

@@ -12,7 +12,7 @@ from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
-from sqlalchemy_brooq.worker.service import Service, WorkerConnections
+from sqlalchemy_brooq.worker.service import SHARED, Service, WorkerConnections
 
 PING_INTERVAL: Final = 5.0
 """Seconds without a notification before the connection is tested. A broken connection is silent too."""
@@ -43,7 +43,7 @@ class Listener(Service):
         self._connections = connections
         self._connection = connections.get(self.name)
         # A session receives its own notifications even through a pooler, so the self-test borrows another one.
-        self._sender = connections.transactions("reaper", SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT)
+        self._sender = connections.transactions(SHARED, SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT)
         self._dispatchers = dispatchers
         self._cancel_payload = f"{CANCEL_PREFIX}{dispatchers.tracker.worker}"
         self._on_cancel = on_cancel

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.catalog import table_identity
-from sqlalchemy_brooq.db.sql.common import prefer_indexes, set_lock_timeout, set_statement_timeout
+from sqlalchemy_brooq.db.sql.common import configure_transaction, set_statement_timeout
 from sqlalchemy_brooq.db.sql.schedules import lateness
 from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
@@ -114,7 +114,7 @@ class Retention(Service):
     def _sweep(self) -> None:
         """Delete the dependencies and steps of jobs that were deleted by hand."""
         with self._transactions() as connection:
-            connection.execute(prefer_indexes())
+            connection.execute(configure_transaction(lock_timeout="0"))
             for table in retention_sql.OWNED_TABLES:
                 parameters = {"after_id": self._swept_until.get(table) or UUID(int=0), "batch": SWEEP_BATCH_SIZE}
                 self._swept_until[table] = connection.scalar(retention_sql.sweep(table), parameters)
@@ -266,8 +266,7 @@ def states_by_ttl(config: Config) -> dict[timedelta, set[JobState]]:
 
 
 def _lock_candidates(connection: Connection, states: Collection[JobState], parameters: dict[str, Any]) -> Rows:
-    connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-    connection.execute(prefer_indexes())
+    connection.execute(configure_transaction(LOCK_TIMEOUT))
     return connection.execute(retention_sql.candidates(states), parameters).all()
 
 

@@ -10,17 +10,13 @@ from typing import Any, Final
 from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql import workers as workers_sql
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.version import __version__
 from sqlalchemy_brooq.worker.attempt import Handler
-from sqlalchemy_brooq.worker.service import Service
+from sqlalchemy_brooq.worker.service import Service, ServiceConnection
 
-REGISTRATION_TIMEOUT: Final = 2.0
-"""Seconds that a write may occupy the reaper's connection."""
 MIN_TTL: Final = timedelta(seconds=6)
 MAX_TTL: Final = timedelta(seconds=45)
 """Bounds of the time for which a silent worker stays listed. Between them, it is the lease."""
@@ -36,7 +32,7 @@ class Registration(Service):
     essential = False
 
     def __init__(
-        self, transactions: Transactions, worker: str, config: Config, handlers: Mapping[str, Handler]
+        self, connection: ServiceConnection, worker: str, config: Config, handlers: Mapping[str, Handler]
     ) -> None:
         super().__init__()
         ttl = min(max(config.lease, MIN_TTL), MAX_TTL)
@@ -49,7 +45,7 @@ class Registration(Service):
             "slots": config.workers,
         }
         self.period = ttl.total_seconds() / RENEWALS_PER_TTL
-        self._transactions = transactions
+        self._connection = connection
         self._statement = workers_sql.register(row, ttl)
         self._unregister = workers_sql.unregister(worker)
         self._warned = False
@@ -63,11 +59,10 @@ class Registration(Service):
         """Write or delete the row."""
         statement = self._statement
         try:
-            with self._transactions() as connection:
-                connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+            with self._connection.transaction(lock_timeout=LOCK_TIMEOUT) as connection:
                 connection.execute(statement)
             self._warned = False
-        except SQLAlchemyError as error:  # no fast retries, because each error makes the reaper reconnect
+        except SQLAlchemyError as error:  # no fast retries, because each error closes the shared connection
             if not self._warned and self._statement is not self._unregister:
                 log.warning("could not update the list of workers; jobs are not affected: %s", format_error(error))
             self._warned = True

@@ -19,16 +19,14 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import dependencies as sql
-from sqlalchemy_brooq.db.sql.common import prefer_indexes
 from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.service import Service
+from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, ServiceConnection
 
 BATCH_SIZE: Final = 200
 """Blocked jobs per transaction."""
@@ -38,8 +36,10 @@ MIN_DELAY: Final = 0.005
 MAX_DELAY: Final = 1.0
 """Bounds of the seconds between two probes. The delay grows while nothing happens."""
 BACKOFF_FACTOR: Final = 2
-TIMEOUT: Final = 10.0
 _MIN_ID: Final = UUID(int=0)
+
+Cursor = tuple[UUID, UUID]
+"""The ``waits_for`` and ``id`` of a blocked job."""
 
 
 class Batch:
@@ -52,13 +52,11 @@ class Batch:
         self.canceled: list[Any] = []
         self.rejected: dict[UUID, Exception] = {}
 
-    def run(
-        self, cursor: tuple[UUID, UUID] | None, lost: Sequence[UUID] = (), *, isolate: bool = False
-    ) -> tuple[UUID, UUID] | None:
+    def run(self, cursor: Cursor | None, lost: Sequence[UUID] = (), *, isolate: bool = False) -> Cursor | None:
         """Resolve the jobs after *cursor*, and return the next cursor. A pass begins and ends with ``None``.
 
         Args:
-            cursor: The ``waits_for`` and ``id`` of the last job of the previous batch.
+            cursor: The last job of the previous batch.
             lost: Watched parents that cannot appear in the work list.
             isolate: Use savepoints to skip jobs that an application's trigger or constraint rejects.
         """
@@ -109,10 +107,10 @@ class Resolver(Service):
     """
 
     name = "resolver"
-    period = TIMEOUT
+    period = TRANSACTION_TIMEOUT
 
     def __init__(
-        self, connection: PrivateConnection, config: Config, reporter: EventReporter, on_ready: Callable[[], None]
+        self, connection: ServiceConnection, config: Config, reporter: EventReporter, on_ready: Callable[[], None]
     ) -> None:
         super().__init__()
         self._connection = connection
@@ -132,10 +130,10 @@ class Resolver(Service):
     def run_once(self) -> float:
         """Resolve all due jobs that are not locked."""
         self._delay = min(self._delay * BACKOFF_FACTOR, self._max_delay)
-        is_due, has_blocked = self._connection.fetch_all(sql.probe(), {}, timeout=TIMEOUT)[0]
+        is_due, has_blocked = self._connection.fetch_all(sql.probe(), {})[0]
         lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
         cursor = self._run_batch(None, lost) if is_due or lost else None
-        while cursor and not self._stopping.wait(MIN_DELAY):  # let the other users of the connection have a turn
+        while cursor and not self._stopping.is_set():
             self._on_success()
             cursor = self._run_batch(cursor, lost)
         return self._delay
@@ -143,19 +141,15 @@ class Resolver(Service):
     def _find_lost_parents(self) -> list[UUID]:
         """Check the next watched parents, and return those that were deleted by hand."""
         parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
-        with self._connection.transaction(timeout=TIMEOUT) as connection:
-            connection.execute(prefer_indexes())
+        with self._connection.transaction() as connection:
             parents = connection.execute(sql.watched_parents(), parameters).all()
         self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else _MIN_ID
         self._repair_at = time.monotonic() + self._repair_interval
         return [parent.id for parent in parents if not parent.awaited]
 
-    def _run_batch(
-        self, cursor: tuple[UUID, UUID] | None, lost: list[UUID], *, isolate: bool = False
-    ) -> tuple[UUID, UUID] | None:
+    def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
         try:
-            with self._connection.transaction(timeout=TIMEOUT) as connection:
-                connection.execute(prefer_indexes())
+            with self._connection.transaction() as connection:
                 batch = Batch(connection)
                 next_cursor = batch.run(cursor, lost, isolate=isolate)
                 notify.send_unthrottled(connection, notify.PendingChanges(), batch.topics)

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy import Connection
-
-from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.producer import notify, ticks
 from sqlalchemy_brooq.schedules import DECLARATION_TTL, Declaration
-from sqlalchemy_brooq.worker.service import Service
+from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, ServiceConnection
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between checks for a schedule that is due before the next check."""
@@ -24,9 +20,6 @@ MAX_TICKS: Final = 200
 """The most jobs per schedule and batch, so that one that is catching up does not hold up the others."""
 MAX_PLANNING_TIME: Final = 0.25
 """Seconds after which a batch is cut short."""
-BATCH_DELAY: Final = 0.005
-"""Seconds between batches, in which other services can use the connection."""
-TRANSACTION_TIMEOUT: Final = 10.0
 
 
 class Scheduler(Service):
@@ -35,7 +28,6 @@ class Scheduler(Service):
     Args:
         connection: The connection to use.
         declarations: The queue's declarations, by name.
-        timeout: Seconds after which an unanswered check is aborted.
         burst: Fire only the schedules that are due at the start.
         enabled: False if another process fires the schedules of this burst.
     """
@@ -44,28 +36,21 @@ class Scheduler(Service):
     period = CHECK_INTERVAL + TRANSACTION_TIMEOUT
 
     def __init__(
-        self,
-        connection: PrivateConnection,
-        declarations: Mapping[str, Declaration],
-        timeout: float,
-        *,
-        burst: bool,
-        enabled: bool = True,
+        self, connection: ServiceConnection, declarations: Mapping[str, Declaration], *, burst: bool, enabled: bool
     ) -> None:
         super().__init__()
         self._connection = connection
         self._declarations = list(declarations.values())
         self._names = {"names": list(declarations)}
-        self._timeout = timeout
         self.enabled = enabled
         self._burst = burst
         self._renew_at = 0.0
         self._started_at = 0.0  # by the clock of the database
         self._caught_up = False
 
-    def has_work(self) -> bool:
+    def is_catching_up(self) -> bool:
         """Return whether schedules that were due at the start have yet to be fired."""
-        return not self._caught_up
+        return self.enabled and not self._caught_up
 
     def run_once(self) -> float:
         """Fire a batch of due schedules, or return the time until the next tick."""
@@ -77,19 +62,19 @@ class Scheduler(Service):
         if delay > 0:
             return delay
         self._fire_batch()
-        return BATCH_DELAY
+        return 0.0
 
     def _declare(self) -> None:
         given = ticks.declaration_parameters(self._declarations)
-        renewed = self._connection.fetch_all(sql.renew_declared(), given | self._names, timeout=self._timeout)
+        renewed = self._connection.fetch_all(sql.renew_declared(), given | self._names)
         if len(renewed) < len(self._declarations):
-            with self._transaction() as connection:
+            with self._connection.transaction() as connection:
                 connection.execute(sql.insert_declared(), given)
         self._renew_at = time.monotonic() + RENEWAL_INTERVAL
 
     def _time_until_due(self) -> float:
         statement = sql.next_due(timedelta(seconds=CHECK_INTERVAL))
-        for due_at, now in self._connection.fetch_all(statement, self._names, timeout=self._timeout):
+        for due_at, now in self._connection.fetch_all(statement, self._names):
             self._started_at = self._started_at or now.timestamp()
             self._caught_up |= due_at.timestamp() > self._started_at
             return float(due_at.timestamp() - now.timestamp())
@@ -97,7 +82,7 @@ class Scheduler(Service):
         return CHECK_INTERVAL
 
     def _fire_batch(self) -> None:
-        with self._transaction() as connection:
+        with self._connection.transaction() as connection:
             rows = connection.execute(sql.lock_due(BATCH_SIZE), self._names).all()
             deadline = time.monotonic() + MAX_PLANNING_TIME
             plans = []
@@ -107,9 +92,3 @@ class Scheduler(Service):
                     break
             changes = ticks.fire(connection, plans)
         notify.publish(changes)
-
-    @contextmanager
-    def _transaction(self) -> Iterator[Connection]:
-        with self._connection.transaction(timeout=TRANSACTION_TIMEOUT) as connection:
-            connection.execute(sql.configure_transaction(TRANSACTION_TIMEOUT))
-            yield connection

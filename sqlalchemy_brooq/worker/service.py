@@ -5,15 +5,17 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine, Executable
 
-from sqlalchemy_brooq.db.connection import PrivateConnection, Transactions, reconnect_delays
+from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions, reconnect_delays
 from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
 
@@ -21,6 +23,10 @@ FAILURE_THRESHOLD: Final = 3
 """Consecutive failures that make a service unhealthy."""
 MAX_LATENESS: Final = 5.0
 """Seconds that an iteration may be overdue before the service is unhealthy."""
+SHARED: Final = "shared"
+"""The name of the connection for all short, occasional work. Claims and renewals never wait for it."""
+TRANSACTION_TIMEOUT: Final = 10.0
+"""Seconds that a service's transaction may occupy the shared connection."""
 
 
 class Service(ABC):
@@ -49,14 +55,6 @@ class Service(ABC):
     @abstractmethod
     def run_once(self) -> float:
         """Run one iteration and return the delay before the next, in seconds."""
-
-    def has_work(self) -> bool:
-        """Return whether ``run --burst`` must wait for this service, which has yet to make some jobs ready.
-
-        Called from another thread, before the worker looks for jobs. Work that shows in the job table belongs in
-        `db.sql.burst` instead.
-        """
-        return False
 
     def recover(self) -> None:  # noqa: B027 - optional hook
         """Clean up after a failed iteration."""
@@ -168,3 +166,22 @@ class WorkerConnections:
     def transactions(self, name: str, timeout: float) -> Transactions:
         """Return a factory of transactions on the connection *name*, each limited to *timeout* seconds."""
         return partial(self.get(name).transaction, timeout=timeout)
+
+
+class ServiceConnection:
+    """Limits how long a service occupies the `SHARED` *connection*. A single statement has *timeout* seconds."""
+
+    def __init__(self, connection: PrivateConnection, timeout: float) -> None:
+        self._connection = connection
+        self._timeout = timeout
+
+    def fetch_all(self, statement: Executable, parameters: Mapping[str, Any]) -> Rows:
+        """Run *statement* in its own transaction and return all rows."""
+        return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
+
+    @contextmanager
+    def transaction(self, **timeouts: str) -> Iterator[Connection]:
+        """Yield a connection in a new transaction. The *timeouts* are those of `configure_transaction`."""
+        with self._connection.transaction(timeout=TRANSACTION_TIMEOUT) as connection:
+            connection.execute(configure_transaction(**timeouts))
+            yield connection

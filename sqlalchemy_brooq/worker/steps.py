@@ -21,6 +21,8 @@ from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.db.connection import reconnect_delays
 from sqlalchemy_brooq.db.errors import is_transient
+from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
+from sqlalchemy_brooq.db.sql.steps import load_steps, save_step
 from sqlalchemy_brooq.errors import LeaseLost, LifecycleError, Suspended
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH, JobState, Parent
 from sqlalchemy_brooq.util import short_repr
@@ -28,6 +30,9 @@ from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.eventloop import running_loop
 from sqlalchemy_brooq.worker.store import JobStore
+
+LOAD_STEPS: Final = load_steps()
+SAVE_STEP: Final = save_step()
 
 RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 
@@ -69,7 +74,7 @@ class AttemptSteps:
 
     def parents(self) -> list[Parent]:
         """Implement `Claim.parents`."""
-        rows = self._retry(partial(self._store.load_parents, self._claim))
+        rows = self._retry(partial(self._store.execute, dependencies_sql.parents(), job_id=self._claim.id))
         return [Parent(id_, topic, JobState(state), result, error) for id_, topic, state, result, error in rows]
 
     async def aparents(self) -> list[Parent]:
@@ -153,7 +158,8 @@ class AttemptSteps:
     def _load(self) -> dict[str, Any]:
         """Return the rows that earlier attempts have stored, by name."""
         if self._stored is None:
-            self._stored = {row.name: row for row in self._retry(partial(self._store.load_steps, self._claim))}
+            rows = self._retry(partial(self._store.execute, LOAD_STEPS, job_id=self._claim.id))
+            self._stored = {row.name: row for row in rows}
         return self._stored
 
     def _save_result(self, name: str, result: Any) -> Any:
@@ -170,7 +176,8 @@ class AttemptSteps:
             now = time.monotonic()
             if attempt.lease_end - now < lease / 2 and any(self._store.renew([claim])):
                 attempt.lease_end = now + lease
-            row = self._store.save_step(claim, name, value)
+            fence = {"id": claim.id, "worker": self._tracker.worker, "claimed_at": claim.claimed_at}
+            row = next(iter(self._store.execute(SAVE_STEP, step=name, json=value, **fence)), None)
             if row is not None or any(self._store.still_held([claim])):
                 return row
         self._tracker.on_lease_lost(attempt)

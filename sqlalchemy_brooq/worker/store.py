@@ -24,10 +24,8 @@ from sqlalchemy_brooq.db.errors import (
     sanitize_text,
 )
 from sqlalchemy_brooq.db.sql import claim as claim_sql
-from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
-from sqlalchemy_brooq.db.sql import steps as steps_sql
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.limits import LimitedTopic
@@ -52,16 +50,14 @@ READ_CLAIMED: Final = limits_sql.read_claimed()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 RELEASE: Final = leases_sql.release()
-LOAD_STEPS: Final = steps_sql.load_steps()
-SAVE_STEP: Final = steps_sql.save_step()
 WRITE_PROGRESS: Final = leases_sql.write_progress()
-REAP: Final = leases_sql.Sweep.build(leases_sql.reap, leases_sql.expired_leases())
-CANCEL_EXPIRED: Final = leases_sql.Sweep.build(leases_sql.cancel_expired, leases_sql.expired_jobs())
 
 _VALUE_ERRORS: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
 """Raised when the server or the driver rejects a value in an outcome."""
 _MIN_CURSOR: Final = (datetime.min.replace(tzinfo=UTC), UUID(int=0))
 """Used for a branch without a cursor when others have one. Even earlier rows are found by the next rescan."""
+
+_Builder = Callable[..., Executable]
 
 
 class Settlement(NamedTuple):
@@ -146,7 +142,7 @@ class JobStore:
     ) -> None:
         self._connection = connection
         self._worker = worker
-        self._lease = lease
+        self.lease = lease
         self._timeout = timeout
         self.decode = deserializer or json.JSONDecoder().decode
         self._quarantine: dict[UUID, float] = {}  # rejected jobs, and when to retry them
@@ -175,18 +171,18 @@ class JobStore:
 
     def ready_topics(self, topics: Iterable[str]) -> Rows:
         """Return (topic, number of running jobs) for each of *topics* that has a ready job and is not paused."""
-        return self._execute(READY_TOPICS, limited_topic=list(topics))
+        return self.execute(READY_TOPICS, limited_topic=list(topics))
 
     def claim_statuses(self, claims: Sequence[Claim]) -> list[ClaimStatus]:
         """Return the status of each of *claims*."""
-        rows = self._execute(CLAIM_STATUSES, **claim_parameters(self._worker, claims))
+        rows = self.execute(CLAIM_STATUSES, **claim_parameters(self._worker, claims))
         statuses = {n - 1: ClaimStatus(held, JobState(state)) for n, held, state in rows}
         return [statuses.get(index, ClaimStatus(held=False, state=None)) for index in range(len(claims))]
 
     def release(self, known: Sequence[Claim]) -> list[ReapedJob]:
         """Requeue the jobs claimed by this worker, except those of the *known* claims."""
         try:
-            rows = self._execute(RELEASE, **claim_parameters(self._worker, known))
+            return _reaped_jobs(self.execute(RELEASE, **claim_parameters(self._worker, known)))
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise
@@ -194,7 +190,6 @@ class JobStore:
                 "could not release orphaned jobs; their leases will expire: %s", format_error(error), exc_info=error
             )
             return []
-        return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in rows]
 
     def renew(self, claims: Sequence[Claim]) -> list[datetime | None]:
         """Renew the leases of *claims*, which must be sorted by id. Return each new expiry, or ``None`` if skipped."""
@@ -206,46 +201,27 @@ class JobStore:
 
         def write(claims: Sequence[Claim]) -> list[Claim]:
             values = [_encode_progress(progress[claim]) for claim in claims]
-            rows = self._execute(WRITE_PROGRESS, claim_progress=values, **claim_parameters(self._worker, claims))
+            rows = self.execute(WRITE_PROGRESS, claim_progress=values, **claim_parameters(self._worker, claims))
             return [claims[n - 1] for (n,) in rows]
 
         return self._update_claims("write the progress of", list(progress), write)
 
     def still_held(self, claims: Sequence[Claim]) -> list[bool]:
         """Return whether each of *claims* still holds its job, ignoring uncommitted changes."""
-        held = {n - 1 for (n,) in self._execute(STILL_HELD, **claim_parameters(self._worker, claims))}
+        held = {n - 1 for (n,) in self.execute(STILL_HELD, **claim_parameters(self._worker, claims))}
         return [index in held for index in range(len(claims))]
 
     def reap(self, max_requeues: Mapping[str, int], limit: int) -> list[ReapedJob]:
         """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead."""
         guards = {"requeue_topic": list(max_requeues), "requeue_limit": list(max_requeues.values())}
-        rows = self._sweep("requeue", REAP, limit, **guards)
-        return [ReapedJob(id_, topic, attempts, JobState(state), owner) for id_, topic, attempts, state, owner in rows]
+        return _reaped_jobs(self._sweep("requeue", leases_sql.reap, leases_sql.expired_leases, limit, **guards))
 
     def cancel_expired(self, limit: int) -> list[ReapedJob]:
         """Cancel up to *limit* waiting jobs whose ``expires_at`` has passed."""
-        rows = self._sweep("cancel", CANCEL_EXPIRED, limit)
-        return [ReapedJob(id_, topic, attempts, JobState(state)) for id_, topic, attempts, state in rows]
+        return _reaped_jobs(self._sweep("cancel", leases_sql.cancel_expired, leases_sql.expired_jobs, limit))
 
-    def load_parents(self, claim: Claim) -> Rows:
-        """Return (id, topic, state, result, last_error) of the job's parents."""
-        return self._execute(dependencies_sql.parents(), job_id=claim.id)
-
-    def load_steps(self, claim: Claim) -> Rows:
-        """Return the stored steps of a job."""
-        return self._execute(LOAD_STEPS, job_id=claim.id)
-
-    def save_step(self, claim: Claim, name: str, value: str) -> Any:
-        """Store a step with the JSON *value*. Return its row, or ``None`` if the job is locked or the lease is lost."""
-        fence = {"id": claim.id, "worker": self._worker, "claimed_at": claim.claimed_at}
-        return next(iter(self._execute(SAVE_STEP, step=name, json=value, **fence)), None)
-
-    @property
-    def lease(self) -> timedelta:
-        """The lease duration."""
-        return self._lease
-
-    def _execute(self, statement: Executable, **parameters: Any) -> Rows:
+    def execute(self, statement: Executable, **parameters: Any) -> Rows:
+        """Run *statement* in its own transaction and return all rows."""
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
@@ -253,8 +229,8 @@ class JobStore:
             return self._claim_limited(request.limited, request.want, self._claim_selected)
         statement, parameters = prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
         if request is not None:
-            parameters |= {"lease": self._lease, "want": request.want, **request_parameters(request)}
-        rows = self._execute(statement, worker=self._worker, **parameters)
+            parameters |= {"lease": self.lease, "want": request.want, **request_parameters(request)}
+        rows = self.execute(statement, worker=self._worker, **parameters)
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
         awaited = bool(settlements) and rows[0].awaited
         # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
@@ -264,16 +240,16 @@ class JobStore:
 
     def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
         if topic.keys is not None:
-            topic.keys.search_unkeyed(self._execute)
+            topic.keys.search_unkeyed(self.execute)
         with self._connection.transaction(timeout=self._timeout) as connection:
             sent_at = time.monotonic()
             rejected = {job_id for job_id, until in self._quarantine.items() if until > sent_at}
             claimed = topic.claim(connection, want, rejected, partial(write, connection, topic.name))
-        rows = self._execute(READ_CLAIMED, **claim_parameters(self._worker, claimed)) if claimed else ()
+        rows = self.execute(READ_CLAIMED, **claim_parameters(self._worker, claimed)) if claimed else ()
         return DispatchResult((), *self._load_claims(rows), sent_at)
 
     def _claim_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
-        parameters = {"worker": self._worker, "lease": self._lease, "topic_name": topic, "ids": ids}
+        parameters = {"worker": self._worker, "lease": self.lease, "topic_name": topic, "ids": ids}
         return connection.execute(CLAIM_SELECTED, parameters).all()
 
     def _claim_each_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
@@ -288,21 +264,7 @@ class JobStore:
         claims: list[Claim] = []
         errors: dict[Claim, Exception] = {}
         decode, worker = self.decode, self._worker
-        for (
-            id_,
-            topic,
-            text,
-            attempt,
-            requeues,
-            priority,
-            created,
-            available,
-            claimed,
-            until,
-            meta,
-            expires,
-            *_,
-        ) in rows:
+        for id_, topic, text, attempt, requeues, priority, created, available, claimed, until, meta, expiry, *_ in rows:
             payload, error = None, None
             try:
                 payload = decode(text)
@@ -311,37 +273,39 @@ class JobStore:
             claim = Claim(id_, topic, payload, attempt, requeues, priority, created, available, claimed, worker, until)
             if meta is not None:
                 claim_state(claim).meta = meta
-            if expires is not None:
-                claim_state(claim).expires_at = expires
+            if expiry is not None:
+                claim_state(claim).expires_at = expiry
             claims.append(claim)
             if error is not None:
                 errors[claim] = error
         return claims, errors
 
     def _renew(self, claims: Sequence[Claim]) -> list[tuple[Claim, datetime]]:
-        rows = self._execute(RENEW, lease=self._lease, **claim_parameters(self._worker, claims))
+        rows = self.execute(RENEW, lease=self.lease, **claim_parameters(self._worker, claims))
         return [(claims[n - 1], until) for n, until in rows]
 
     def _claim_individually(self, request: ClaimRequest) -> Rows:
         def claim(job_id: UUID) -> Rows:
-            return self._execute(CLAIM_ONE, worker=self._worker, lease=self._lease, job_id=job_id)
+            return self.execute(CLAIM_ONE, worker=self._worker, lease=self.lease, job_id=job_id)
 
         limit = MAX_BATCH_SIZE + len(self._quarantine)  # enough to get past the rejected jobs
         widened = request._replace(branches=[branch._replace(limit=limit) for branch in request.branches])
-        candidates = self._execute(CANDIDATES, want=limit, **request_parameters(widened))
+        candidates = self.execute(CANDIDATES, want=limit, **request_parameters(widened))
         ids = dict.fromkeys(row.id for row in candidates)  # branches may overlap
         return self._update_each("claim", ids, claim, request.want)
 
-    def _sweep(self, action: str, statements: leases_sql.Sweep, limit: int, **parameters: Any) -> Rows:
+    def _sweep(self, action: str, update: _Builder, select: _Builder, limit: int, **parameters: Any) -> Rows:
         """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
-        update_batch, select_ids, update_one = (partial(self._execute, each, **parameters) for each in statements)
+        execute = partial(self.execute, **parameters)
         try:
-            return update_batch(batch=limit)
+            return execute(update(), batch=limit)
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise
-        ids = [row.id for row in select_ids(batch=limit + len(self._quarantine))]
-        return self._update_each(action, ids, lambda id_: update_one(job_id=id_, batch=1), limit)
+        ids = [row.id for row in execute(select(), batch=limit + len(self._quarantine))]
+        return self._update_each(
+            action, ids, lambda id_: execute(update(leases_sql.ONE_JOB), job_id=id_, batch=1), limit
+        )
 
     def _update_claims(self, action: str, claims: Sequence[Claim], update: Callable[[Sequence[Claim]], Rows]) -> Rows:
         """Call *update* for all *claims* at once, or individually if one is rejected."""
@@ -393,6 +357,10 @@ def prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) ->
         "outcome_clear_payload": [outcome.clear_payload for outcome in outcomes],
     }
     return SETTLE_AND_CLAIM if claim else SETTLE, parameters
+
+
+def _reaped_jobs(rows: Rows) -> list[ReapedJob]:
+    return [ReapedJob(id_, topic, attempts, JobState(state), *owner) for id_, topic, attempts, state, *owner in rows]
 
 
 def _stored_traceback(outcome: Outcome) -> str | None:

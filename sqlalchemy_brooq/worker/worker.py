@@ -33,11 +33,11 @@ from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, LimitPlanner, RoundRobin
-from sqlalchemy_brooq.worker.registration import REGISTRATION_TIMEOUT, Registration
+from sqlalchemy_brooq.worker.registration import Registration
 from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
-from sqlalchemy_brooq.worker.service import Service, ServiceHealth, WorkerConnections
+from sqlalchemy_brooq.worker.service import SHARED, Service, ServiceConnection, ServiceHealth, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
 SECOND_DISPATCHER_CAPACITY: Final = 100
@@ -86,22 +86,22 @@ class Worker:
     ) -> None:
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._config = config
-        self._options = options = options or RunOptions()
+        options = options or RunOptions()
         self._all_handlers = handlers
         handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
         self._handlers = handlers
         self._metrics = metrics
-        self._schedules = schedules or {}
 
         pooler_mode = config.wakeup == "poll"
         self._engine = database.worker_engine(pooler_mode=pooler_mode)
         self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
+        self._shared = ServiceConnection(self._connections.get(SHARED), self._timeout())
 
         self._hooks = Hooks(callbacks or {}, metrics)
         self._tracker = AttemptTracker(self.name, EventReporter(metrics, self._hooks))
         serializer = json_serializer(self._engine.dialect)
         runner = Runner(
-            self._tracker, database.sessions(self._engine), database.async_sessions(), serializer, self._store("reaper")
+            self._tracker, database.sessions(self._engine), database.async_sessions(), serializer, self._store(SHARED)
         )
         self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)
 
@@ -112,11 +112,11 @@ class Worker:
         self._dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
         self._tracker.outcomes.wake = self._dispatchers.wake
 
+        self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
         self._lifetime = Lifetime(
-            options, self._executor, self._tracker, config.shutdown_grace, self._services_busy, self._jobs_left
+            options, self._executor, self._tracker, config.shutdown_grace, self._scheduler, self._jobs_left
         )
-        transactions = self._connections.transactions("reaper", REGISTRATION_TIMEOUT)
-        self._registration = Registration(transactions, self.name, config, handlers)
+        self._registration = Registration(self._shared, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
         self._tracker.wake_resolver = self._services[Resolver.name].wake
 
@@ -138,16 +138,10 @@ class Worker:
         return [
             Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._lifetime),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
-            Reaper(self._store("reaper"), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
-            ProgressWriter(self._store("reaper"), tracker),
-            Scheduler(
-                connections.get("reaper"),
-                self._schedules,
-                self._timeout(),
-                burst=self._options.burst,
-                enabled=self._options.schedules,
-            ),
-            Resolver(connections.get("reaper"), config, tracker.reporter, self.check_for_jobs),
+            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
+            ProgressWriter(self._store(SHARED), tracker),
+            self._scheduler,
+            Resolver(self._shared, config, tracker.reporter, self.check_for_jobs),
             Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
             Sampler(maintenance, self._metrics.samples),
             self._registration,
@@ -232,14 +226,11 @@ class Worker:
         for connection in self._connections:
             connection.detach_after_fork()
 
-    def _services_busy(self) -> bool:
-        return any(service.has_work() for service in self._services.values())
-
     def _jobs_left(self) -> bool:
         """Return whether a burst has jobs to wait for. If so, look for them now rather than at the next poll."""
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo}
-        (left,) = self._connections.get(Reaper.name).fetch_all(jobs_left(), parameters, timeout=self._timeout())
+        (left,) = self._shared.fetch_all(jobs_left(), parameters)
         if left.overdue:
             self._services[Reaper.name].wake()
         if left.releasable:
@@ -283,9 +274,9 @@ class Worker:
     def _close(self, handler_timeout: float) -> None:
         for service in reversed(self._services.values()):
             service.stop()
-        # Abort statements in progress, to unblock services that are waiting for the server.
+        # This aborts the statements in progress, and keeps the services that wait for their turn from reconnecting.
         for connection in self._connections:
-            connection.expire(float("inf"))
+            connection.close()
         deadline = time.monotonic() + JOIN_TIMEOUT
         for service in self._services.values():
             service.join(max(0.0, deadline - time.monotonic()))
@@ -296,8 +287,6 @@ class Worker:
         self._hooks.stop(JOIN_TIMEOUT)
         for service in self._services.values():
             service.close()
-        for connection in self._connections:
-            connection.close()
 
     def _log(self, event: LogEvent, message: str) -> None:
         log.info("worker %s %s", self.name, message, extra={"event": event.value, "worker": self.name})

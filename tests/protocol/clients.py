@@ -12,8 +12,8 @@ from sqlalchemy import Connection, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.db.sql.leases import reap
 from sqlalchemy_brooq.states import Event, Outcome
-from sqlalchemy_brooq.worker.store import REAP
 from tests.protocol.changes import Row
 from tests.protocol.harness import OpenTransaction
 
@@ -101,6 +101,6 @@ def lock_rows(blocker: Blocker, connection: Connection, rows: Sequence[Row]) -> 
             assert all(brooq.cancel(connection, id_) for id_ in ids)
             return OpenTransaction(connection, lambda change: CANCELED if change.id in ids else None)
         case Blocker.REAP:
-            jobs = connection.execute(REAP.update_batch, {"batch": 3, "requeue_topic": [], "requeue_limit": []}).all()
+            jobs = connection.execute(reap(), {"batch": 3, "requeue_topic": [], "requeue_limit": []}).all()
             return OpenTransaction(connection, reaps=frozenset(job.id for job in jobs))
     return OpenTransaction(connection)

@@ -14,6 +14,7 @@ from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.resolver import Resolver
+from sqlalchemy_brooq.worker.service import ServiceConnection
 from tests.support.queues import fast_config
 
 
@@ -49,7 +50,8 @@ def statuses(engine: Engine, *ids: UUID) -> list[str]:
 def open_resolver(engine: Engine) -> Iterator[Resolver]:
     """Yield a resolver without a thread."""
     with closing(PrivateConnection(engine)) as connection:
-        yield Resolver(connection, fast_config(), EventReporter(Metrics(CollectorRegistry())), lambda: None)
+        reporter = EventReporter(Metrics(CollectorRegistry()))
+        yield Resolver(ServiceConnection(connection, 10.0), fast_config(), reporter, lambda: None)
 
 
 def resolve(engine: Engine, passes: int = 1) -> None:

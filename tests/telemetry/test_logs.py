@@ -403,5 +403,5 @@ def test_value_in_primary_message_is_redacted(
         eventually(all_settled(engine))
 
     for row in (job_row(engine, job_id) for job_id in ids):
-        assert "for type integer" in row.last_error
-        assert CARD not in f"{row.last_error} {row.errors} {caplog.text}"
+        assert "for type integer" in row["last_error"]
+        assert CARD not in f"{row['last_error']} {row['errors']} {caplog.text}"

@@ -74,9 +74,6 @@ TEXT_ARRAY: Final = PackedArray(Text(), str)
 CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": TIMESTAMP_ARRAY}
 """The columns that, together with the worker, identify a claim."""
 
-INDEX_SCANS_ONLY: Final = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
-"""With outdated statistics, the planner would otherwise read a whole backlog, or compile a statement for 100 ms."""
-
 UTC_ZONE: Final = literal_column("'UTC'", Text())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
@@ -233,9 +230,16 @@ def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime
 
 
 @cache
-def prefer_indexes(idle_timeout: str = "5s") -> AnySelect:
-    """Make the transaction use index scans whatever the statistics say, and end it if the worker freezes."""
-    settings = {**INDEX_SCANS_ONLY, "idle_in_transaction_session_timeout": idle_timeout}
+def configure_transaction(lock_timeout: str = "1s", idle_timeout: str = "5s") -> AnySelect:
+    """Apply the settings for a worker's transaction of several statements.
+
+    Args:
+        lock_timeout: How long it waits for a lock.
+        idle_timeout: How long it keeps its own locks if the worker freezes.
+    """
+    # With outdated statistics, the planner would read a whole backlog, or compile a statement for 100 ms.
+    settings = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
+    settings |= {"lock_timeout": lock_timeout, "idle_in_transaction_session_timeout": idle_timeout}
     # Literals, because every limited claim sends them, and each parameter takes time.
     pairs: Any = ([literal_column(f"'{text}'") for text in pair] for pair in settings.items())
     return select(*(func.set_config(name, value, true()) for name, value in pairs))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from functools import cache
+from typing import Any, Final
 
 from sqlalchemy import bindparam, case, cast, exists, func, null, select, true, update
 from sqlalchemy.dialects.postgresql import JSONB
@@ -34,19 +34,8 @@ from sqlalchemy_brooq.states import JOB_EXPIRED, Event
 
 REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.state)
 """The columns returned for a requeued or expired job."""
-
-
-class Sweep(NamedTuple):
-    """A statement that finds and updates a batch of jobs, and two that do so one job at a time if it is rejected."""
-
-    update_batch: Executable
-    select_ids: Executable
-    update_one: Executable
-
-    @classmethod
-    def build(cls, update_where: Callable[..., Executable], select_ids: Executable) -> Sweep:
-        """Build both updates with *update_where*, which takes further conditions."""
-        return cls(update_where(), select_ids, update_where(JOB.c.id == JOB_ID))
+ONE_JOB: Final = JOB.c.id == JOB_ID
+"""Restricts `reap` or `cancel_expired` to the job ``job_id``."""
 
 
 def renew() -> Executable:
@@ -109,6 +98,7 @@ def release() -> Executable:
     )
 
 
+@cache
 def reap(*conditions: ColumnElement[bool]) -> Executable:
     """Requeue up to ``batch`` jobs whose lease has expired and that meet *conditions*.
 
@@ -145,6 +135,7 @@ def expired_jobs(*conditions: ColumnElement[bool]) -> AnySelect:
     )
 
 
+@cache
 def cancel_expired(*conditions: ColumnElement[bool]) -> Executable:
     """Cancel the `expired_jobs`; returns the `REAPED` columns."""
     jobs = expired_jobs(*conditions).cte("expired")

@@ -26,13 +26,13 @@ from sqlalchemy_brooq.db.sql.common import (
     WORKER,
     AnySelect,
     PackedArray,
+    configure_transaction,
     held,
     in_states,
     leased,
     leaving,
     not_expired,
     not_paused,
-    prefer_indexes,
     unnest_params,
 )
 from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
@@ -90,7 +90,7 @@ def lock_topic() -> Executable:
     # ON CONFLICT alone would wait for a worker that has updated the row.
     create = insert(LIMIT).from_select(["topic"], select(_TOPIC).where(~exists().where(is_topic)))
     row = select(func.coalesce(_seconds(LIMIT.c.spent_until), _ZERO)).where(is_topic).with_for_update(skip_locked=True)
-    settings = prefer_indexes(_IDLE_TIMEOUT).selected_columns
+    settings = configure_transaction(lock_timeout="0", idle_timeout=_IDLE_TIMEOUT).selected_columns
     lock = select(row.label("spent_until"), _seconds(func.clock_timestamp()).label("now"), *settings)
     return lock.add_cte(create.on_conflict_do_nothing().cte("created"))
 

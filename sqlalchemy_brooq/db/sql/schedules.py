@@ -86,15 +86,6 @@ def set_columns(name: str, **values: object) -> Executable:
     return update(SCHEDULE).filter_by(name=name).values(values)
 
 
-@cache
-def configure_transaction(idle_seconds: float) -> Executable:
-    """Keep the transaction from waiting for a lock, and from holding its own locks if the worker freezes."""
-    settings = {"idle_in_transaction_session_timeout": f"{idle_seconds:g}s", "lock_timeout": "1s"}
-    # Without statistics, the planner would read and sort all due rows for each batch.
-    settings |= dict.fromkeys(("enable_seqscan", "enable_sort", "jit"), "off")
-    return select(*(func.set_config(name, value, True) for name, value in settings.items()))
-
-
 # Declaring. The parameters are an array ``given_*`` for each key of a `Declaration`.
 
 
