@@ -39,9 +39,9 @@ from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import require_native_threads
+from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.eventloop import resolve_future, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
-from sqlalchemy_brooq.worker.lifetime import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 

@@ -44,8 +44,8 @@ from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
+from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.health import service_app
-from sqlalchemy_brooq.worker.lifetime import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 

@@ -46,7 +46,7 @@ from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
-from sqlalchemy_brooq.worker.resolver import Batch
+from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 
@@ -182,7 +182,7 @@ class InlineWorker:
     def _resolve(self) -> None:
         """Release and cancel blocked jobs, including the descendants of canceled ones."""
         with short_transaction(self.engine) as connection:
-            batch, count = Batch(connection), -1
+            batch, count = ResolverBatch(connection), -1
             while len(batch.canceled) > count and connection.execute(probe()).one().is_due:
                 cursor, count = None, len(batch.canceled)
                 while cursor := batch.run(cursor):

@@ -14,8 +14,8 @@ from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
+from sqlalchemy_brooq.worker.autostop import AutoStop
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.lifetime import Lifetime
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
@@ -146,7 +146,7 @@ class Watchdog(Service):
         connections: The worker's private connections.
         config: The queue's settings.
         handlers: The handlers by topic.
-        lifetime: Kills the process, if time limits are hard.
+        autostop: Kills the process, if time limits are hard.
     """
 
     name = "watchdog"
@@ -159,10 +159,10 @@ class Watchdog(Service):
         connections: WorkerConnections,
         config: Config,
         handlers: Mapping[str, Handler],
-        lifetime: Lifetime,
+        autostop: AutoStop,
     ) -> None:
         super().__init__()
-        self._lifetime = lifetime
+        self._autostop = autostop
         self._tracker = tracker
         self._running = running
         self._connections = connections
@@ -205,14 +205,14 @@ class Watchdog(Service):
         if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
             return remaining
         ignored_for = -remaining if attempt.interrupted_at is None else time.monotonic() - attempt.interrupted_at
-        if self._lifetime.hard_limits and ignored_for < REACTION_TIME:
+        if self._autostop.hard_limits and ignored_for < REACTION_TIME:
             return self.period
         limit = format_duration(options.max_execution_timeout)
         cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
         gave_up = attempt.give_up(cause)
-        self._lifetime.kill(attempt)
+        self._autostop.kill(attempt)
         if gave_up:
-            self._tracker.fail(attempt, cause, self._lifetime.time_to_kill())
+            self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
@@ -224,7 +224,7 @@ class Watchdog(Service):
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at)
         # A lease that ran out during an outage is not a cancel: that handler has until its max_execution_timeout.
         if attempt.hung and attempt.given_up and attempt.interrupted_at < attempt.lease_end:
-            self._lifetime.kill(attempt)
+            self._autostop.kill(attempt)
 
 
 def timeout_error(options: ResolvedOptions) -> AttemptTimeout:

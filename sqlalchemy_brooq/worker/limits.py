@@ -149,8 +149,8 @@ class KeyRotation:
 
     def __init__(self, topic: str, *, fifo: bool) -> None:
         self._topic = topic
-        self._keyed_offers = limits_sql.keyed_offers(fifo=fifo)
-        self._unkeyed_offers = limits_sql.unkeyed_offers(fifo=fifo)
+        self._keyed_groups = limits_sql.keyed_groups(fifo=fifo)
+        self._unkeyed_groups = limits_sql.unkeyed_groups(fifo=fifo)
         self._find_unkeyed = limits_sql.find_unkeyed(fifo=fifo)
         self._unkeyed: list[UUID] = []
         # A random start keeps workers that restart often from favoring the same keys.
@@ -175,16 +175,19 @@ class KeyRotation:
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
         """Return the jobs to claim, and move the cursors past their keys."""
-        offers = [*connection.execute(self._keyed_offers, parameters | self.search_parameters(parameters["want"]))]
+        groups = [*connection.execute(self._keyed_groups, parameters | self.search_parameters(parameters["want"]))]
         if self._unkeyed:
-            offers += connection.execute(self._unkeyed_offers, parameters | {"ids": self._unkeyed})
-        jobs, stops = self._rank(offers)
-        room = offers[0].room if offers else 0
-        self.cursors.update((offer.priority, offer.key) for _, offer in jobs[:room])
-        for priority in stops.keys() - {offer.priority for _, offer in jobs[room:]} if room else ():
+            groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
+        jobs, stops = self._rank(groups)
+        if not (groups and (slots := groups[0].topic_slots)):
+            return []
+        selected, postponed = jobs[:slots], jobs[slots:]
+        self.cursors.update((group.priority, group.key) for _, group in selected)
+        # Where the search gave up and all that it found was selected, continue after the last key that it visited.
+        for priority in stops.keys() - {group.priority for _, group in postponed}:
             self.cursors[priority] = stops[priority]
             self.continue_at = time.monotonic() + CONTINUE_DELAY
-        return [job_id for job_id, _ in jobs[:room]]
+        return [job_id for job_id, _ in selected]
 
     def search_parameters(self, want: int) -> dict[str, Any]:
         """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
@@ -192,22 +195,22 @@ class KeyRotation:
         for priority, cursor in self.cursors.items():
             ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
         arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
-        return arrays | {"max_keys": self.max_keys, "max_offers": want + len(ranges)}  # each may end without a job
+        return arrays | {"max_keys": self.max_keys, "max_groups": want + len(ranges)}  # each may end without a job
 
-    def _rank(self, offers: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
-        """Return (id, offer) of the jobs in the order to serve them, and by priority where the search gave up.
+    def _rank(self, groups: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
+        """Return (id, group) of the jobs in the order to serve them, and by priority where the search gave up.
 
         Within a priority, every key's first job comes before any second one.
         """
         ranked = []
         stops: dict[int, int] = {}
         taken: Counter[int] = Counter()
-        for offer in sorted(offers, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
-            if offer.priority in stops:  # the keys that were not searched have their turn first
+        for group in sorted(groups, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
+            if group.priority in stops:  # the keys that were not searched have their turn first
                 continue
-            for job_id in offer.ids[: offer.key_room - taken[offer.key]]:
-                taken[offer.key] += 1
-                ranked.append(((-offer.priority, taken[offer.key]), job_id, offer))
-            if offer.is_last:
-                stops[offer.priority] = offer.key
-        return [(job_id, offer) for _, job_id, offer in sorted(ranked, key=lambda job: job[0])], stops
+            for job_id in group.ids[: group.key_slots - taken[group.key]]:
+                taken[group.key] += 1
+                ranked.append(((-group.priority, taken[group.key]), job_id, group))
+            if group.is_last:
+                stops[group.priority] = group.key
+        return [(job_id, group) for _, job_id, group in sorted(ranked, key=lambda job: job[0])], stops

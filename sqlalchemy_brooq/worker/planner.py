@@ -233,7 +233,7 @@ class LimitPlanner(ClaimPlanner):
     def take(self, now: float) -> ClaimRequest | None:
         """Return what to claim now, if anything. The slots stay reserved until `done` is called."""
         with self._condition:
-            topic = next((topic for topic in self._waiting if topic.due_at <= now and self._local_room(topic)), None)
+            topic = next((topic for topic in self._waiting if topic.due_at <= now and self._local_slots(topic)), None)
             # A limited job must start at once, and would never find a free slot behind prefetched jobs.
             self._prefetching = topic is None and len(self._waiting) == len(self._limited)
             if not (topic and self._is_limited_turn) and (request := super().take(now)):
@@ -241,7 +241,7 @@ class LimitPlanner(ClaimPlanner):
                 return request
             if topic is None or not self._claiming or self._suspended or (free := self._available_slots()) <= 0:
                 return None
-            want = min(free, self._local_room(topic), MAX_LIMITED_BATCH_SIZE)
+            want = min(free, self._local_slots(topic), MAX_LIMITED_BATCH_SIZE)
             self._reserved_slots += want
             self._is_limited_turn = False
             self._waiting.remove(topic)
@@ -266,7 +266,7 @@ class LimitPlanner(ClaimPlanner):
             if self._round_robin is not None:
                 times.append(now + super().next_delay(now))
             if self._available_slots() > 0:
-                times += (topic.due_at for topic in self._waiting if self._local_room(topic))
+                times += (topic.due_at for topic in self._waiting if self._local_slots(topic))
         return max(0.0, min(min(times) - now, self.poll_interval))
 
     def poll(self, store: JobStore, now: float) -> None:
@@ -301,7 +301,7 @@ class LimitPlanner(ClaimPlanner):
         for name in self._limited.keys() & {attempt.handler.topic for attempt in attempts}:
             self._limited[name].request_claim()
 
-    def _local_room(self, topic: LimitedTopic) -> int:
+    def _local_slots(self, topic: LimitedTopic) -> int:
         limit = topic.options.local_concurrency
         return MAX_LIMITED_BATCH_SIZE if limit is None else limit - self._executor.count(topic.name)
 

@@ -42,7 +42,7 @@ Cursor = tuple[UUID, UUID]
 """The ``waits_for`` and ``id`` of a blocked job."""
 
 
-class Batch:
+class ResolverBatch:
     """Resolves some of the due jobs in the transaction of *connection*, and records what it did."""
 
     def __init__(self, connection: Connection) -> None:
@@ -150,7 +150,7 @@ class Resolver(Service):
     def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
         try:
             with self._connection.transaction() as connection:
-                batch = Batch(connection)
+                batch = ResolverBatch(connection)
                 next_cursor = batch.run(cursor, lost, isolate=isolate)
                 notify.send_unthrottled(connection, notify.PendingChanges(), batch.topics)
         except DBAPIError as error:
@@ -160,7 +160,7 @@ class Resolver(Service):
         self._report(batch)
         return next_cursor
 
-    def _report(self, batch: Batch) -> None:
+    def _report(self, batch: ResolverBatch) -> None:
         if batch.topics:
             self._on_ready()
         for job in batch.canceled:

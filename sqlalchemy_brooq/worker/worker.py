@@ -23,12 +23,12 @@ from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.autostop import AutoStop, RunOptions
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup, dispatcher_name
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
-from sqlalchemy_brooq.worker.lifetime import Lifetime, RunOptions
 from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
@@ -113,7 +113,7 @@ class Worker:
         self._tracker.outcomes.wake = self._dispatchers.wake
 
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
-        self._lifetime = Lifetime(
+        self._autostop = AutoStop(
             options, self._executor, self._tracker, config.shutdown_grace, self._scheduler, self._jobs_left
         )
         self._registration = Registration(self._shared, self.name, config, handlers)
@@ -136,7 +136,7 @@ class Worker:
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
         return [
-            Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._lifetime),
+            Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._autostop),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
             Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
             ProgressWriter(self._store(SHARED), tracker),
@@ -146,7 +146,7 @@ class Worker:
             Sampler(maintenance, self._metrics.samples),
             self._registration,
             Listener(connections, config, self._dispatchers, self.check_leases),
-            self._lifetime,
+            self._autostop,
             # Last, so that no job has been claimed if another service fails to start.
             *(Dispatcher(n, self._store(dispatcher_name(n)), self._dispatchers) for n in range(self._dispatcher_count)),
         ]
@@ -248,13 +248,13 @@ class Worker:
         cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
         for attempt in hung:
             if attempt.give_up(cause):
-                self._tracker.fail(attempt, cause, self._lifetime.time_to_kill())
+                self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
 
     def _abandon(self) -> None:
         """Stop renewing the leases of handlers that ignore the shutdown, or requeue their jobs if a kill follows."""
         cause = Shutdown("the worker stopped without waiting for this handler")
         abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
-        if (delay := self._lifetime.time_to_kill()) is not None:
+        if (delay := self._autostop.time_to_kill()) is not None:
             for attempt in abandoned:
                 self._tracker.settle(attempt, retry.snooze(delay))
             return

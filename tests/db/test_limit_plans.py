@@ -43,10 +43,10 @@ def test_limited_claim_uses_indexes(engine: Engine, keys: int) -> None:
         (limits_sql.read_claimed(), 0, {"job_pkey"}),
         (limits_sql.lock_topic(), 1, set()),
         (limits_sql.next_jobs(), 10, {"job_ready_topic", "job_leased"}),
-        (limits_sql.keyed_offers(fifo=False), min(keys, 20), {"job_key_ready", "job_leased"}),
-        (limits_sql.keyed_offers(fifo=True), min(keys, 20), {"job_key_ready", "job_key_order", "job_leased"}),
-        (limits_sql.unkeyed_offers(fifo=False), 1, {"job_pkey", "job_leased"}),
-        (limits_sql.unkeyed_offers(fifo=True), 1, {"job_pkey", "job_leased"}),
+        (limits_sql.keyed_groups(fifo=False), min(keys, 20), {"job_key_ready", "job_leased"}),
+        (limits_sql.keyed_groups(fifo=True), min(keys, 20), {"job_key_ready", "job_key_order", "job_leased"}),
+        (limits_sql.unkeyed_groups(fifo=False), 1, {"job_pkey", "job_leased"}),
+        (limits_sql.unkeyed_groups(fifo=True), 1, {"job_pkey", "job_leased"}),
         (limits_sql.claim_selected(), 10, {"job_pkey", "ModifyTable"}),
     ]
 

@@ -104,14 +104,14 @@ def spend_tokens() -> Executable:
 def next_jobs() -> AnySelect:
     """Select and lock the IDs of as many jobs as may start, regardless of their keys."""
     jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, _NOT_SKIPPED)
-    return _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _room())
+    return _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _topic_slots())
 
 
-def keyed_offers(*, fifo: bool) -> AnySelect:
-    """Select an offer for each of the first ``max_offers`` keys that have jobs which may start.
+def keyed_groups(*, fifo: bool) -> AnySelect:
+    """Select the jobs that may start, grouped by priority and key, up to ``max_groups`` groups.
 
-    An offer has the columns ``priority``, ``key`` and ``ids``; ``key_room`` and ``room``, the number of jobs that the
-    key and the topic may start; and ``is_last``, which means that the search gave up here, after ``max_keys`` keys.
+    A group has the columns ``priority``, ``key`` and ``ids``; ``key_slots`` and ``topic_slots``, the number of jobs
+    that the key and the topic may start; and ``is_last``: the search gave up here, after ``max_keys`` keys.
 
     The arrays ``range_priority``, ``range_after`` and ``range_until`` are the ranges of keys to search, in order. The
     search skips from key to key in the index, so a key costs the same however many jobs it has.
@@ -127,16 +127,16 @@ def keyed_offers(*, fifo: bool) -> AnySelect:
     visited = select(keys.union_all(step)).lateral("visited")
 
     key = visited.c.key
-    jobs = select(JOB.c.id).where(key == _KEY).limit(_key_room(key)).correlate_except(JOB)
+    jobs = select(JOB.c.id).where(key == _KEY).limit(_key_slots(key)).correlate_except(JOB)
     if fifo:
         jobs = _first_in_line(jobs.where(_IN_KEY_ORDER), is_ready)
     else:
         jobs = jobs.where(_IN_KEY_READY, is_ready, _NOT_SKIPPED).order_by(JOB.c.available_at, JOB.c.id)
-    offers = _offer(range_.c.priority, key, func.array(jobs.scalar_subquery()), visited.c.n == max_keys)
+    groups = _group(range_.c.priority, key, func.array(jobs.scalar_subquery()), visited.c.n == max_keys)
     # OFFSET keeps PostgreSQL from selecting the IDs a second time for the filter.
-    offer = offers.join_from(range_, visited, visited.c.n > _ZERO).offset(_ZERO).subquery("offer")
-    is_useful = (func.cardinality(offer.c.ids) > _ZERO) | offer.c.is_last
-    return select(offer).where(is_useful).limit(bindparam("max_offers", type_=Integer))
+    group = groups.join_from(range_, visited, visited.c.n > _ZERO).offset(_ZERO).subquery("key_group")
+    is_useful = (func.cardinality(group.c.ids) > _ZERO) | group.c.is_last
+    return select(group).where(is_useful).limit(bindparam("max_groups", type_=Integer))
 
 
 def find_unkeyed(*, fifo: bool) -> AnySelect:
@@ -154,12 +154,12 @@ def find_unkeyed(*, fifo: bool) -> AnySelect:
     return select(func.array(jobs.scalar_subquery()), _seconds(func.clock_timestamp() - func.statement_timestamp()))
 
 
-def unkeyed_offers(*, fifo: bool) -> AnySelect:
-    """Like `keyed_offers`, with an offer for each job that may start among the ``ids`` from `find_unkeyed`."""
-    jobs = select(JOB.c.id, JOB.c.priority).where(_IS_LISTED, _WAITING).limit(_key_room(_NO_KEY))
+def unkeyed_groups(*, fifo: bool) -> AnySelect:
+    """Like `keyed_groups`, with a group for each job that may start among the ``ids`` from `find_unkeyed`."""
+    jobs = select(JOB.c.id, JOB.c.priority).where(_IS_LISTED, _WAITING).limit(_key_slots(_NO_KEY))
     jobs = _first_in_line(jobs, _IS_DUE) if fifo else jobs.where(_IS_DUE, _NOT_SKIPPED).order_by(*execution_order(JOB))
     job = jobs.subquery("unkeyed")
-    return _offer(job.c.priority, _NO_KEY, array([job.c.id]), false())
+    return _group(job.c.priority, _NO_KEY, array([job.c.id]), false())
 
 
 def fifo_head(topic: str, key: str | None) -> AnySelect:
@@ -204,16 +204,16 @@ def _first_in_line(jobs: AnySelect, is_ready: ColumnElement[bool]) -> AnySelect:
     return select(*columns).where(can_start)
 
 
-def _offer(priority: Any, key: Any, ids: Any, is_last: Any) -> AnySelect:
-    rooms = _key_room(key).label("key_room"), _room().label("room")
-    return select(priority, key.label("key"), ids.label("ids"), *rooms, is_last.label("is_last"))
+def _group(priority: Any, key: Any, ids: Any, is_last: Any) -> AnySelect:
+    slots = _key_slots(key).label("key_slots"), _topic_slots().label("topic_slots")
+    return select(priority, key.label("key"), ids.label("ids"), *slots, is_last.label("is_last"))
 
 
-def _room() -> ColumnElement[int]:
+def _topic_slots() -> ColumnElement[int]:
     return case((not_paused(_TOPIC), _remaining("global_limit", _RUNNING)), else_=_ZERO)
 
 
-def _key_room(key: ColumnElement[int]) -> ColumnElement[int]:
+def _key_slots(key: ColumnElement[int]) -> ColumnElement[int]:
     return _remaining("key_limit", func.array_positions(_RUNNING, key))
 
 

@@ -44,7 +44,7 @@ class RunOptions:
     """Asks for a stop, and for the process to be killed by a monotonic deadline. Without it, time limits are soft."""
 
 
-class Lifetime(Service):
+class AutoStop(Service):
     """Decides that the worker takes no more jobs, and asks for it to be stopped.
 
     Args:
@@ -56,7 +56,7 @@ class Lifetime(Service):
         jobs_left: Returns whether a burst must wait for jobs in the database.
     """
 
-    name = "lifetime"
+    name = "autostop"
     period = 0.1
 
     def __init__(
