@@ -202,7 +202,7 @@ class AttemptTransaction:
         jobs += new_ancestors(jobs)
         for job in jobs:
             job.meta = {**(job.meta or {}), "chained_by": str(self._claim.id)}
-        if any(job.idempotency_key for job in jobs):
+        if any(job.idempotency_key or job.debounce_key for job in jobs):
             self._enqueue_keyed(jobs)
         elif jobs:
             api.enqueue_many(session, jobs)
@@ -213,7 +213,7 @@ class AttemptTransaction:
         start_notifying(session)
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
-        """Enqueue jobs whose idempotency keys another transaction may be inserting.
+        """Enqueue jobs whose idempotency or debounce keys another transaction may be writing.
 
         Each try waits briefly, then releases its locks by rolling back to a savepoint. This resolves a deadlock before
         PostgreSQL detects it and aborts one of the transactions.

@@ -169,6 +169,24 @@ def longest_lock_wait(harness: QueueHarness) -> Any:
         watcher.join()
 
 
+@pytest.mark.slow
+def test_contended_debounce_key_does_not_deadlock_the_application(make_harness: MakeHarness) -> None:
+    def debounced(key: str, payload: str) -> brooq.Job:
+        return brooq.Job("next", payload, debounce_key=key)
+
+    harness = make_harness(**SINGLE_ATTEMPT)
+    register(harness, lambda claim: claim.chain(debounced("a", "ours"), debounced("b", "ours")), transactional=False)
+    (job_id,) = harness.add(brooq.Job("t"))
+    with harness.engine.begin() as connection:
+        brooq.enqueue(connection, debounced("b", "theirs"))
+        harness.start()
+        eventually(lambda: harness.column(WAIT_STARTS))
+        brooq.enqueue(connection, debounced("a", "theirs"))
+
+    eventually(lambda: job_row(harness.engine, job_id)["state"] != "processing")
+    assert [job.payload for job in harness.jobs("next")] == ["ours", "ours"]
+
+
 @ordinary_and_transactional
 @pytest.mark.parametrize("committed", [False, True])
 @pytest.mark.slow
