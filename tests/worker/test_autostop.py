@@ -119,7 +119,7 @@ def serving_pid(engine: Engine) -> int:
 def add_due_schedule(engine: Engine, seconds: float) -> None:
     with Session(engine) as session, session.begin():
         session.add(brooq.Schedule("tick", "mail.bulk", {"seconds": seconds}, every="1s"))
-    execute(engine, "UPDATE brooq_schedule SET next_at = now() - interval '1h'")
+    execute(engine, "UPDATE brooq_schedule SET next_at = now() - interval '1h', fired_until = now() - interval '1h'")
 
 
 # -- pools and bursts
