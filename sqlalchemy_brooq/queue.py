@@ -7,7 +7,7 @@ import contextlib
 import contextvars
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
@@ -205,9 +205,9 @@ class Queue:
 
         def register(function: Callable[P, R]) -> Task[P, R]:
             task = Task(function, topic, options)
-            self._register(
-                task.topic, task.parameters.make_handler(), task.options, is_task=True, **tick_keywords(task)
-            )
+            with self._registering(f"the handler for {task.topic!r}") as registry:
+                handler = task.parameters.make_handler()
+                registry.add(task.topic, handler, task.options, self.config, is_task=True, **tick_keywords(task))
             return task
 
         return register
@@ -269,13 +269,9 @@ class Queue:
             RegistrationError: The topic already has a handler, the queue was started, or the function has an
                 unsupported signature.
         """
-        self._register(validate_topic(topic), function, replace(options or HandlerOptions(), **keywords), is_task=False)
-
-    def _register(self, topic: str, function: Callable[..., Any], options: HandlerOptions, **details: Any) -> None:
-        with self._lock:
-            if self._was_started():
-                raise RegistrationError(f"the handler for {topic!r} must be registered before start()")
-            self.handler_registry.add(topic, function, options, self.config, **details)
+        topic, options = validate_topic(topic), replace(options or HandlerOptions(), **keywords)
+        with self._registering(f"the handler for {topic!r}") as registry:
+            registry.add(topic, function, options, self.config, is_task=False)
 
     def schedule(self, schedule: Schedule) -> None:
         """Declare *schedule* in code: this queue's workers write its row and fire it, for as long as they declare it.
@@ -285,10 +281,8 @@ class Queue:
         Raises:
             RegistrationError: The queue already has a schedule with this name, or was started.
         """
-        with self._lock:
-            if self._was_started():
-                raise RegistrationError(f"schedule {schedule.name!r} must be declared before start()")
-            self.handler_registry.add_schedule(schedule, {})
+        with self._registering(f"schedule {schedule.name!r}") as registry:
+            registry.add_schedule(schedule, {})
 
     @overload
     def middleware(self, function: Function, /, *, topics: str = "*", outermost: bool = False) -> Function: ...
@@ -313,10 +307,8 @@ class Queue:
         """
         if function is None:
             return partial(self.middleware, topics=topics, outermost=outermost)
-        with self._lock:
-            if self._was_started():
-                raise RegistrationError("middleware must be registered before start()")
-            self.handler_registry.add_middleware(function, topics, outermost=outermost)
+        with self._registering("middleware") as registry:
+            registry.add_middleware(function, topics, outermost=outermost)
         return function
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
@@ -333,10 +325,8 @@ class Queue:
         Raises:
             RegistrationError: The event is unknown, the queue was started, or *callback* is not a sync callable.
         """
-        with self._lock:
-            if self._was_started():
-                raise RegistrationError(f"the callback for {event} must be registered before start()")
-            self.handler_registry.add_callback(event, callback)
+        with self._registering(f"the callback for {event}") as registry:
+            registry.add_callback(event, callback)
 
     def reconfigure(self, **settings: Any) -> None:
         """Change settings before the queue is started. Options set on individual handlers are kept.
@@ -554,6 +544,13 @@ class Queue:
         :meta private:
         """
         return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
+
+    @contextlib.contextmanager
+    def _registering(self, what: str) -> Iterator[Registry]:
+        with self._lock:
+            if self._was_started():
+                raise RegistrationError(f"{what} must be registered before start()")
+            yield self.handler_registry
 
     def _was_started(self) -> bool:
         return self._worker is not None or self._closed

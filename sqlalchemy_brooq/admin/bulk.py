@@ -9,17 +9,20 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import Connection
 
 from sqlalchemy_brooq.admin.jobs import JobQuery
+from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, isolate_rejected_rows, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.producer.replays import replay_many
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Enqueued, Event, JobState
@@ -188,6 +191,13 @@ def run_now(transactions: Transactions, job_id: UUID) -> bool:
         topics = set(connection.scalars(jobs_sql.make_ready(job_id)))
         notify.send_unthrottled(connection, PendingChanges(), topics)
     return bool(topics)
+
+
+def set_paused(transactions: Transactions, topic: str, paused: bool, timeout: timedelta = timedelta(0)) -> bool:
+    """Pause or resume a topic, and return whether that changed it. A *timeout* of zero means no limit."""
+    with transactions() as connection:
+        connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(timeout)})
+        return pause(connection, topic) if paused else resume(connection, topic)
 
 
 @dataclass(slots=True)

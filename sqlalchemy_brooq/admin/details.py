@@ -129,7 +129,9 @@ class JobDetails:
 
     def to_dict(self) -> dict[str, Any]:
         """Return a flat dictionary for `redact.to_json`."""
-        return self.job.to_detailed_dict() | {name: value for name, value in vars(self).items() if name != "job"}
+        job, replay = self.job, self.job.replayed_by
+        links = {"chained_by": job.chained_by, "replays": job.replays, "replayed_by": replay and replay._asdict()}
+        return job.to_dict() | links | {name: value for name, value in vars(self).items() if name != "job"}
 
 
 def get_details(

@@ -214,11 +214,6 @@ class JobView:
             **{PRIVATE_FIELDS[name]: value for name, value in self.private.items()},
         }
 
-    def to_detailed_dict(self) -> dict[str, Any]:
-        """Return `to_dict` plus the links to related jobs."""
-        replay = self.replayed_by and {"id": str(self.replayed_by.id), "state": self.replayed_by.state}
-        return {**self.to_dict(), "chained_by": self.chained_by, "replays": self.replays, "replayed_by": replay}
-
 
 @dataclass(frozen=True, slots=True)
 class JobPage:

@@ -2,6 +2,8 @@
 
 Each query runs in its own transaction, so related counts may differ slightly. *timeout* applies per query; unless a
 function says otherwise, exceeding it raises `QueryTimeout`.
+
+The fields of the dataclasses are public: the commands and the HTTP API return them as JSON.
 """
 
 from __future__ import annotations
@@ -74,19 +76,16 @@ class TopicStats(TopicCounts):
 
 @dataclass(slots=True)
 class TopicOverview(TopicCounts):
-    """The counts shown by the dashboard. None of them needs a full table scan."""
+    """The counts of a topic that need no full table scan. A count is null if its query timed out."""
 
     last_day: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
+    failure_share_last_hour: float | None = None
+    """The failure rate, dead / (done + dead); ``None`` if it is unknown or there were no such jobs."""
+    failure_share_last_day: float | None = None
 
-    @property
-    def failure_share_last_hour(self) -> float | None:
-        """The failure rate, dead / (done + dead); ``None`` if it is unknown or there were no such jobs."""
-        return _failure_rate(self.last_hour)
-
-    @property
-    def failure_share_last_day(self) -> float | None:
-        """The failure rate over the last 24 hours."""
-        return _failure_rate(self.last_day)
+    def __post_init__(self) -> None:
+        self.failure_share_last_hour = _failure_rate(self.last_hour)
+        self.failure_share_last_day = _failure_rate(self.last_day)
 
 
 @dataclass(frozen=True, slots=True)

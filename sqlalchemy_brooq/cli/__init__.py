@@ -10,23 +10,8 @@ from typing import Any
 import click
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.cli.database import check_command, migrate_command
-from sqlalchemy_brooq.cli.dev import dev_command
+from sqlalchemy_brooq.cli import database, dev, jobs, run, schedules, web
 from sqlalchemy_brooq.cli.errors import translate_errors
-from sqlalchemy_brooq.cli.jobs import (
-    cancel_command,
-    enqueue_command,
-    jobs_command,
-    pause_command,
-    replay_command,
-    resume_command,
-    show_command,
-    stats_command,
-    workers_command,
-)
-from sqlalchemy_brooq.cli.run import config_command, demo_command, run_command
-from sqlalchemy_brooq.cli.schedules import schedules_command
-from sqlalchemy_brooq.cli.web import web_command
 
 __all__ = ["execute", "main"]
 
@@ -63,20 +48,20 @@ def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:
     main(arguments, prog_name=prog_name, default_map=defaults, obj=target)
 
 
-main.add_command(run_command)
-main.add_command(dev_command)
-main.add_command(enqueue_command)
-main.add_command(config_command)
-main.add_command(demo_command)
-main.add_command(migrate_command)
-main.add_command(check_command)
-main.add_command(jobs_command)
-main.add_command(show_command)
-main.add_command(stats_command)
-main.add_command(cancel_command)
-main.add_command(replay_command)
-main.add_command(schedules_command)
-main.add_command(pause_command)
-main.add_command(resume_command)
-main.add_command(workers_command)
-main.add_command(web_command)
+main.add_command(run.run_command)
+main.add_command(dev.dev_command)
+main.add_command(jobs.enqueue_command)
+main.add_command(run.config_command)
+main.add_command(run.demo_command)
+main.add_command(database.migrate_command)
+main.add_command(database.check_command)
+main.add_command(jobs.jobs_command)
+main.add_command(jobs.show_command)
+main.add_command(jobs.stats_command)
+main.add_command(jobs.cancel_command)
+main.add_command(jobs.replay_command)
+main.add_command(schedules.schedules_command)
+main.add_command(jobs.pause_command)
+main.add_command(jobs.resume_command)
+main.add_command(jobs.workers_command)
+main.add_command(web.web_command)

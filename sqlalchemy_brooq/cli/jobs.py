@@ -8,9 +8,8 @@ import select
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from itertools import chain, islice
 from textwrap import indent
 from typing import Any, Final, Literal
@@ -18,7 +17,8 @@ from uuid import UUID
 
 import click
 
-from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection, cancel_jobs, replay_jobs, select_jobs
+from sqlalchemy_brooq.admin import bulk
+from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection
 from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, Relatives, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, iter_jobs
 from sqlalchemy_brooq.admin.redact import Redactor, to_json
@@ -27,18 +27,18 @@ from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.options import (
     Parsed,
-    database_engine,
+    connect,
     database_options,
     duration_option,
     json_option,
+    limit_option,
     option_group,
 )
-from sqlalchemy_brooq.db.connection import Transactions, short_transaction
-from sqlalchemy_brooq.db.schema import check_schema
+from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
-from sqlalchemy_brooq.producer.api import enqueue, pause, resume
+from sqlalchemy_brooq.producer.api import enqueue
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
 
@@ -129,23 +129,12 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
         raise UsageError(str(error)) from None
 
 
-@contextmanager
-def connect(url: str | None, schema: str | None) -> Iterator[Transactions]:
-    """Check the job table, and yield a function that begins short transactions."""
-    with database_engine(url, schema) as engine:
-        with short_transaction(engine) as connection:
-            check_schema(connection)
-        yield partial(short_transaction, engine)
-
-
 # Inspecting jobs
 
 
 @click.command("jobs", short_help="List jobs.")
 @_filter_options
-@click.option(
-    "--limit", metavar="N", type=click.IntRange(1, 1_000_000), default=20, show_default=True, help="Jobs per page."
-)
+@limit_option(default=20, help="Jobs per page.")
 @click.option("--after", type=_job_id, help="Continue after this job, the last one of the previous page.")
 @click.option(
     "--with", "fields", type=click.Choice(list(PRIVATE_FIELDS)), multiple=True, help="Also show this field. Repeatable."
@@ -343,7 +332,7 @@ def stats_command(
     with connect(url, schema) as transactions:
         stats = topic_stats(transactions, topics, timeout=timeout)
     if as_json:
-        output.print_json_array(map(asdict, stats))
+        output.print_json_array(stats)
     elif rows := list(map(_stats_row, stats)):
         output.print_table(_STATS_COLUMNS, rows, shrink="TOPIC")
     else:
@@ -401,8 +390,8 @@ def pause_command(topic: str, url: str | None, schema: str | None) -> None:
 
     Running jobs finish, and jobs can still be enqueued. The pause outlasts restarts and deploys.
     """
-    with connect(url, schema) as transactions, transactions() as connection:
-        changed = pause(connection, topic)
+    with connect(url, schema) as transactions:
+        changed = bulk.set_paused(transactions, topic, paused=True)
     click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
 
 
@@ -411,8 +400,8 @@ def pause_command(topic: str, url: str | None, schema: str | None) -> None:
 @database_options
 def resume_command(topic: str, url: str | None, schema: str | None) -> None:
     """Let the workers claim the jobs of TOPIC again."""
-    with connect(url, schema) as transactions, transactions() as connection:
-        changed = resume(connection, topic)
+    with connect(url, schema) as transactions:
+        changed = bulk.set_paused(transactions, topic, paused=False)
     click.echo(f"resumed {topic}" if changed else f"{topic} is not paused")
 
 
@@ -462,7 +451,7 @@ def cancel_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: st
     with connect(url, schema) as transactions:
         selection = _select("cancel", transactions, ids, replace(query, states=states), yes)
         with _report("cancel", selection, by_id=bool(ids)) as (result, progress):
-            cancel_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
+            bulk.cancel_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
 
 
 @click.command("replay", short_help="Run finished jobs again.")
@@ -485,7 +474,7 @@ def replay_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: st
         selection = _select("replay", transactions, ids, query, yes)
         try:
             with _report("replay", selection, by_id=bool(ids)) as (result, progress):
-                replay_jobs(transactions, selection.ids, counts=result, replays=replays, progress=progress)
+                bulk.replay_jobs(transactions, selection.ids, counts=result, replays=replays, progress=progress)
         finally:
             for job_id in dict.fromkeys(ids):
                 if replays and job_id in replays:
@@ -504,7 +493,7 @@ def _bulk_query(ids: Sequence[UUID], filters: dict[str, Any]) -> JobQuery:
 def _select(action: _Action, transactions: Transactions, ids: Sequence[UUID], query: JobQuery, yes: bool) -> Selection:
     if ids:
         return Selection(IdList(sorted(set(ids))))
-    selection = select_jobs(transactions, query, for_replay=action == "replay")
+    selection = bulk.select_jobs(transactions, query, for_replay=action == "replay")
     if not yes and len(selection.ids):
         details = ", ".join(f"{selection.counts[state]:,} {state}" for state in JobState if state in selection.counts)
         if selection.replayed:

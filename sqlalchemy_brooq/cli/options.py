@@ -12,6 +12,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from types import ModuleType
@@ -23,8 +24,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, configure_session
-from sqlalchemy_brooq.db.schema import with_schema
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
+from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
@@ -91,6 +92,7 @@ def _setting_option(name: str) -> _Decorator:
 
 setting_options: Final = option_group(*map(_setting_option, SETTING_FLAGS))
 json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+limit_option: Final = partial(click.option, "--limit", metavar="N", type=click.IntRange(1, 10**6), show_default=True)
 app_dir_option: Final = click.option(
     "--app-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -331,6 +333,15 @@ def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) 
         yield with_schema(engine, schema)
     finally:
         engine.dispose()
+
+
+@contextmanager
+def connect(url: str | None, schema: str | None) -> Iterator[Transactions]:
+    """Check the job table, and yield a function that begins short transactions."""
+    with database_engine(url, schema) as engine:
+        with short_transaction(engine) as connection:
+            check_schema(connection)
+        yield partial(short_transaction, engine)
 
 
 def ensure_bound(queue: Queue) -> None:

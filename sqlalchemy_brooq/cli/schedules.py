@@ -11,8 +11,7 @@ from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage, format_timing, list_schedules, run_now, set_paused
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import UsageError
-from sqlalchemy_brooq.cli.jobs import connect
-from sqlalchemy_brooq.cli.options import database_options, json_option
+from sqlalchemy_brooq.cli.options import connect, database_options, json_option, limit_option
 
 _COLUMNS: Final = ("NAME", "TOPIC", "WHEN", "STATUS", "NEXT", "LAST JOB")
 
@@ -20,9 +19,7 @@ _COLUMNS: Final = ("NAME", "TOPIC", "WHEN", "STATUS", "NEXT", "LAST JOB")
 @click.command("schedules", short_help="List, pause, resume or run schedules.")
 @click.argument("action", metavar="[ACTION]", type=click.Choice(["list", "pause", "resume", "run"]), default="list")
 @click.argument("name", default="")
-@click.option(
-    "--limit", metavar="N", type=click.IntRange(1, 1_000_000), default=100, show_default=True, help="Rows per page."
-)
+@limit_option(default=100, help="Rows per page.")
 @click.option("--after", metavar="NAME", help="Continue after this schedule, the last one of the previous page.")
 @json_option
 @database_options
@@ -54,9 +51,7 @@ def schedules_command(
 
 def _print_page(page: SchedulePage, as_json: bool) -> None:
     if as_json:
-        from pydantic_core import to_jsonable_python
-
-        output.print_json_array(map(to_jsonable_python, page.schedules))
+        output.print_json_array(page.schedules)
     elif page.schedules:
         table = output.Table(_COLUMNS, map(_row, page.schedules), shrink="TOPIC")
         table.print_row(table.header)

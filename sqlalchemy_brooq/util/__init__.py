@@ -20,7 +20,8 @@ def short_repr(value: object) -> str:
 
 def pluralize(number: int, noun: str) -> str:
     """Return a number with a noun, such as ``1 job`` or ``2 jobs``."""
-    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
+    plural = f"{noun}es" if noun.endswith("s") else f"{noun}s"
+    return f"{number:,} {noun if number == 1 else plural}"
 
 
 def suggest(name: str, known: Iterable[str], prefix: str = "") -> str:

@@ -29,7 +29,7 @@ def describe() -> dict[str, Any]:
 @api.operation("GET", "/topics")
 def list_topics() -> schemas.TopicList:
     """List topics and their counts."""
-    return schemas.TopicList.model_validate({"topics": current_backend().list_topics()}, from_attributes=True)
+    return schemas.TopicList(topics=current_backend().list_topics())
 
 
 @api.operation("POST", "/topics/{topic}/pause")
@@ -67,7 +67,7 @@ def show_throughput(params: schemas.ThroughputParams) -> schemas.Throughput:
 @api.operation("GET", "/holders")
 def list_holders() -> schemas.HolderList:
     """List workers that hold leases."""
-    return schemas.HolderList.model_validate({"holders": current_backend().list_holders()}, from_attributes=True)
+    return schemas.HolderList(holders=current_backend().list_holders())
 
 
 @api.operation("GET", "/retention")

@@ -85,13 +85,7 @@ Authorize: TypeAlias = Callable[[WSGIEnvironment], Grant | None]
 class Auth:
     """The Flask extension that controls access. See `create_app` for the arguments."""
 
-    def __init__(
-        self,
-        *,
-        authorize: Authorize | None,
-        anonymous: Role | None,
-        read_only: bool,
-    ) -> None:
+    def __init__(self, *, authorize: Authorize | None, anonymous: Role | None, read_only: bool) -> None:
         self._tokens: list[_Token] = []
         self._authorize = authorize
         self._anonymous = anonymous

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
 from uuid import UUID
@@ -22,12 +22,9 @@ from sqlalchemy_brooq.admin import bulk, jobs, schedules, stats
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
-from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
-from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
-from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.states import Enqueued, JobState
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
@@ -157,15 +154,7 @@ class Backend:
                 bulk.cancel_jobs(self._transaction, ids, counts=counts, states=states, progress=log_progress)
             else:
                 bulk.replay_jobs(self._transaction, ids, counts=counts, replays=replays, progress=log_progress)
-        return Changes(
-            changed=counts.changed,
-            already=counts.already,
-            unfit=counts.unfit,
-            cleared=counts.cleared,
-            held=counts.held,
-            missing=counts.missing,
-            replays={job_id: Replay(id=replay.id, created=replay.created) for job_id, replay in replays.items()},
-        )
+        return Changes(**asdict(counts), replays={job_id: Replay(**new._asdict()) for job_id, new in replays.items()})
 
     def apply_to_job(self, action: Action, job_id: UUID, user: str) -> Changes:
         """Cancel or replay one job, or raise `JobNotFound`."""
@@ -176,23 +165,15 @@ class Backend:
 
     def run_now(self, job_id: UUID, user: str) -> bool:
         """Make a scheduled or retrying job ready, and return whether it was one. Raises `JobNotFound`."""
-        counts = bulk.BulkResult()
-        with _translate_errors(), self._audit("expedited", [job_id], user, counts):
-            counts.changed += bulk.run_now(self._transaction, job_id)
-        if not counts.changed:
-            self.get_job(job_id, for_page=True)
-        return bool(counts.changed)
+        changed = self._change("expedited", [job_id], user, bulk.run_now, job_id)
+        if not changed:
+            self.get_job(job_id, for_page=True)  # raises if there is no such job
+        return changed
 
     def set_paused(self, topic: str, user: str, *, paused: bool) -> bool:
         """Pause or resume a topic, and return whether that changed anything."""
-        counts = bulk.BulkResult()
-        event, change = ("paused", pause) if paused else ("resumed", resume)
-        with _translate_errors(), self._audit(event, JobQuery(topics=(topic,)), user, counts):
-            with self._transaction() as connection:
-                connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(self._timeout)})
-                changed = change(connection, topic)
-            counts.changed += changed
-        return changed
+        event = "paused" if paused else "resumed"
+        return self._change(event, f"topics={topic}", user, bulk.set_paused, topic, paused, self._timeout)
 
     def list_schedules(self, search: ScheduleSearch) -> schedules.SchedulePage:
         """Return a page of schedules."""
@@ -201,14 +182,19 @@ class Backend:
 
     def change_schedule(self, action: ScheduleAction, name: str, user: str) -> ScheduleChange:
         """Pause, resume or run a schedule, or raise `ScheduleNotFoundError`."""
-        counts, job_id = bulk.BulkResult(), None
-        event = "ran" if action == "run" else f"{action}d"
-        with _translate_errors(), self._audit(event, f"schedule={name}", user, counts):
-            if action == "run":
-                job_id, counts.changed = schedules.run_now(self._transaction, name), 1
-            else:
-                counts.changed += schedules.set_paused(self._transaction, name, action == "pause")
-        return ScheduleChange(changed=bool(counts.changed), job_id=job_id)
+        subject = f"schedule={name}"
+        if action == "run":
+            return ScheduleChange(changed=True, job_id=self._change("ran", subject, user, schedules.run_now, name))
+        changed = self._change(f"{action}d", subject, user, schedules.set_paused, name, action == "pause")
+        return ScheduleChange(changed=changed, job_id=None)
+
+    def _change(self, event: str, subject: _Selection | str, user: str, action: Callable[..., _T], *args: object) -> _T:
+        """Call and audit an *action* on one job, topic or schedule. Its result is false if it changed nothing."""
+        counts = bulk.BulkResult()
+        with _translate_errors(), self._audit(event, subject, user, counts):
+            result = action(self._transaction, *args)
+            counts.changed += bool(result)
+        return result
 
     def _select_ids(self, selection: _Selection, expected: int | None) -> list[UUID]:
         if not isinstance(selection, JobQuery):

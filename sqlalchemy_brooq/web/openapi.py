@@ -26,8 +26,11 @@ _ViewT = TypeVar("_ViewT", bound=Callable[..., object])
 
 _JSON: Final = "application/json"
 _MAX_QUERY_PARAMETERS: Final = 200
-_ID_PARAMETER: Final = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "format": "uuid"}}
-_PATH_PATTERNS: Final = {"topic": "^[a-z0-9][a-z0-9._-]{0,254}$", "name": r"^[^/\x00][^\x00]*$"}
+_PATH_PARAMETERS: Final = {
+    "id": {"type": "string", "format": "uuid"},
+    "topic": {"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,254}$"},
+    "name": {"type": "string", "pattern": r"^[^/\x00][^\x00]*$"},
+}
 
 
 class ApiBlueprint(Blueprint):
@@ -97,13 +100,10 @@ class _Operation:
         errors = [401, 403, 422, 503]
         if self.method == "POST":
             errors.append(409)
-        if "job_id" in self._types:
-            operation["parameters"].append(_ID_PARAMETER)
-            errors.append(404)
-        for name in _PATH_PATTERNS.keys() & self._types:
-            schema = {"type": "string", "pattern": _PATH_PATTERNS[name]}
-            operation["parameters"].append({**_ID_PARAMETER, "name": name, "schema": schema})
-            errors.append(404)
+        for name, schema in _PATH_PARAMETERS.items():
+            if f"{{{name}}}" in self.path:
+                operation["parameters"].append({"name": name, "in": "path", "required": True, "schema": schema})
+                errors.append(404)
         if "body" in self._types:
             body = {_JSON: {"schema": _json_schema(self._types["body"], "validation", schemas)}}
             operation["requestBody"] = {"required": True, "content": body}
@@ -122,6 +122,10 @@ class _SchemaGenerator(GenerateJsonSchema):
 
     def nullable_schema(self, schema: core_schema.NullableSchema) -> JsonSchemaValue:
         return self.generate_inner(schema["schema"]) if self.mode == "validation" else super().nullable_schema(schema)
+
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        # A response always has all fields of a dataclass, including those with a default.
+        return field["type"] == "dataclass-field" or super().field_is_required(field, total)
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         return super().default_schema(schema) if schema.get("default") else self.generate_inner(schema["schema"])

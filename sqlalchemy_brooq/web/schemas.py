@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from sqlalchemy_brooq.admin.details import FailedAttempt, Progress, Reason, Relatives, Step
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
-from sqlalchemy_brooq.admin.stats import FailureGroup, LiveWorker
+from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, Reference, TopicOverview
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 
@@ -249,28 +249,10 @@ class Problem(BaseModel):
     detail: str
 
 
-class Topic(BaseModel):
-    """The statistics of a topic. A count is null if its query timed out."""
-
-    topic: str
-    ready: int | None
-    scheduled: int | None
-    blocked: int | None
-    in_flight: int | None
-    failed: int | None
-    oldest_ready_seconds: float | None
-    last_hour: dict[JobState, int] | None
-    last_day: dict[JobState, int] | None
-    failure_share_last_hour: float | None
-    failure_share_last_day: float | None
-    paused: bool | None
-    unserved: bool | None = Field(description="Whether it has ready jobs and no live worker, and is not paused.")
-
-
 class TopicList(BaseModel):
     """The topics that are paused or were active in the last 24 hours."""
 
-    topics: list[Topic]
+    topics: list[TopicOverview]
 
 
 class Throughput(BaseModel):
@@ -281,21 +263,10 @@ class Throughput(BaseModel):
     topics: dict[str, dict[_FinishedState, list[int]]]
 
 
-class Holder(BaseModel):
-    """A worker that holds leases."""
-
-    worker: str
-    leases: int
-    oldest: _Timestamp | None = Field(description="When its longest-running job was claimed.")
-    until: _Timestamp = Field(description="The earliest lease expiry.")
-    expired: int
-    asked_at: _Timestamp = Field(description="The database time of the query.")
-
-
 class HolderList(BaseModel):
     """The busy workers."""
 
-    holders: list[Holder]
+    holders: list[LeaseHolder]
 
 
 class WorkerList(BaseModel):
@@ -317,13 +288,6 @@ class PauseState(BaseModel):
     changed: bool
 
 
-class ForeignKey(BaseModel):
-    """A foreign key that references the job table."""
-
-    table: str
-    constraint: str
-
-
 class Retention(BaseModel):
     """Retention periods and row counts, by state. Unknown values are null."""
 
@@ -331,7 +295,7 @@ class Retention(BaseModel):
     rows: dict[JobState, int] | None
     oldest_end: _Timestamp | None
     due: dict[JobState, int | None] | None
-    held_by: list[ForeignKey]
+    held_by: list[Reference]
 
 
 class Job(BaseModel):

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, g, redirect, render_template, request, url_for
+from flask import Blueprint, g, redirect, render_template, request, url_for
 from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
 
@@ -45,6 +45,8 @@ _MESSAGES: Final = {
     "locked": "The job is locked by another transaction. Try again.",
 }
 
+_GetContext = Callable[..., dict[str, Any]]
+
 views: Final = Blueprint("views", __name__)
 
 
@@ -71,41 +73,25 @@ def _configure_templates(state: BlueprintSetupState) -> None:
     )
 
 
+def _live_section(name: str, rule: str) -> Callable[[_GetContext], _GetContext]:
+    """Serve ``partials/NAME.html`` as the endpoint ``NAME_partial``. The decorated function returns its context."""
+
+    def register(get_context: _GetContext) -> _GetContext:
+        @views.get(rule, endpoint=f"{name}_partial")
+        def render(**arguments: object) -> ResponseReturnValue:
+            # The header lets live.js distinguish a partial from a redirect to the sign-in page.
+            return render_template(f"partials/{name}.html", **get_context(**arguments)), {"Brooq-Part": name}
+
+        return get_context
+
+    return register
+
+
 @views.get("/")
 def overview() -> str:
     """Show the statistics, charts, running jobs, failures and dead jobs."""
-    context = _summary_context() | _running_context() | _dead_context()
-    return render_template("overview.html", failures=_catch_timeout(current_backend().list_failures), **context)
-
-
-@views.get("/parts/glance")
-def summary_partial() -> Response:
-    """Render the totals and the topic table."""
-    return _render_partial("summary", **_summary_context())
-
-
-@views.get("/parts/activity")
-def activity_partial() -> Response:
-    """Render the throughput charts."""
-    return _render_partial("activity", **_activity_context())
-
-
-@views.get("/parts/flight")
-def running_partial() -> Response:
-    """Render the running jobs and busy workers."""
-    return _render_partial("running", **_running_context())
-
-
-@views.get("/parts/died")
-def dead_partial() -> Response:
-    """Render the recent dead jobs."""
-    return _render_partial("dead", **_dead_context())
-
-
-@views.get("/parts/failures")
-def failures_partial() -> Response:
-    """Render the recent failures."""
-    return _render_partial("failures", failures=_catch_timeout(current_backend().list_failures))
+    context = _summary_context() | _running_context() | _failures_context() | _dead_context()
+    return render_template("overview.html", **context)
 
 
 @views.post("/topics/<any(pause, resume):action>")
@@ -121,12 +107,6 @@ def workers() -> str:
     return render_template("workers.html", **_workers_context())
 
 
-@views.get("/workers/part")
-def workers_partial() -> Response:
-    """Render the live workers."""
-    return _render_partial("workers", **_workers_context())
-
-
 @views.get("/jobs")
 def jobs() -> ResponseReturnValue:
     """Search for jobs. A search for just a job ID redirects to that job."""
@@ -135,15 +115,9 @@ def jobs() -> ResponseReturnValue:
         with suppress(JobNotFound):  # the UUID may be an idempotency key
             return redirect(url_for(".job", job_id=current_backend().get_job(job_id, for_page=True).job.id))
     try:
-        return render_template("jobs.html", **_results_context(form))
+        return render_template("jobs.html", **_results_context())
     except InvalidQuery as error:
         return render_template("jobs.html", form=form, error=str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
-
-
-@views.get("/jobs/part")
-def jobs_partial() -> Response:
-    """Render the search results."""
-    return _render_partial("results", **_results_context(SearchForm.parse(request.args)))
 
 
 @views.get("/jobs/bulk")
@@ -171,12 +145,6 @@ def bulk_apply() -> ResponseReturnValue:
 def job(job_id: UUID) -> str:
     """Show a job."""
     return render_template("job.html", message=_MESSAGES.get(request.args.get("note", "")), **_job_context(job_id))
-
-
-@views.get("/jobs/<uuid:job_id>/part")
-def job_partial(job_id: UUID) -> Response:
-    """Render the details of a job."""
-    return _render_partial("job", **_job_context(job_id))
 
 
 @views.post("/jobs/<uuid:job_id>/cancel")
@@ -211,12 +179,6 @@ def schedules() -> str:
     return render_template("schedules.html", **_schedules_context())
 
 
-@views.get("/schedules/part")
-def schedules_partial() -> Response:
-    """Render the table of schedules."""
-    return _render_partial("schedules", **_schedules_context())
-
-
 @views.post("/schedules")
 def change_schedule() -> ResponseReturnValue:
     """Pause or resume a schedule, or run it and redirect to the job."""
@@ -229,13 +191,7 @@ def change_schedule() -> ResponseReturnValue:
 @views.get("/retention")
 def retention() -> str:
     """Show the retention periods and the number of jobs due for deletion."""
-    return render_template("retention.html", retention=_catch_timeout(current_backend().get_retention))
-
-
-@views.get("/retention/part")
-def retention_partial() -> Response:
-    """Render the retention tables."""
-    return _render_partial("retention", retention=_catch_timeout(current_backend().get_retention))
+    return render_template("retention.html", **_retention_context())
 
 
 @views.route("/login", methods=["GET", "POST"])
@@ -260,12 +216,14 @@ def logout() -> ResponseReturnValue:
     return response
 
 
+@_live_section("summary", "/parts/glance")
 def _summary_context() -> dict[str, Any]:
     topics = _catch_timeout(current_backend().list_topics)
     holders, page = _catch_timeout(current_backend().list_holders), request.args.get("page", type=int)
     return {"topics": topics, "holders": holders, "requested_page": page, **_activity_context()}
 
 
+@_live_section("activity", "/parts/activity")
 def _activity_context() -> dict[str, Any]:
     return {
         "last_hour": _catch_timeout(current_backend().get_throughput, timedelta(hours=1), buckets=60),
@@ -273,34 +231,51 @@ def _activity_context() -> dict[str, Any]:
     }
 
 
+@_live_section("running", "/parts/flight")
 def _running_context() -> dict[str, Any]:
     running_jobs = _catch_timeout(current_backend().list_running, _OVERVIEW_LIST_SIZE + 1)
     holders = _catch_timeout(current_backend().list_holders)
     return {"running_jobs": running_jobs, "holders": holders, "limit": _OVERVIEW_LIST_SIZE}
 
 
+@_live_section("failures", "/parts/failures")
+def _failures_context() -> dict[str, Any]:
+    return {"failures": _catch_timeout(current_backend().list_failures)}
+
+
+@_live_section("retention", "/retention/part")
+def _retention_context() -> dict[str, Any]:
+    return {"retention": _catch_timeout(current_backend().get_retention)}
+
+
+@_live_section("workers", "/workers/part")
 def _workers_context() -> dict[str, Any]:
     backend = current_backend()
     return {"workers": _catch_timeout(backend.list_workers), "topics": _catch_timeout(backend.list_topics)}
 
 
+@_live_section("dead", "/parts/died")
 def _dead_context() -> dict[str, Any]:
     dead_jobs = _catch_timeout(current_backend().list_dead, _OVERVIEW_LIST_SIZE + 1)
     return {"dead_jobs": dead_jobs, "limit": _OVERVIEW_LIST_SIZE}
 
 
-def _results_context(form: SearchForm) -> dict[str, Any]:
+@_live_section("results", "/jobs/part")
+def _results_context() -> dict[str, Any]:
+    form = SearchForm.parse(request.args)
     pagination, query = Pagination.parse(request.args), form.to_query()
     page = _catch_timeout(current_backend().list_jobs, query, pagination.cursor, PAGE_SIZE)
     return {"form": form, "pagination": pagination, "page": page, "by_end": query.by_end}
 
 
+@_live_section("job", "/jobs/<uuid:job_id>/part")
 def _job_context(job_id: UUID) -> dict[str, Any]:
     details = current_backend().get_job(job_id, for_page=True)
     events, segments = timeline.iter_events(details.job), timeline.build_segments(details.job)
     return {"details": details, "job": details.job, "events": events, "segments": segments}
 
 
+@_live_section("schedules", "/schedules/part")
 def _schedules_context() -> dict[str, Any]:
     search = validate(ScheduleSearch, _schedule_params())
     return {"params": _schedule_params(), "page": _catch_timeout(current_backend().list_schedules, search)}
@@ -322,11 +297,6 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     query = form.to_query() if form.everything else None
     matches = None if query is None else _catch_timeout(current_backend().count_jobs, query)
     return render_template("bulk_confirm.html", form=form, query=query, matches=matches, error=error)
-
-
-def _render_partial(name: str, **context: Any) -> Response:
-    # The header lets live.js distinguish a partial from a redirect to the sign-in page.
-    return Response(render_template(f"partials/{name}.html", **context), headers={"Brooq-Part": name})
 
 
 def _redirect_to_job(job_id: UUID, note: str) -> ResponseReturnValue:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from flask import Flask
@@ -98,6 +99,28 @@ def test_invalid_token_is_rejected(apps: dict[str, Flask], header: str) -> None:
 
     assert (response.status_code, response.headers["WWW-Authenticate"]) == (401, "Bearer")
     assert TOKEN not in response.text
+
+
+def test_every_route_is_protected(apps: dict[str, Flask]) -> None:
+    app = apps["token"]
+    client, browser = app.test_client(), log_in(app)
+    values = {"job_id": uuid4(), "topic": "mail", "name": "digest", "action": "pause"}
+
+    for rule in app.url_map.iter_rules():
+        if rule.endpoint in ("static", "views.login", "views.logout"):
+            continue
+        path = app.url_map.bind("localhost").build(rule.endpoint, {name: values[name] for name in rule.arguments})
+        if "POST" in (rule.methods or ()):
+            assert client.post(path).status_code == 401, path
+            assert "read-only access" in client.post(path, headers=bearer(READ_TOKEN)).text, path
+            assert "CSRF verification failed" in browser.post(path).text, path
+        else:
+            assert client.get(path).status_code == (401 if path.startswith("/api/") else 302), path
+
+
+def test_single_string_is_not_taken_for_masks_of_one_letter() -> None:
+    with pytest.raises(TypeError, match="masks must be a list"):
+        create_app(OFFLINE_ENGINE, masks="password")
 
 
 def test_read_token_cannot_change_jobs(engine: Engine) -> None:

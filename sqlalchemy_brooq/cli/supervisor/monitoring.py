@@ -40,7 +40,7 @@ def _check_health(replicas: Sequence[Replica]) -> dict[str, Any]:
     futures = {process: process.request("health") for process in processes if process and process.ready}
     reports: list[dict[str, Any]] = []
     for replica, process in zip(replicas, processes, strict=True):
-        if replica.finished or time.monotonic() < replica.excused_until:
+        if replica.finished or time.monotonic() < replica.recycling_until:
             health = {"healthy": True, "reason": "finished" if replica.finished else "recycling"}
         elif process is None:
             delay = max(replica.start_at - time.monotonic(), 0.0)

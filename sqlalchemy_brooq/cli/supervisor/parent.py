@@ -36,7 +36,7 @@ MAX_RESTART_DELAY: Final = 60.0
 RECYCLE_TIMEOUT: Final = 60.0
 """Seconds that replacing a recycled process may take before the health check fails."""
 
-_TICK: Final = 0.25
+_POLL_INTERVAL: Final = 0.25
 """The longest wait of the main loop, in seconds."""
 # As in `cli.errors`, which imports SQLAlchemy.
 _EXIT_FAILURE: Final = 1
@@ -100,10 +100,10 @@ class Supervisor:
         deadlines = [process.kill_at for process in self._processes.values()]
         deadlines += [replica.start_at for replica in self._vacant_replicas()]
         start = time.monotonic()
-        events = self._selector.select(min([start + _TICK, *deadlines]) - start)
+        events = self._selector.select(min([start + _POLL_INTERVAL, *deadlines]) - start)
         for process in self._processes.values():
             # Capped, because the time that the supervisor or its container was suspended says nothing about a worker.
-            process.silence += min(time.monotonic() - start, _TICK)
+            process.silence += min(time.monotonic() - start, _POLL_INTERVAL)
         for key, _ in events:
             if key.data is not None:
                 self._receive(key.data)
@@ -148,12 +148,8 @@ class Supervisor:
 
     def _on_signal(self, signum: int) -> None:
         if signum in (signal.SIGTERM, signal.SIGINT):
-            count = len(self._processes)
-            log.info(
-                "stopping %s%s",
-                "1 process" if count == 1 else f"{count} processes",
-                " immediately" if self._signaled else "",
-            )
+            processes = pluralize(len(self._processes), "process")
+            log.info("stopping %s%s", processes, " immediately" if self._signaled else "")
             self._stop_all(force=self._signaled)
             self._signaled = True
         elif signum == signal.SIGHUP and not self._stopping:
@@ -241,7 +237,7 @@ class Supervisor:
             case "retiring" if not process.retiring and not process.stopping:
                 process.retiring = message["reason"]
                 process.kill_at = time.monotonic() + process.shutdown_grace + EXIT_TIMEOUT
-                self._replicas[process.index].excused_until = time.monotonic() + RECYCLE_TIMEOUT
+                self._replicas[process.index].recycling_until = time.monotonic() + RECYCLE_TIMEOUT
             case "kill":
                 process.retiring = "killed"
                 process.kill_at = min(process.kill_at, message["at"])
@@ -266,7 +262,7 @@ class Supervisor:
         process.ready = self._started = True
         process.slots = message["slots"]
         if not process.retiring:
-            self._replicas[process.index].excused_until = 0.0
+            self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
         ready = self._ready_processes()
@@ -338,7 +334,7 @@ class Supervisor:
 
         A fatal error never stops running workers: after a broken deployment, they still run the previous code.
         """
-        replica.process, replica.excused_until = None, 0.0
+        replica.process, replica.recycling_until = None, 0.0
         if self._watcher and code == _EXIT_USAGE and (process.broken or self._started):
             log.error("%r could not start; waiting for the code to change", process)
             replica.start_at = math.inf

@@ -150,7 +150,7 @@ class Replica:
     """Monotonic time at which to spawn a process, if there is none."""
     finished: bool = False
     """Whether its burst has ended."""
-    excused_until: float = 0.0
+    recycling_until: float = 0.0
     """Monotonic time until which it is healthy without a worker, because the last one exited on purpose."""
 
 
