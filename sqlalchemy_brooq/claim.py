@@ -208,7 +208,7 @@ class Claim:
             kwargs: Its keyword arguments.
 
         Returns:
-            The JSON form of the result, also the first time: a tuple becomes a list, and a ``UUID`` a string.
+            The JSON form of the result, also the first time. A tuple becomes a list, and a ``UUID`` a string.
 
         Raises:
             Interruption: The handler was interrupted before the step began, or the lease was lost during it.
