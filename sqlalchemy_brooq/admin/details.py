@@ -184,7 +184,7 @@ def get_details(
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
         progress=_to_progress(load("progress", dict)),
         steps=[
-            Step(name, created_at, redactor.redact(RawJson(value), name) if payload else None)
+            Step(name, created_at, redactor.redact(RawJson(value), *name.split(".")) if payload else None)
             for name, created_at, value, _ in reversed(steps)
         ],
         step_count=steps[0].total if steps else 0,

@@ -21,6 +21,7 @@ except ImportError as error:
         f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
+from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.db.schema import with_schema
@@ -72,14 +73,15 @@ def create_app(
     app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
     app.jinja_env.globals["title"] = title
     auth = Auth(authorize=authorize, anonymous=anonymous, read_only=read_only)
-    queue, masks = source if isinstance(source, Queue) else None, tuple(masks)
+    redactor = Redactor(masks)
+    queue = source if isinstance(source, Queue) else None
 
     @lru_cache(maxsize=1)
     def configure(engine: Engine | AsyncEngine | None, config: Config | None) -> None:
         auth.set_tokens(token or (config.api_token if config else None), read_token)
         if engine is not None and is_postgresql(engine.dialect):
             app.extensions["brooq.backend"] = Backend(
-                with_schema(_get_engine(source), schema), budget, masks, _get_ttls(config)
+                with_schema(_get_engine(source), schema), budget, redactor, _get_ttls(config)
             )
 
     @app.before_request

@@ -7,7 +7,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
@@ -64,7 +64,7 @@ class Backend:
     Args:
         engine: A sync psycopg engine, which may be shared with the application.
         timeout: The statement timeout.
-        masks: The JSON fields to hide.
+        redactor: Hides the masked JSON fields.
         ttls: The retention period of each finished state, if known.
     """
 
@@ -72,12 +72,12 @@ class Backend:
         self,
         engine: Engine,
         timeout: timedelta,
-        masks: Iterable[str] = (),
+        redactor: Redactor | None = None,
         ttls: Mapping[JobState, timedelta] | None = None,
     ) -> None:
         self.engine = engine
         self._timeout = timeout
-        self._redactor = Redactor(masks)
+        self._redactor = redactor or Redactor()
         self._ttls = ttls
         self._cache = Cache()
 
