@@ -238,7 +238,7 @@ def _job_fields(details: JobDetails) -> dict[str, object]:
         "requeues": job.requeues,
         "priority": job.priority,
         "created": job.created_at,
-        "available": job.available_at,
+        "available": None if job.is_blocked else job.available_at,
         "claimed": job.claimed_at,
         "updated": job.updated_at,
         "expires": details.expires_at,

@@ -55,7 +55,9 @@ def cascade(connection: Connection, jobs: list[Job]) -> tuple[list[Job], datetim
         for id_ in stored.keys() - known:
             parent = stored[id_]
             if not (isinstance(parent, Job) and _is_unsaved(parent)):
-                raise JobNotFound(id_)
+                error = JobNotFound(id_)  # an autoflush can raise it far from the mistake
+                error.add_note("A new job has this id in depends_on or after. To continue without it, expunge it.")
+                raise error
             jobs.append(parent)  # it was enqueued without a session, which would have reset it after the rollback
         ancestors += jobs
     return ancestors, max(times, default=None)

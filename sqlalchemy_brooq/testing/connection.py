@@ -26,6 +26,7 @@ from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
 from sqlalchemy_brooq.util.platforms import new_event_loop
 
@@ -67,6 +68,7 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
         shared, routes = route_engines([engine, *engines], connection)
         # Discard the writes before the session closes, so that its rollback has nothing to warn about.
         with routes, session_class(sync_engine(engine)) as session, shared.discard_writes():
+            schedules.declared[session] = queue.handler_registry.schedules
             yield session
 
 
@@ -81,6 +83,7 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
         shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
         with routes:
             async with queue.database.session_class()(engine, expire_on_commit=False) as session:
+                schedules.declared[session.sync_session] = queue.handler_registry.schedules
                 savepoint = await connection.run_sync(lambda _: shared.savepoint())
                 try:
                     yield session

@@ -114,8 +114,9 @@ def advance(session: SessionLike, by: DurationLike) -> None:
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
     before the next `drain`.
 
-    Schedules fire the ticks that fall within *by*, as after a downtime of that length: ``missed`` and ``catch_up``
-    apply. A declared schedule that has no row yet fires in the next `drain` of this session.
+    Schedules fire the ticks that fall within *by*: the newest, or each with ``missed="all"``. ``catch_up`` applies
+    only if it differs from its default. Unless the session is from `rolled_back`, a declared schedule that has no row
+    yet fires in the session's next `drain`.
 
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``.

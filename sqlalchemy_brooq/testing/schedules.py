@@ -19,12 +19,15 @@ from sqlalchemy_brooq.producer import ticks
 from sqlalchemy_brooq.producer.session import get_connection
 from sqlalchemy_brooq.schedules import Declaration
 
+declared: Final[WeakKeyDictionary[Session | Connection, Mapping[str, Declaration]]] = WeakKeyDictionary()
+"""The declarations of the queue for which `rolled_back` has created a session."""
 _skipped: Final[WeakKeyDictionary[Session | Connection, timedelta]] = WeakKeyDictionary()
-"""The time skipped since the last drain. `advance` has no queue, so it cannot fire declarations without a row."""
+"""The time skipped since the last drain, for declarations that `advance` did not know of."""
 
 
 def fire_skipped(target: Session | Connection, connection: Connection, duration: timedelta) -> None:
     """Fire the ticks within *duration*."""
+    _declare(connection, declared.get(target, {}))
     _skipped[target] = _skipped.get(target, timedelta(0)) + duration
     _fire(connection, sql.lock_all(), [], duration)
 
@@ -32,12 +35,19 @@ def fire_skipped(target: Session | Connection, connection: Connection, duration:
 def fire_due(target: Session | Connection, declarations: Mapping[str, Declaration]) -> None:
     """Write *declarations* and fire the schedules that are due, like a worker that starts."""
     connection = target if isinstance(target, Connection) else get_connection(target)
-    skipped, names = _skipped.pop(target, timedelta(0)), list(declarations)
-    if declarations:
-        given = ticks.declaration_parameters(list(declarations.values()))
-        connection.execute(sql.renew_declared(), {**given, "names": names})
-        _fire(connection, sql.lock_named(), list(connection.scalars(sql.insert_declared(), given)), skipped)
-    _fire(connection, sql.lock_due(None), names, timedelta(0))
+    skipped = _skipped.pop(target, timedelta(0))
+    if new := _declare(connection, declarations):
+        _fire(connection, sql.lock_named(), new, skipped)
+    _fire(connection, sql.lock_due(None), list(declarations), timedelta(0))
+
+
+def _declare(connection: Connection, declarations: Mapping[str, Declaration]) -> list[str]:
+    """Write *declarations*, and return the names of those that had no row."""
+    if not declarations:
+        return []
+    given = ticks.declaration_parameters(list(declarations.values()))
+    connection.execute(sql.renew_declared(), {**given, "names": list(declarations)})
+    return list(connection.scalars(sql.insert_declared(), given))
 
 
 def _fire(connection: Connection, lock: Executable, names: list[str], ahead: timedelta) -> None:

@@ -372,5 +372,6 @@ async def _run_task(start: StartTask) -> None:
 
 
 async def _call_inline(lock: asyncio.Lock, function: Callable[[], Any]) -> Any:
+    await asyncio.sleep(0)  # let other tasks start, as they would while this one waits for a thread
     async with lock:  # concurrent steps share the test's connection
         return await greenlet_spawn(function)

@@ -104,6 +104,7 @@ def test_many_parents_are_summarized(engine: Engine, api: ApiClient, monkeypatch
     assert job["parents"]["states"] == {"dead": 25, "processing": 1, "deleted": 1, "done": 30}
     assert [parent["state"] for parent in job["parents"]["jobs"]] == ["dead"] * 20
     assert f"blocked by its parent slow (processing): {blocker}" in shown
+    assert "9999-01-01" not in shown
     assert "25 dead, 1 processing, 1 deleted, 30 done" in shown
     assert f'id="waits-for" href="/jobs/{blocker}"' in api.get_page(f"/jobs/{child}")
     assert api.get(f"jobs/{blocker}")["children"]["jobs"] == [

@@ -145,7 +145,7 @@ def test_bad_graph_writes_nothing_and_keeps_the_transaction_usable(probe_engine:
         by_id.id = unknown
         by_key = Job("t", idempotency_key="k", after=[Job("u", after=[Job("t", idempotency_key="k")])])
         cases = [
-            (Job("t", depends_on=[Job("t"), unknown]), JobNotFound, str(unknown)),
+            (Job("t", depends_on=[Job("t"), unknown]), JobNotFound, f"(?s){unknown}.*depends_on"),
             (Job("t", depends_on=[Job("t"), invalid_job()]), InvalidJob, "payload"),
             (by_id, InvalidJob, "cycle"),
             (by_key, InvalidJob, "cycle"),

@@ -43,6 +43,38 @@ def test_missed_ticks(engine: Engine, session: Session) -> None:
     }
 
 
+def test_default_catch_up_drops_no_skipped_tick(engine: Engine, session: Session) -> None:
+    session.add_all(Schedule(day, "t", cron=f"0 8 * * {day}") for day in ("mon", "thu"))
+    session.add(Schedule("daily", "t", every="1d", missed="all"))
+
+    testing.advance(session, "7d")
+    session.commit()
+
+    assert [len(fired(engine, name)) for name in ("mon", "thu", "daily")] == [1, 1, 7]
+
+
+def test_declared_tick_is_enqueued_before_the_first_drain(engine: Engine) -> None:
+    queue = brooq.Queue(engine)
+    queue.register("s", lambda claim: None, every="1h")
+
+    with testing.rolled_back(queue) as session:
+        testing.advance(session, "1h")
+        testing.assert_enqueued(session, "s")
+        assert len(testing.drain(session, queue)) == 1
+
+
+def test_declared_tick_is_enqueued_before_the_first_adrain(database_url: URL) -> None:
+    queue = brooq.Queue(create_async_engine(database_url.set(drivername="postgresql+asyncpg")))
+    queue.schedule(Schedule("s", "t", every="1h"))
+
+    async def main() -> None:
+        async with testing.arolled_back(queue) as session:
+            await testing.aadvance(session, "1h")
+            await testing.aassert_enqueued(session, "t")
+
+    asyncio.run(main())
+
+
 def test_daily_job_runs_once_on_every_day_of_a_year(engine: Engine, session: Session) -> None:
     session.add(Schedule("s", "t", cron="30 2 * * *", timezone="Europe/Berlin", missed="all", catch_up="400d"))
     testing.advance(session, "380d")

@@ -147,6 +147,20 @@ def test_sleeps_beside_a_step(session: Session, queue: brooq.Queue, style: str) 
     assert calls == ["slow"]
 
 
+def test_branches_after_a_sleep_start_with_it(session: Session, queue: brooq.Queue) -> None:
+    calls: list[str] = []
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        await asyncio.gather(claim.asleep("a", "1h"), claim.asleep("b", "2h"), claim.astep("c", calls.append, "c"))
+
+    session.add(Job("t"))
+    drain(session, queue)
+    assert calls == ["c"]
+    advance(session, "2h")
+    assert [record.outcome for record in drain(session, queue)] == ["done"]
+
+
 def test_sleeping_job_holds_its_key_and_children_and_can_expire(session: Session, queue: brooq.Queue) -> None:
     queue.register("t", lambda claim: claim.payload and claim.sleep("nap", "1d"), fifo=True)
     sleeper = Job("t", True, concurrency_key="a")
