@@ -78,7 +78,9 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
     engine = get_engine(queue)
     if not isinstance(engine, AsyncEngine):
         raise TypeError("arolled_back() requires a queue with an AsyncEngine: use rolled_back() for an Engine")
-    async with engine.connect() as connection:
+    async with contextlib.AsyncExitStack() as cleanup, engine.connect() as connection:
+        # The next test may have another event loop, in which these connections don't work.
+        cleanup.push_async_callback(engine.dispose)
         await connection.execution_options(isolation_level="READ COMMITTED")
         shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
         with routes:
@@ -89,7 +91,6 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
                     yield session
                 finally:
                     await connection.run_sync(lambda _: shared.rollback(savepoint, quietly=True))
-    await engine.dispose()  # the next test may have another event loop, in which these connections don't work
 
 
 def get_engine(queue: Queue) -> Engine | AsyncEngine:

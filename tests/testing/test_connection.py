@@ -381,3 +381,15 @@ def test_invalidated_connection_is_rolled_back(engine: Engine, make_queue: MakeQ
         with engine.begin() as connection:
             write(connection, "then")
         assert orders(session) == ["then"]
+
+
+def test_failed_async_test_leaves_no_connection_to_the_next_loop(engine: Engine) -> None:
+    queue = brooq.Queue(create_async_engine(engine.url.set(drivername="postgresql+asyncpg")))
+
+    async def fail() -> None:
+        async with arolled_back(queue):
+            raise KeyError
+
+    for _ in range(2):
+        with pytest.raises(KeyError):
+            asyncio.run(fail())
