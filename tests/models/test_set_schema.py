@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, select
+from sqlalchemy import URL, Engine, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.commands import brooq_worker, render_url
+from tests.support.commands import brooq_worker, invoke, render_url, run_every_feature
 
 
 @pytest.mark.parametrize("name", ["My Queue-5%", pytest.param("queue", marks=pytest.mark.slow)])
@@ -49,3 +49,12 @@ def test_first_use_is_detected(tmp_path: Path, database_url: URL, use: str) -> N
     result = brooq_worker(render_url(database_url), command=(sys.executable, "-c", code), cwd=tmp_path, traceback=True)
 
     assert "already used" in result.err
+
+
+@pytest.mark.slow
+def test_every_feature(tmp_path: Path, empty_engine: Engine) -> None:
+    with empty_engine.begin() as connection:
+        connection.execute(text('CREATE SCHEMA "My Queue"; CREATE TABLE job (title text)'))
+    assert invoke("migrate", "--schema", "My Queue", url=empty_engine.url).code == 0
+
+    run_every_feature(tmp_path, empty_engine.url, "My Queue")

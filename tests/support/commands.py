@@ -294,3 +294,11 @@ def invoke_json(url: URL, *arguments: str) -> Any:
     assert (result.code, result.err) == (0, "")
     assert result.out.isascii()
     return json.loads(result.out)
+
+
+def run_every_feature(cwd: Path, url: URL, schema: str = "") -> None:
+    """Run `tests.support.every_feature`, and assert that it succeeds."""
+    command = sys.executable, "-m", "tests.support.every_feature"
+    variables = environment({"DATABASE_URL": render_url(url), "SCHEMA": schema})
+    result = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr

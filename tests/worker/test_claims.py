@@ -236,3 +236,23 @@ def test_no_transaction_stays_open_during_handler(database_url: URL, engine: Eng
     eventually(all_settled(engine))
     queue.close()
     worker_engine.dispose()
+
+
+def test_successful_jobs_write_nothing_for_unused_features(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.handler("sync")(lambda _: None)
+    queue.handler("transactional", transactional=True)(lambda _claim, _session: None)
+
+    @queue.task
+    async def task() -> None: ...
+
+    ids = add_jobs(engine, brooq.Job("sync"), brooq.Job("transactional"), task.job())
+    with queue:
+        eventually(lambda: all(job_row(engine, job_id)["state"] == "done" for job_id in ids))
+
+    columns = "errors, progress, result, expires_at, concurrency_key, debounce_key, waits_for, awaited"
+    size = text("SELECT pg_relation_size(CAST(:name AS regclass))")  # unlike a count, this includes deleted rows
+    with engine.connect() as connection:
+        assert connection.scalars(text(f"SELECT num_nonnulls({columns}) FROM job")).all() == [0, 0, 0]
+        written = {name for name in brooq.metadata.tables if connection.scalar(size, {"name": name})}
+    assert written <= {"job", "brooq_worker"}

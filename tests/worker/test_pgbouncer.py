@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker import planner
-from tests.support.commands import RunningWorker, render_url
+from tests.support.commands import RunningWorker, render_url, run_every_feature
 from tests.support.doc_pages import PageRunner
 from tests.support.pgbouncer import POOL_SIZE, PooledServer, needs_pgbouncer, pgbouncer
 from tests.support.processes import ROOT
@@ -367,3 +367,15 @@ def test_run_command_with_multiple_processes(tmp_path: Path, pooled: PooledServe
 def test_documentation_page(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
     with PageRunner(tmp_path, pooled.url) as reader:
         reader.run(ROOT / "docs/how-to/pgbouncer.md")
+
+
+@pytest.mark.slow
+def test_every_feature(tmp_path: Path) -> None:
+    with pgbouncer() as pooled:  # a separate server, because schedules are left behind
+        migrate(pooled.direct)
+        begin = len(pooled.server.log.read_text())
+
+        run_every_feature(tmp_path, pooled.url)
+
+        assert_no_session_state(pooled, begin)
+        assert "ERROR:" not in pooled.server.log.read_text()[begin:]
