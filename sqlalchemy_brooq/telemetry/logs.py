@@ -12,10 +12,12 @@ from uuid import UUID
 
 from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.db.errors import ASYNCPG_ARGUMENT, format_error, redact, sanitize_text
+from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
 from sqlalchemy_brooq.util.log import log
 
 _MAX_EXCEPTIONS: Final = 50
 """Maximum number of chained or grouped exceptions in one traceback."""
+_CHAIN_SEPARATOR: Final = "... which led to:"
 _PACKAGE: Final = __name__.partition(".")[0]
 
 
@@ -71,6 +73,21 @@ def format_traceback(error: BaseException, handler: Callable[..., Any] | None = 
         return _format_exception(error, None)
 
 
+def shorten_traceback(text: str) -> str:
+    """Cut a result of `format_traceback` down to what ``job.errors`` stores.
+
+    The last exception and its causes are cut separately, because the application's frames are between the two.
+    """
+    causes, separator, last = text.rpartition(_CHAIN_SEPARATOR)
+    causes = _cut_middle(causes + separator, max(MAX_ERROR_LENGTH // 3, MAX_ERROR_LENGTH - len(last)))
+    return sanitize_text(causes + _cut_middle(last, MAX_ERROR_LENGTH - len(causes)))
+
+
+def _cut_middle(text: str, length: int) -> str:
+    head = text[: length // 2] + "\n... truncated ...\n"
+    return text if len(text) <= length else head + text[len(head) - length :]
+
+
 def _format_chain(error: BaseException, handler_code: object, seen: set[int]) -> Iterator[str]:
     seen.add(id(error))
     cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
@@ -78,7 +95,7 @@ def _format_chain(error: BaseException, handler_code: object, seen: set[int]) ->
         cause = None
     if cause is not None and id(cause) not in seen and len(seen) < _MAX_EXCEPTIONS:
         yield from _format_chain(cause, handler_code, seen)
-        yield "... which led to:"
+        yield _CHAIN_SEPARATOR
     yield _format_exception(error, handler_code)
     for note in getattr(error, "__notes__", ()):
         yield sanitize_text(redact(str(note)))

@@ -26,7 +26,8 @@ from sqlalchemy_brooq.db.errors import (
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
-from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
+from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
+from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE, ClaimRequest
@@ -368,11 +369,7 @@ def _stored_traceback(outcome: Outcome) -> str | None:
     if outcome.event not in (Event.FAILED, Event.DEAD):
         return None
     text = outcome.traceback or outcome.error
-    if text and len(text) > MAX_ERROR_LENGTH:
-        # The innermost frames are at the end of a deep stack, but at the start if the message is long.
-        head = text[: MAX_ERROR_LENGTH // 3] + "\n... truncated ...\n"
-        text = head + text[len(head) - MAX_ERROR_LENGTH :]
-    return text and sanitize_text(text)
+    return text and shorten_traceback(text)
 
 
 def _encode_progress(progress: Progress) -> str:

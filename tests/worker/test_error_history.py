@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from datetime import datetime
 
-from sqlalchemy import Engine, select, text
+from sqlalchemy import Engine, NullPool, select, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -59,6 +60,24 @@ def test_tracebacks_are_bounded_and_redacted(engine: Engine, session: Session, m
     assert (len(traces["long"]), "in handle" in traces["long"]) == (4_000, True)
     assert "job_priority" in traces["sql"]
     assert "hunter2" not in str(traces)
+
+
+def test_long_traceback_keeps_the_line_of_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, max_attempts=1)
+    database = create_async_engine(engine.url.set(drivername="postgresql+psycopg_async"), poolclass=NullPool)
+
+    @queue.task
+    async def divide() -> None:
+        async with AsyncSession(database) as session:
+            await session.execute(text("SELECT 1 / 0"))
+
+    (job_id,) = add_jobs(engine, divide.job())
+    queue.start()
+
+    trace = eventually(lambda: job_row(engine, job_id)["errors"])[0]["traceback"]
+    assert len(trace) == 4_000
+    assert "in divide" in trace
+    assert trace.endswith("division by zero")
 
 
 def test_failures_without_an_exception_from_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
