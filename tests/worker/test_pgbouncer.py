@@ -48,6 +48,8 @@ SESSION_STATE = re.compile(
     r"|\bset_config\((?!.*,\s*('t'|'on'|true)\s*\))",
     re.IGNORECASE,
 )
+#: Sent by PgBouncer for a client with a name, and by ``check`` to find out whether notifications arrive.
+HARMLESS = ("SET application_name=", "LISTEN brooq_check_")
 #: Sent by asyncpg for type introspection, and by PgBouncer to match asyncpg's spelling of the encoding.
 ASYNCPG_INTERNAL = re.compile(r"set_config\('jit'|SET client_encoding=")
 
@@ -97,6 +99,7 @@ def assert_no_session_state(pooled: PooledServer, begin: int, kind: str = "psyco
     statements = pooled.statements(begin)
     assert len(statements) > 100, "the log is incomplete"
     stateful = {statement for _, statement in statements if SESSION_STATE.search(statement)}
+    stateful = {statement for statement in stateful if not statement.startswith(HARMLESS)}
     prepared = {protocol for protocol, _ in statements if protocol not in {"statement", "execute <unnamed>"}}
     if kind == "asyncpg":
         stateful = {statement for statement in stateful if not ASYNCPG_INTERNAL.search(statement)}
