@@ -23,7 +23,6 @@ from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.states import SUCCESS, Event, JobState, Outcome
 from sqlalchemy_brooq.worker.planner import RoundRobin
 from sqlalchemy_brooq.worker.store import (
-    REAP,
     ClaimStatus,
     JobStore,
     ReapedJob,
@@ -654,7 +653,7 @@ def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
     reap_parameters = {"job_id": target, "batch": 10, "requeue_topic": [], "requeue_limit": []}
 
     with engine.begin() as connection:
-        assert [job.id for job in connection.execute(REAP.update_one, reap_parameters)] == [target]
+        assert [job.id for job in connection.execute(leases_sql.reap(leases_sql.ONE_JOB), reap_parameters)] == [target]
 
 
 @pytest.mark.parametrize("state", ["pending", "failed", "done", "dead", "canceled"])
