@@ -85,8 +85,9 @@ class Registry:
         self.handlers = MappingProxyType({**self.handlers, topic: handler})
         self._options[topic] = options
         if resolved.transactional:
-            hints = (evaluate_annotation(each.annotation, call) for each in get_signature(call).parameters.values())
-            self.session_classes.update(hint for hint in hints if is_subclass(hint, Session, AsyncSession))
+            for parameter in get_signature(call).parameters.values():
+                classes = union_classes(evaluate_annotation(parameter.annotation, call))
+                self.session_classes.update(cls for cls in classes if is_subclass(cls, Session, AsyncSession))
 
     def add_schedule(self, schedule: Schedule, job_options: Mapping[str, str]) -> None:
         """Declare *schedule*, or raise `RegistrationError` if its name is taken."""

@@ -31,9 +31,9 @@ def main() -> None:
 
     Exit codes: 0 success, 1 failure, 2 invalid usage or settings.
     """
-    # Jobs can contain characters that the locale cannot encode.
+    # Jobs can contain characters that the locale cannot encode. What handlers print must reach a piped log at once.
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")
+        sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)
 
 
 def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:

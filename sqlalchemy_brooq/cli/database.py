@@ -168,8 +168,8 @@ def check_command(
 @contextmanager
 def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
     if queues and queues[0].is_bound and url is None:
-        with closing(queues[0]) as queue:
-            yield with_schema(queue.worker_engine(), schema)
+        with closing(queues[0].database):
+            yield with_schema(queues[0].worker_engine(), schema)
     else:
         with database_engine(url, schema) as engine:
             yield engine

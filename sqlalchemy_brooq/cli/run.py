@@ -120,7 +120,10 @@ def run_command(
     gc.collect()
     gc.freeze()
 
-    report = supervised.run(queue) if supervised else _run_standalone(queue)
+    try:
+        report = supervised.run(queue) if supervised else _run_standalone(queue)
+    finally:  # the queue outlives the command in an application's tests
+        queue.run_options = RunOptions()
     if not report.clean:
         raise CommandError(*_shutdown_problems(report))
 
@@ -190,7 +193,7 @@ def _run_standalone(queue: Queue) -> StopReport:
 
     signals = StopSignals()
     queue.run_options = replace(queue.run_options, request_stop=lambda _: signals.stop())
-    with server or nullcontext(), closing(queue):
+    with server or nullcontext(), closing(queue.database):
         return queue.run(ready=announce, signals=signals)
 
 

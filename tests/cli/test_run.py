@@ -154,6 +154,13 @@ def test_application_logging_is_kept(shop: Path, engine: Engine) -> None:
 
 
 @pytest.mark.slow
+def test_printed_lines_survive_a_crash(tmp_path: Path) -> None:
+    (tmp_path / "crash.py").write_text("import os; print('last words'); os._exit(1)")
+
+    assert brooq_worker("run", "crash:queue", cwd=tmp_path, PYTHONUNBUFFERED="").out == "last words\n"
+
+
+@pytest.mark.slow
 def test_worker_survives_broken_stdout_pipe(shop: Path, engine: Engine) -> None:
     reader, writer = os.pipe()
     os.close(reader)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 from flask import Flask, current_app, g
@@ -69,6 +70,20 @@ def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) ->
     assert "mail" in runner.invoke(args="brooq check").output
     assert "flask brooq run" in runner.invoke(args="brooq run --help").output
     assert runner.invoke(args="brooq show nonsense").exit_code == 2
+
+
+@pytest.mark.usefixtures("clean_environment")
+@pytest.mark.parametrize("command", ["check", "run --burst --topic other --listen off"])
+def test_commands_leave_the_queue_usable(engine: Engine, command: str) -> None:
+    queue = brooq.Queue()
+    queue.task("other")(lambda: None)
+    task = queue.task("mail")(lambda: "sent")
+    with patch.multiple("sqlalchemy_brooq.cli.run", gc=Mock(), log_to_stderr=Mock()), patch.dict("os.environ"):
+        assert "Error" not in create_app(queue, engine.url).test_cli_runner().invoke(args=f"brooq {command}").output
+
+    with queue:
+        queue.enqueue(job := task.job())
+        assert queue.result(job.id) == "sent"
 
 
 def test_app_starts_on_sqlite() -> None:

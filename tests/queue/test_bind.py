@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 import sqlmodel
@@ -107,6 +107,17 @@ def test_application_session_class_is_used(engine: Engine, kind: str) -> None:
         testing.run_job(session, queue, job := task.job(-3))
         assert isinstance(session, sqlmodel.Session)
         assert job.result == 3
+
+
+def test_session_class_is_found_in_a_fastapi_dependency_alias(engine: Engine) -> None:
+    queue = brooq.Queue(engine)
+
+    @queue.task(transactional=True)
+    def query(session: Annotated[sqlmodel.Session, "Depends"]) -> None:
+        absolute(session, -3)
+
+    with testing.rolled_back(queue) as session:
+        assert testing.run_job(session, queue, query.job()).error is None
 
 
 def test_application_async_session_class_is_used(async_engine_url: URL) -> None:
