@@ -20,9 +20,11 @@ from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import enqueue as enqueue_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql import retention
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.states import TERMINAL
+from sqlalchemy_brooq.worker.limits import KeyRotation
 from sqlalchemy_brooq.worker.planner import RoundRobin
 from sqlalchemy_brooq.worker.store import request_parameters
 
@@ -95,6 +97,9 @@ def plans(connection: Connection) -> Iterator[Plan]:
             {"batch": 1000, "requeue_topic": [], "requeue_limit": []},
         ),
         ("job_expiring", "cancel expired jobs", leases_sql.cancel_expired(), {"batch": 1000}),
+        ("job_key_ready", "visit concurrency keys", limits_sql.keyed_groups(fifo=False), limit_parameters()),
+        ("job_key_order", "find the first job of each key", limits_sql.keyed_groups(fifo=True), limit_parameters()),
+        ("job_debounce", "debounce a job", enqueue_sql.debounce_job("debounce_key"), debounce_parameters()),
         ("job_awaited", "find ended parents", dependencies_sql.ended_parents(), {"after_parent": ids[0], "batch": 200}),
         (
             "job_waiting",
@@ -131,6 +136,16 @@ def level_parameters() -> dict[str, Any]:
     }
 
 
+def limit_parameters() -> dict[str, Any]:
+    search = KeyRotation(TOPICS[0], fifo=False).search_parameters(8)
+    return {"topic_name": TOPICS[0], "want": 8, "global_limit": None, "key_limit": 1, "skip": [], **search}
+
+
+def debounce_parameters() -> dict[str, Any]:
+    job = {"id": uuid4(), "topic": TOPICS[0], "priority": 0, "payload": "{}", "debounce_key": "key"}
+    return dict.fromkeys((*enqueue_sql.PARAMETER_TYPES, "max_delay")) | job
+
+
 def key_parameters(keys: list[Any]) -> dict[str, Any]:
     topics, names = zip(*keys, strict=True)
     return {"id": [uuid4() for _ in keys], "topic": list(topics), "idempotency_key": list(names)}
@@ -152,13 +167,14 @@ def run_explain(
     """
     dialect = dialects.dialect(paramstyle="numeric_dollar")
     compiled = statement.compile(dialect=dialect)
-    names, bound = compiled.positiontup, compiled.construct_params(parameters)
+    expanded = compiled.construct_expanded_state(parameters)
+    names, bound = expanded.positiontup, expanded.parameters
     types = [compiled.binds[name].type.compile(dialect) for name in names]
     values = [_bind_value(compiled.binds[name].type, bound[name], dialect) for name in names]
     with connection.begin_nested() as savepoint:
         cursor = psycopg.ClientCursor(connection.connection.driver_connection)
         cursor.execute(f"SET LOCAL plan_cache_mode = {mode}")
-        cursor.execute(f"PREPARE explained {_parenthesize(types)} AS {compiled}")
+        cursor.execute(f"PREPARE explained {_parenthesize(types)} AS {expanded.statement}")
         cursor.execute(f"EXPLAIN ({options}) EXECUTE explained {_parenthesize(['%s' for _ in names])}", values)
         output = [line for (line,) in cursor.fetchall()]
         savepoint.rollback()

@@ -118,7 +118,7 @@ def test_query_plans_use_documented_indexes(engine: Engine) -> None:
 
     assert {plan.index for plan in taken} == {"job_pkey", *(index.name for index in JOB.indexes)}
     for plan in taken:
-        assert f" {plan.index} " in plan.text, plan
+        assert plan.index in plan.text.split(), plan
         assert "Seq Scan on job" not in plan.text, plan
         shown = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
         assert index_conditions(shown) == index_conditions(plan.text), "python docs/plans.py prints the new plan"

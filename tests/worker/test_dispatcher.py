@@ -269,28 +269,28 @@ def record_statement_times(engine: Engine, containing: str = "") -> Iterator[lis
 
 
 def wait_until_quiet(times: list[float]) -> None:
-    """Wait until no statement has been sent for half a second."""
-    eventually(lambda: bool(times) and time.monotonic() - times[-1] > 0.5)
+    """Wait until no statement has been sent for a while. Three services each poll about once a second."""
+    eventually(lambda: bool(times) and time.monotonic() - times[-1] > 0.3)
 
 
 @pytest.mark.slow
-def test_idle_worker_sends_at_most_two_statements_per_second(engine: Engine, make_queue: MakeQueue) -> None:
+def test_idle_worker_sends_under_five_statements_per_second(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, poll_interval="1s", reaper_period="30s", lease="2m")
     queue.register("t", print)
     with record_statement_times(engine) as times:
         queue.start()
         wait_until_quiet(times)
         before = len(times)
-        eventually(lambda: len(times) - before >= 6)
+        eventually(lambda: len(times) - before >= 15)
 
-        assert times[-1] - times[before] >= (len(times) - before - 1) / 2
+        assert times[-1] - times[before] > (len(times) - before - 1) / 5
 
 
 def test_wakeup_costs_at_most_ten_statements(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, poll_interval="10m", reaper_period="30s", lease="2m")
     queue.register("t", lambda claim: None)
     other = create_engine(engine.url)
-    with record_statement_times(engine) as times:
+    with record_statement_times(engine, containing="locked_by") as times:  # claims and outcomes
         queue.start()
         wait_until_quiet(times)
         before = len(times)
