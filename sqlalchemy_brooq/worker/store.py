@@ -221,7 +221,7 @@ class JobStore:
         """Cancel up to *limit* waiting jobs whose ``expires_at`` has passed."""
         return _reaped_jobs(self._sweep("cancel", leases_sql.cancel_expired, leases_sql.expired_jobs, limit))
 
-    def execute(self, statement: Executable, **parameters: Any) -> Rows:
+    def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
         """Run *statement* in its own transaction and return all rows."""
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
