@@ -314,6 +314,12 @@ def make_loader(annotation: Any) -> Loader:
     return _make_adapter(annotation).load
 
 
+def _make_uuid_parser() -> Loader:
+    import pydantic
+
+    return pydantic.TypeAdapter(UUID).validator.validate_python  # several times faster than UUID()
+
+
 def _make_adapter(annotation: Any, root: str = "", **config: Any) -> _PydanticAdapter | _MsgspecAdapter:
     """Return the adapter for *annotation*. The paths in its error messages begin with *root*."""
     classes = union_classes(annotation)
@@ -467,12 +473,19 @@ class ArgumentCodec:
             annotation, name, ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
         )
         # Shortcuts for the most common arguments.
-        self._unchanged_type = annotation if annotation in (int, str, bool) else None
         self._scalar_type = annotation if annotation in (int, str, bool, UUID) else None
+        self._parse_uuid = _make_uuid_parser() if annotation is UUID else None
 
     def load(self, value: Any) -> Any:
         """Return the argument for a JSON value, or raise `InvalidPayload`."""
-        return value if type(value) is self._unchanged_type else self._adapter.load(value)
+        if type(value) is self._scalar_type:
+            return value
+        if self._parse_uuid is not None:
+            try:
+                return self._parse_uuid(value)
+            except ValueError:
+                pass  # the adapter describes the error without quoting the value
+        return self._adapter.load(value)
 
     def dump(self, value: Any) -> Any:
         """Return *value* as JSON, or raise `PayloadError` if a worker could not restore it."""

@@ -23,6 +23,7 @@ ARGUMENTS: dict[type, tuple[Any, ...]] = {
     brooq.ConfigError: (["first", "second"],),
     brooq.InvalidPayload: ("first", "second"),
     brooq.JobNotFound: (ID,),
+    brooq.JobUnsuccessful: (ID, brooq.JobState.DEAD, "error"),
     brooq.RetryLater: ("5s",),
     brooq.Snooze: ("5s",),
     BindError: ("localhost", 80, "in use"),

@@ -168,10 +168,12 @@ class Runner:
         """Return the outcome for a handler's return value. A value that cannot be stored is logged and dropped."""
         if (steps := claim_state(attempt.claim).steps) and steps.suspended:
             raise steps.suspended  # it was swallowed, for example by gather(return_exceptions=True)
+        if result is None and attempt.handler.is_task:
+            return SUCCESS
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError("the handler returned a coroutine that was never awaited; declare it with 'async def'")
-        if attempt.handler.options.keep_result and not (result is None and attempt.handler.is_task):
+        if attempt.handler.options.keep_result:
             try:
                 return Outcome(Event.DONE, result=self._encode(result))
             except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything

@@ -286,14 +286,15 @@ def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -
 
     assert [(finding.check, finding.level) for finding in findings] == [
         ("rights", Level.PROBLEM),
+        ("claim", Level.PROBLEM),
         ("topics", Level.UNKNOWN),
         ("workers", Level.UNKNOWN),
         ("ready jobs", Level.UNKNOWN),
         ("leases", Level.UNKNOWN),
         ("requeues", Level.UNKNOWN),
     ]
-    assert "failed: " in findings[1].text
-    assert "permission denied for table job" in findings[1].text
+    assert "failed: " in findings[2].text
+    assert "permission denied for table job" in findings[2].text
 
 
 # -- the table

@@ -69,7 +69,7 @@ def test_metrics_and_labels_exist(expression: str) -> None:
 
 
 def test_label_values_exist() -> None:
-    states = {"pending", "processing", "failed", "done", "dead", "canceled"}
+    states = {"pending", "blocked", "processing", "failed", "done", "dead", "canceled"}
     values = {"outcome": {*OutcomeLabel}, "state": states, "reason": {"lease_expired"}, "created": {"true", "false"}}
 
     for expression in expressions().values():

@@ -31,6 +31,7 @@ from tests.support.waiting import eventually
 CONTRACT = {
     "brooq_jobs": ("gauge", {"topic", "state"}),
     "brooq_ready_oldest_age_seconds": ("gauge", {"topic"}),
+    "brooq_schedule_lateness_seconds": ("gauge", {"topic"}),
     "brooq_enqueued": ("counter", {"topic", "created"}),
     "brooq_claimed": ("counter", {"topic"}),
     "brooq_settle": ("counter", {"topic", "outcome"}),
@@ -78,6 +79,7 @@ def test_metric_names_types_and_labels(registry: CollectorRegistry) -> None:
     metrics.dropped_events.labels("JobDone").inc()
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
     metrics.samples.put(SampleKind.READY_AGES, ages(t=1.5))
+    metrics.samples.put(SampleKind.SCHEDULE_DELAYS, ages(t=2.5))
 
     found = {
         family.name: (family.type, {label for sample in family.samples for label in sample.labels})
@@ -263,7 +265,7 @@ def test_local_and_sampled_metrics_are_collected_separately() -> None:
     sampled = {family.name for family in metrics.collect_sampled()}
 
     assert "brooq_claimed" in counted
-    assert sampled == {"brooq_jobs", "brooq_ready_oldest_age_seconds"}
+    assert sampled == {"brooq_jobs", "brooq_schedule_lateness_seconds", "brooq_ready_oldest_age_seconds"}
     assert not counted & sampled
     assert len(scrapes) == 1
     assert metrics.registry.get_sample_value("brooq_ready_oldest_age_seconds", {"topic": "t"}) == 2.5
