@@ -21,6 +21,8 @@ from sqlalchemy_brooq.util.log import log
 
 FAILURE_THRESHOLD: Final = 3
 """Consecutive failures that make a service unhealthy."""
+REPEAT_LOG_EVERY: Final = 5
+"""Of consecutive failures with the same error, one in this many is logged. In an outage, every service fails."""
 MAX_LATENESS: Final = 5.0
 """Seconds that an iteration may be overdue before the service is unhealthy."""
 SHARED: Final = "shared"
@@ -48,6 +50,7 @@ class Service(ABC):
         self._woken = threading.Event()
         self._stopping = threading.Event()
         self._failures = 0
+        self._last_error = ""
         self._retry_delays = reconnect_delays()
         self._succeeded_at = time.monotonic()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -119,7 +122,10 @@ class Service(ABC):
         extra = {"event": LogEvent.SERVICE_FAILED.value, "loop": self.name}
         # Omit the frames of a database error, which would flood the log during an outage.
         brief = {"traceback": format_error(error)} if hasattr(error, "orig") or hasattr(error, "diag") else {}
-        log.error("%s failed, retrying in %.1f s: %s", self.name, delay, message, exc_info=error, extra=extra | brief)
+        if message != self._last_error or self._failures % REPEAT_LOG_EVERY == 1:
+            text = "%s failed, retrying in %.1f s: %s"
+            log.error(text, self.name, delay, message, exc_info=error, extra=extra | brief)
+        self._last_error = message
         try:
             self.recover()
         except Exception as cleanup_error:  # noqa: BLE001 - a service must survive any error

@@ -69,6 +69,7 @@ class LimitsModel(QueueModel):
         keys = Counter(row.concurrency_key for row in running if row.topic == GUARDED)
         assert keys.total() == len(keys) <= 2
         line = [row for row in rows if row.topic == REGULAR and row.state not in TERMINAL]
+        line = [row for row in line if row in running or not row.expires_at]  # an expired job will never start
         first = {row.concurrency_key: row.id for row in reversed(line)}
         assert {row.id for row in running if row.topic == REGULAR} <= set(first.values())
         for worker in self.workers:
