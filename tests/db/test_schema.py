@@ -79,7 +79,7 @@ def test_naming_convention_is_ignored(empty_engine: Engine) -> None:
 def test_autogenerate_finds_no_changes(connection: Connection, compare_server_default: bool) -> None:
     options = {
         "compare_server_default": compare_server_default,
-        "include_name": lambda name, kind, _parents: kind != "table" or name == "job",
+        "include_name": lambda name, kind, _parents: kind != "table" or name in metadata.tables,
     }
 
     assert compare_metadata(MigrationContext.configure(connection, opts=options), metadata) == []
