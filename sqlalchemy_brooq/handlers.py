@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import sys
@@ -48,6 +49,14 @@ class Registry:
     def callbacks(self) -> Callbacks:
         """The callbacks by event."""
         return {event: tuple(callbacks) for event, callbacks in self._callbacks.items()}
+
+    def copy(self) -> Registry:
+        """Return an independent registry with the same contents."""
+        other = copy.copy(self)
+        other.session_classes, other.schedules = set(self.session_classes), dict(self.schedules)
+        other._options = dict(self._options)  # noqa: SLF001
+        other._callbacks = {event: list(callbacks) for event, callbacks in self._callbacks.items()}  # noqa: SLF001
+        return other
 
     def add(
         self,

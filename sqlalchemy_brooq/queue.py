@@ -1,5 +1,7 @@
 """The `Queue` facade: registers handlers, enqueues jobs and runs the worker of this process."""
 
+# ruff: noqa: SLF001 - run_queues() drives the private lifecycle of several queues
+
 from __future__ import annotations
 
 import asyncio
@@ -7,8 +9,8 @@ import contextlib
 import contextvars
 import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import Future, wait
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -26,6 +28,7 @@ from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, Handl
 from sqlalchemy_brooq.db.connection import check_out, short_transaction, wait_for_database
 from sqlalchemy_brooq.db.derived import sync_engine
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed
+from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
@@ -40,16 +43,19 @@ from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
-from sqlalchemy_brooq.worker.eventloop import resolve_future, run_in_thread, running_loop
+from sqlalchemy_brooq.worker.eventloop import HandlerLoop, resolve_future, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.signals import StopSignals
-from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
+from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT, Health, StopReport, Worker
 
 HEALTH_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks by `Queue.run` for hung handlers in all slots."""
 SIGNAL_POLL_INTERVAL: Final = 0.1
 """Seconds between checks for a signal during startup and shutdown."""
+STARTUP_TIMEOUT: Final = 2.0
+"""Seconds for which queues wait for each other's startup checks, so that a bad deployment fails before it is ready."""
 
+T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -138,6 +144,16 @@ class Queue:
             if registry is not None:
                 self.metrics = Metrics(registry)
                 self.metrics.count_enqueued(notify.subscribe)
+
+    def copy(self, engine: Engine | AsyncEngine, config: Config | None = None, **options: Any) -> Queue:
+        """Return a queue for another shard or schema. The arguments and errors are those of `bind`.
+
+        It has this queue's settings, and the tasks, handlers, schedules, middleware and callbacks registered so far.
+        """
+        queue = Queue(None, self.config, session_factory=self._session_factory, registry=self.metrics.registry)
+        queue.handler_registry = self.handler_registry.copy()
+        queue.bind(engine, config, **options)
+        return queue
 
     @property
     def is_bound(self) -> bool:
@@ -502,7 +518,7 @@ class Queue:
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    def run(self, *, ready: Callable[[], None] | None = None, signals: StopSignals | None = None) -> StopReport:
+    def run(self, *, ready: Callable[[], None] | None = None) -> StopReport:
         """Run the worker until SIGINT or SIGTERM. Must be called in the main thread.
 
         A second signal cuts the grace period short. The previous signal handlers are restored afterwards. If the
@@ -511,7 +527,6 @@ class Queue:
 
         Args:
             ready: Called once the worker has started.
-            signals: Replaces the default signal handling. Used by ``brooq-worker run``.
 
         Returns:
             A report of unfinished work.
@@ -520,18 +535,7 @@ class Queue:
             SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
-        require_native_threads()
-        with signals or StopSignals() as stop_signals:
-            if not self._wait_for_database(stop_signals):
-                return StopReport(0, 0)
-            self._start(running_loop(), checked=True)
-            try:
-                if ready is not None:
-                    ready()
-                hung = self._wait_for_signal(stop_signals)
-            finally:
-                report = self._stop_or_force(stop_signals)
-        return replace(report, hung=hung)
+        return run_queues([self], ready, StopSignals())
 
     def health(self) -> Health | None:
         """Return the health of the worker; ``None`` if no worker is running."""
@@ -614,49 +618,17 @@ class Queue:
             self.metrics.workers.dec(self.config.workers)
             self.database.close()  # idle connections; the engine stays usable
 
-    def _wait_for_database(self, signals: StopSignals) -> bool:
-        """Run the startup checks on another thread, because connecting can hang. Return False on a signal."""
-        stop = threading.Event()
-        result: Future[None] = Future()
-        wait = partial(contextvars.copy_context().run, wait_for_database, self.worker_engine(), check_startup, stop)
-        thread = threading.Thread(target=resolve_future, args=[result, wait], name="brooq-connect", daemon=True)
-        thread.start()
-        try:
-            while thread.is_alive() and not signals.count:
-                thread.join(SIGNAL_POLL_INTERVAL)
-        finally:
-            stop.set()
-        if signals.count:
-            return False
+    def _wait_for_database(self, stop: threading.Event, *, retry_all: bool) -> None:
         with self.database.explain_connect_errors():
-            result.result()
-        return True
-
-    def _wait_for_signal(self, signals: StopSignals) -> int:
-        """Block until the worker should stop. Return the number of slots if all of them are hung, otherwise 0."""
-        while not signals.wait(HEALTH_CHECK_INTERVAL) and (health := self.health()):
-            if health.hung >= health.slots:
-                extra = {"event": LogEvent.SLOTS_HUNG.value}
-                log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
-                return health.slots
-        return 0
-
-    def _stop_or_force(self, signals: StopSignals) -> StopReport:
-        """Stop the worker on another thread, while this one watches for a further signal."""
-        handled = min(signals.count, 1)  # 0 if the worker is stopping for another reason
-        report: Future[StopReport | None] = Future()
-        thread = threading.Thread(target=resolve_future, args=[report, self.stop], name="brooq-stop")
-        thread.start()
-        while thread.is_alive():
-            if signals.count > handled and (worker := self._worker):
-                worker.force_stop()
-            thread.join(SIGNAL_POLL_INTERVAL)
-        return report.result() or self._last_report  # the application has already called stop()
+            wait_for_database(self.worker_engine(), check_startup, stop, retry_all=retry_all)
 
     def _on_commit(self, changes: notify.CommittedChanges) -> None:
         """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
         worker = self._worker
         if worker is None:
+            return
+        schema = translated_schema(sync_engine(self.database.engine))
+        if schema and changes.schemas and changes.schemas.isdisjoint({schema, None}):
             return
         if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
             worker.check_for_jobs(changes.topics)
@@ -664,6 +636,70 @@ class Queue:
             worker.check_blocked()
         if worker.name in changes.holders:
             worker.check_leases()
+
+
+def run_queues(queues: Collection[Queue], ready: Callable[[], None] | None, signals: StopSignals) -> StopReport:
+    """Do what `Queue.run` does, for all *queues*. Each starts once its database is reachable; they stop together."""
+    require_native_threads()
+    started: list[Queue] = []
+    stopping, loop, hung = threading.Event(), HandlerLoop(running_loop()), 0
+    with signals:
+        try:
+            if several := len(queues) > 1:
+                loop.start()  # the queues may share an async pool or client, which works in only one event loop
+            checks = {_submit(partial(q._wait_for_database, stopping, retry_all=several), "connect"): q for q in queues}
+            _wait_for_checks(checks, signals)
+            while not signals.count and all(queue._worker for queue in started) and not (hung := _hung_slots(started)):
+                # result() raises the error of any check before the first queue starts.
+                for check in [check for check in checks if check.done() and check.result() is None]:
+                    checks[check]._start(loop.loop, checked=True)
+                    started.append(checks.pop(check))
+                if ready is not None:
+                    ready()
+                    ready = None
+                signals.wait(HEALTH_CHECK_INTERVAL)
+        finally:
+            stopping.set()
+            reports = _stop_or_force(started, signals)
+            loop.close(JOIN_TIMEOUT)
+    return StopReport(sum(report.abandoned for report in reports), sum(report.unwritten for report in reports), hung)
+
+
+def _submit(function: Callable[[], T], name: str) -> Future[T]:
+    """Call *function* on a daemon thread, because it can hang while the main thread must watch for signals."""
+    future: Future[T] = Future()
+    run = contextvars.copy_context().run
+    threading.Thread(target=run, args=[resolve_future, future, function], name=f"brooq-{name}", daemon=True).start()
+    return future
+
+
+def _wait_for_checks(checks: Collection[Future[None]], signals: StopSignals) -> None:
+    """Wait for a signal or for all *checks*. After `STARTUP_TIMEOUT`, one of them is enough."""
+    deadline = time.monotonic() + STARTUP_TIMEOUT
+    while not signals.count and wait(checks, SIGNAL_POLL_INTERVAL).not_done:
+        if time.monotonic() > deadline and any(check.done() for check in checks):
+            return
+
+
+def _hung_slots(queues: Collection[Queue]) -> int:
+    """Return the number of slots of a queue in which all are hung, otherwise 0."""
+    for queue in queues:
+        if (health := queue.health()) and health.hung >= health.slots:
+            extra = {"event": LogEvent.SLOTS_HUNG.value}
+            log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
+            return health.slots
+    return 0
+
+
+def _stop_or_force(queues: Collection[Queue], signals: StopSignals) -> list[StopReport]:
+    """Stop the workers concurrently, and watch for a further signal."""
+    handled = min(signals.count, 1)  # 0 if they are stopping for another reason
+    stops = {_submit(queue.stop, "stop"): queue for queue in queues}
+    while wait(stops, SIGNAL_POLL_INTERVAL).not_done:
+        for queue in queues:
+            if signals.count > handled and (worker := queue._worker):
+                worker.force_stop()
+    return [stop.result() or queue._last_report for stop, queue in stops.items()]  # the application may call stop() too
 
 
 def _enqueue(engine: Engine, job: Job) -> Enqueued:

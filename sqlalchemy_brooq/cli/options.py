@@ -126,8 +126,16 @@ database_options: Final = option_group(
 # Application
 
 
-def load_queue(target: str, app_dir: Path, *, show_traceback: bool | None = None) -> Queue:
-    """Import *target*, which names a queue or a function that returns one.
+def load_queue(target: str, app_dir: Path) -> Queue:
+    """Like `load_queues`, for a command that works with one queue."""
+    queue, *others = load_queues(target, app_dir)
+    if others:
+        raise UsageError(f"{target} has {len(others) + 1} queues, but this command takes one: name one of them")
+    return queue
+
+
+def load_queues(target: str, app_dir: Path, *, show_traceback: bool | None = None) -> dict[Queue, str]:
+    """Import *target*: a queue, a list or dict of queues, or a function that returns these. Map each to its name.
 
     Args:
         target: ``MODULE:QUEUE``.
@@ -155,7 +163,7 @@ def load_queue(target: str, app_dir: Path, *, show_traceback: bool | None = None
         raise error_class(f"cannot load {target}: {_describe_error(error, app_dir)}{hint}") from None
 
 
-def _resolve_target(target: str, app_dir: Path) -> Queue:
+def _resolve_target(target: str, app_dir: Path) -> dict[Queue, str]:
     module_name, _, path = target.partition(":")
     if not all(part.isidentifier() for part in f"{module_name}.{path}".split(".")):
         raise UsageError(f"expected MODULE:QUEUE, such as shop.jobs:queue, got {target!r}")
@@ -169,9 +177,13 @@ def _resolve_target(target: str, app_dir: Path) -> Queue:
         value = getattr(value, name)
     if callable(value) and not inspect.iscoroutinefunction(value):
         value = value()
-    if not isinstance(value, Queue):
-        raise UsageError(f"{target} must be a Queue or a sync function that returns one, got {type(value).__name__}")
-    return value
+    if value and isinstance(value, list | tuple):
+        value = {f"{target}[{index}]": item for index, item in enumerate(value)}
+    named = value if value and isinstance(value, Mapping) else {target: value}
+    for name, item in named.items():
+        if not isinstance(item, Queue):
+            raise UsageError(f"{name} must be a Queue or a sync function that returns one, got {type(item).__name__}")
+    return {queue: str(name) for name, queue in named.items()}
 
 
 def _import_module(name: str, app_dir: Path) -> ModuleType:

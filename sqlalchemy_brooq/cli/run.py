@@ -9,17 +9,19 @@ import re
 import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from importlib import import_module
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import click
+from prometheus_client import make_wsgi_app
 
 from sqlalchemy_brooq.cli.dev import DEV_URL_VARIABLE, prepare_dev_queue
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, mask_secrets, requires_extra
+from sqlalchemy_brooq.cli.group import QueueGroup
 from sqlalchemy_brooq.cli.logs import log_to_stderr, print_banner
 from sqlalchemy_brooq.cli.options import (
     SETTING_FLAGS,
@@ -31,6 +33,7 @@ from sqlalchemy_brooq.cli.options import (
     json_option,
     load_dotenv,
     load_queue,
+    load_queues,
     log_options,
     resolve_url,
     secret_origin,
@@ -40,12 +43,10 @@ from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
+from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
-from sqlalchemy_brooq.worker.health import service_app
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -62,7 +63,7 @@ def _parse_size(text: str) -> int:
 
 
 @click.command("run", short_help="Run a worker.")
-@click.argument("target", metavar="MODULE:QUEUE")
+@click.argument("targets", metavar="MODULE:QUEUE...", nargs=-1, required=True)
 @app_dir_option
 @log_options
 @click.option("--topic", "include", metavar="GLOB", multiple=True, help="Serve only matching topics. Repeatable.")
@@ -74,7 +75,7 @@ def _parse_size(text: str) -> int:
 @click.option("--max-memory", type=Parsed("size", _parse_size), help="Replace a process above this, such as 500MB.")
 @setting_options
 def run_command(
-    target: str,
+    targets: Sequence[str],
     app_dir: Path,
     log_level: str | None,
     log_format: str | None,
@@ -90,6 +91,8 @@ def run_command(
     """Run a worker until it receives SIGINT or SIGTERM.
 
     MODULE:QUEUE names a Queue, such as "shop.jobs:queue", or a function without arguments that returns one.
+
+    To serve several shards or schemas, give several names, or name a list or dict of queues.
 
     Settings come from the options, the QUEUE_* variables, the .env file and the application, in that order of
     precedence. Per-handler options are not overridden.
@@ -112,44 +115,45 @@ def run_command(
         _exec_supervisor(flag, processes=processes or 1, watch=watch, log_level=log_level, log_format=log_format)
 
     with supervised.loading() if supervised else nullcontext():
-        queue = _load_application(target, app_dir, log_level, log_format, settings)
-    excluded = _excluded_topics(queue.topics, include, exclude)
-    queue.run_options = RunOptions(excluded, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+        group = _load_application(targets, app_dir, log_level, log_format, settings)
+    excluded = _excluded_topics(group.topics, include, exclude)
+    options = RunOptions(excluded, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()
     gc.freeze()
 
-    try:
-        report = supervised.run(queue) if supervised else _run_standalone(queue)
-    finally:  # the queue outlives the command in an application's tests
-        queue.run_options = RunOptions()
+    report = supervised.run(group, options) if supervised else _run_standalone(group, options)
     if not report.clean:
         raise CommandError(*_shutdown_problems(report))
 
 
 def _load_application(
-    target: str, app_dir: Path, log_level: str | None, log_format: str | None, settings: Mapping[str, str | None]
-) -> Queue:
+    targets: Sequence[str], app_dir: Path, log_level: str | None, log_format: str | None, settings: Mapping[str, Any]
+) -> QueueGroup:
     dev_url = os.environ.pop(DEV_URL_VARIABLE, None)
     load_dotenv(app_dir)
     try:
-        queue = load_queue(target, app_dir, show_traceback=log_level == "debug")
+        loaded = [load_queues(target, app_dir, show_traceback=log_level == "debug") for target in targets]
     finally:  # under a supervisor, gevent's patch already breaks the import
         require_native_threads(UsageError)
     log_to_stderr(log_level, log_format)
-    config = apply_settings(queue, **settings)
-    ensure_bound(queue)
-    if not queue.topics:
-        raise UsageError(f"{target} has no handlers: import the modules that register them")
+    queues = {queue: name for named in loaded for queue, name in named.items()}
+    if len(set(queues.values())) < len(queues):
+        raise UsageError(f"each queue needs its own name, got {', '.join(queues.values())}")
+    for queue, name in queues.items():
+        apply_settings(queue, **settings)
+        ensure_bound(queue)
+        if not queue.topics:
+            raise UsageError(f"{name} has no handlers: import the modules that register them")
+        if dev_url:
+            prepare_dev_queue(queue, dev_url)
 
     # Name the connections like the worker in ``locked_by``. Polling suggests a pooler, which would have to rename its
     # server connections between transactions.
-    if config.wakeup == "listen":
+    if all(queue.config.wakeup == "listen" for queue in queues):
         os.environ.setdefault("PGAPPNAME", f"{socket.gethostname()}:{os.getpid()}")
-    if dev_url:
-        prepare_dev_queue(queue, dev_url)
-    return queue
+    return QueueGroup(queues)
 
 
 def _excluded_topics(topics: frozenset[str], include: Sequence[str], exclude: Sequence[str]) -> frozenset[str]:
@@ -179,22 +183,23 @@ def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
     os.execv(sys.executable, [sys.executable, "-P", str(script), json.dumps(arguments)])  # noqa: S606
 
 
-def _run_standalone(queue: Queue) -> StopReport:
+def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
+    config, metrics = group.config, group.metrics
+    app = HealthApp(group.health_report, make_wsgi_app(metrics.exposed()), config.api_token, metrics.requests)
     # Bind the port first, so that a worker started twice by mistake exits without claiming a job.
     try:
-        server = HealthServer(service_app(queue), *queue.config.listen) if queue.config.listen else None
+        server = HealthServer(app, *config.listen) if config.listen else None
     except BindError as error:
         raise UsageError(str(error)) from None
 
     def announce() -> None:
-        if (health := queue.health()) is not None:
-            topics = ", ".join(sorted(queue.topics - queue.run_options.excluded_topics))
-            print_banner(f"worker {health.worker} serves {topics} in {pluralize(health.slots, 'slot')}", server)
+        if workers := ",".join(health.worker for queue in group.queues if (health := queue.health())):
+            topics = ", ".join(sorted(group.topics - options.excluded_topics))
+            print_banner(f"worker {workers} serves {topics} in {pluralize(group.slots, 'slot')}", server)
 
     signals = StopSignals()
-    queue.run_options = replace(queue.run_options, request_stop=lambda _: signals.stop())
-    with server or nullcontext(), closing(queue.database):
-        return queue.run(ready=announce, signals=signals)
+    with server or nullcontext():
+        return group.run(replace(options, request_stop=lambda _: signals.stop()), announce, signals)
 
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:

@@ -398,11 +398,13 @@ def configure_session(driver_connection: Any, _record: object = None) -> None:
     driver_connection.commit()
 
 
-def wait_for_database(engine: Engine, check: Callable[[Connection], None], stop: threading.Event) -> None:
+def wait_for_database(
+    engine: Engine, check: Callable[[Connection], None], stop: threading.Event, *, retry_all: bool = False
+) -> None:
     """Run *check* in a transaction, logging and retrying until the server is reachable or *stop* is set.
 
     Raises:
-        sqlalchemy.exc.OperationalError: The failure is permanent, such as a wrong password.
+        sqlalchemy.exc.OperationalError: The failure is permanent, such as a wrong password, and *retry_all* is false.
     """
     delays = reconnect_delays()
     while not stop.is_set():
@@ -411,7 +413,7 @@ def wait_for_database(engine: Engine, check: Callable[[Connection], None], stop:
                 check(connection)
                 return
         except OperationalError as error:
-            if not _is_transient(error):
+            if not (retry_all or _is_transient(error)):
                 raise
             delay, text = next(delays), format_error(error).partition("\n")[0]
             log.error("cannot reach the database, retrying in %.1f s: %s", delay, text)

@@ -251,7 +251,7 @@ def version_location(revision: str) -> str:
     return f"{VERSIONS}/{revision.removeprefix('brooq')}"
 
 
-def translated_schema(connection: Connection) -> str | None:
+def translated_schema(connection: Connection | Engine) -> str | None:
     """Return the schema that ``set_schema`` and the ``schema_translate_map`` select; ``None`` if they select none."""
     translation = connection.get_execution_options().get("schema_translate_map") or {}
     schema: str | None = translation.get(JOB.schema, JOB.schema)

@@ -22,6 +22,7 @@ from sqlalchemy import Connection, Dialect, ExceptionContext, TwoPhaseTransactio
 from sqlalchemy.dialects.postgresql.base import PGDialect
 
 from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, sqlstate
+from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
@@ -38,12 +39,13 @@ _PRUNE_THRESHOLD: Final = 1_000
 class PendingChanges:
     """What an open transaction or savepoint has enqueued and canceled. See `CommittedChanges` for the attributes."""
 
-    __slots__ = ("counts", "has_blocked", "holders", "sent", "skipped")
+    __slots__ = ("counts", "has_blocked", "holders", "schemas", "sent", "skipped")
 
     def __init__(self, counts: Mapping[tuple[str, bool], int] | None = None, holders: Iterable[str] = ()) -> None:
         self.counts = defaultdict(int, counts or {})
         self.holders = set(holders)
         self.has_blocked = False
+        self.schemas: set[str | None] = set()
         self.sent: list[SentNotifications] = []
         self.skipped: set[str] = set()
 
@@ -57,6 +59,7 @@ class PendingChanges:
                 self.counts[key] += count
             self.holders |= other.holders
             self.has_blocked |= other.has_blocked
+            self.schemas |= other.schemas
             self.sent += other.sent
             self.skipped |= other.skipped
         return self
@@ -79,6 +82,8 @@ class CommittedChanges(NamedTuple):
     """The workers that hold the leases of the canceled jobs."""
     has_blocked: bool = False
     """Whether some of the new jobs have parents."""
+    schemas: frozenset[str | None] = frozenset()
+    """The schemas of the jobs, if known. ``None`` stands for the ``search_path``."""
 
     @property
     def topics(self) -> frozenset[str]:
@@ -94,6 +99,7 @@ class SentNotifications(NamedTuple):
     topics: frozenset[str]
     sent_at: float
     """In seconds of the monotonic clock."""
+    schema: str | None = None
 
 
 def send(connection: Connection, changes: PendingChanges, wakeups: set[str] | None = None) -> None:
@@ -101,23 +107,28 @@ def send(connection: Connection, changes: PendingChanges, wakeups: set[str] | No
     if isinstance(connection.get_transaction(), TwoPhaseTransaction):
         return  # PostgreSQL cannot prepare a transaction that has executed NOTIFY
     wakeups = changes.wakeups() if wakeups is None else wakeups
-    due = _throttle.due(connection.dialect, wakeups, time.monotonic())
+    due = _throttle.due(connection.dialect, wakeups, time.monotonic(), translated_schema(connection))
     changes.skipped |= wakeups - due
     send_unthrottled(connection, changes, due)
 
 
 def send_unthrottled(connection: Connection, changes: PendingChanges, wakeups: set[str]) -> None:
     """Send all *wakeups*, and record them in *changes*."""
+    changes.schemas.add(schema := translated_schema(connection))
     if wakeups:
         now = time.monotonic()
-        connection.execute(notify(), {"wakeups": sorted(wakeups)})
+        # If an engine switches its search_path, the throttle cannot tell its schemas apart, so it has to wake them all.
+        channels = set() if schema else _search_path_channels.setdefault(connection.dialect, set())
+        parameters = {"wakeups": sorted(wakeups), "schema": "public" if len(channels) > 1 else schema}
+        channels.update(connection.execute(notify(), parameters).scalars("channel"))
         topics = frozenset(wakeup for wakeup in wakeups if not wakeup.startswith(CANCEL_PREFIX))
-        changes.sent.append(SentNotifications(connection.dialect, topics, now))
+        changes.sent.append(SentNotifications(connection.dialect, topics, now, schema))
 
 
 def send_overdue(connection: Connection, changes: PendingChanges) -> None:
     """After a commit that outlasted the throttle interval, send the skipped notifications in a new transaction."""
-    if overdue := _throttle.due(connection.dialect, changes.skipped, time.monotonic(), committed=True):
+    schema = translated_schema(connection)
+    if overdue := _throttle.due(connection.dialect, changes.skipped, time.monotonic(), schema, committed=True):
         try:
             with connection.begin():
                 send_unthrottled(connection, changes, overdue)
@@ -127,7 +138,7 @@ def send_overdue(connection: Connection, changes: PendingChanges) -> None:
 
 def is_throttled(connection: Connection, topic: str) -> bool:
     """Return whether a recent notification also covers a job of *topic* that is committed now."""
-    return not _throttle.due(connection.dialect, (topic,), time.monotonic())
+    return not _throttle.due(connection.dialect, (topic,), time.monotonic(), translated_schema(connection))
 
 
 def subscribe(callback: Callable[[CommittedChanges], object]) -> Callable[[], None]:
@@ -154,7 +165,8 @@ def publish(changes: PendingChanges) -> None:
         return
     for sent in changes.sent:
         _throttle.record(sent)
-    committed = CommittedChanges(dict(changes.counts), frozenset(changes.holders), changes.has_blocked)
+    holders, schemas = frozenset(changes.holders), frozenset(changes.schemas)
+    committed = CommittedChanges(dict(changes.counts), holders, changes.has_blocked, schemas)
     for callback in _subscribers.copy().values():
         try:
             callback(committed)
@@ -173,10 +185,18 @@ class _Throttle:
     """Tracks the notifications that this process has committed recently."""
 
     def __init__(self) -> None:
-        # topic -> (time of the commit, seconds between NOTIFY and the commit)
-        self._sent: WeakKeyDictionary[Dialect, dict[str, tuple[float, float]]] = WeakKeyDictionary()
+        # (schema, topic) -> (time of the commit, seconds between NOTIFY and the commit)
+        self._sent: WeakKeyDictionary[Dialect, dict[tuple[str | None, str], tuple[float, float]]] = WeakKeyDictionary()
 
-    def due(self, dialect: Dialect, wakeups: Iterable[str], now: float, *, committed: bool = False) -> set[str]:
+    def due(
+        self,
+        dialect: Dialect,
+        wakeups: Iterable[str],
+        now: float,
+        schema: str | None = None,
+        *,
+        committed: bool = False,
+    ) -> set[str]:
         """Return the *wakeups* that have to be sent.
 
         One can be skipped if, when the transaction commits, workers will still be checking for jobs because of an
@@ -186,7 +206,7 @@ class _Throttle:
         recent = self._sent.get(dialect, {})
         due = set()
         for wakeup in wakeups:
-            committed_at, duration = recent.get(wakeup, (-math.inf, 0.0))
+            committed_at, duration = recent.get((schema, wakeup), (-math.inf, 0.0))
             if (now if committed else now + duration) >= committed_at + THROTTLE_INTERVAL:
                 due.add(wakeup)
         return due
@@ -196,10 +216,10 @@ class _Throttle:
         now = time.monotonic()
         recent = self._sent.setdefault(sent.dialect, {})
         if len(recent) > _PRUNE_THRESHOLD:
-            recent = {topic: entry for topic, entry in recent.copy().items() if now < entry[0] + THROTTLE_INTERVAL}
+            recent = {key: entry for key, entry in recent.copy().items() if now < entry[0] + THROTTLE_INTERVAL}
             self._sent[sent.dialect] = recent
         for topic in sent.topics:
-            recent[topic] = now, now - sent.sent_at
+            recent[sent.schema, topic] = now, now - sent.sent_at
 
     def on_error(self, context: ExceptionContext) -> None:
         """Reset after an error outside of any statement, which may be a failed commit."""
@@ -265,6 +285,7 @@ class _ConnectionState:
 
 # These need no lock, which a fork could leave locked: every access is a single dictionary operation.
 _throttle: Final = _Throttle()
+_search_path_channels: Final[WeakKeyDictionary[Dialect, set[str]]] = WeakKeyDictionary()
 _subscribers: Final[dict[object, Callable[[CommittedChanges], object]]] = {}
 _connection_states: Final[WeakKeyDictionary[Connection, _ConnectionState]] = WeakKeyDictionary()
 

@@ -97,7 +97,7 @@ class Metrics:
         registry.register(self._collector)
         return registry
 
-    def collect_sampled(self) -> Iterable[GaugeMetricFamily]:
+    def collect_sampled(self) -> Iterable[Metric]:
         """Collect only the sampled gauges. This counts as a scrape."""
         return self._collector.collect()
 
@@ -120,6 +120,42 @@ class Metrics:
             if key not in shared:
                 shared[key] = create()
             return shared[key]
+
+
+class LabeledMetrics(Metrics):
+    """Exposes the application's *registry* together with the metrics of several queues, labeled ``queue``."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        super().__init__(registry)
+        self._queues: dict[str, Metrics] = {}
+
+    def add_queue(self, name: str) -> Metrics:
+        """Return the metrics for the queue called *name* to update."""
+        return self._queues.setdefault(name, Metrics(CollectorRegistry()))
+
+    def exposed(self) -> CollectorRegistry:  # noqa: D102
+        registry = CollectorRegistry(auto_describe=True)
+        registry.register(self)
+        return registry
+
+    def collect(self) -> list[Metric]:
+        """Collect everything, as a Prometheus collector."""
+        return self._merge(lambda metrics: metrics.registry.collect())
+
+    def collect_sampled(self) -> list[Metric]:  # noqa: D102
+        return self._merge(Metrics.collect_sampled)
+
+    def collect_local(self) -> list[Metric]:  # noqa: D102
+        return self._merge(Metrics.collect_local)
+
+    def _merge(self, collect: Callable[[Metrics], Iterable[Metric]]) -> list[Metric]:
+        labeled: dict[str, Metric] = {}
+        for name, metrics in self._queues.items():
+            for family in collect(metrics):
+                for sample in family.samples:
+                    merged = labeled.setdefault(family.name, Metric(family.name, family.documentation, family.type))
+                    merged.add_sample(sample.name, {**sample.labels, "queue": name}, sample.value)
+        return [labeled.get(family.name, family) for family in collect(self)]
 
 
 class SampleKind(Enum):

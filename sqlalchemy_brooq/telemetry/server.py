@@ -15,7 +15,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from socketserver import TCPServer, ThreadingMixIn
@@ -48,6 +48,15 @@ class BindError(BrooqError, OSError):
         )
         self.host = host
         self.port = port
+
+
+def combine_health(reports: Collection[dict[str, Any]]) -> dict[str, Any]:
+    """Return the totals of the health reports of several processes or queues."""
+    return {
+        "healthy": all(report["healthy"] for report in reports),
+        "database": all(report.get("database", True) for report in reports),
+        **{name: sum(report.get(name, 0) for report in reports) for name in ("leases", "slots", "busy", "hung")},
+    }
 
 
 @dataclass(eq=False)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final, Literal
 
@@ -38,6 +39,8 @@ class RunOptions:
     max_jobs: int | None = None
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
+    recycling: threading.Event = field(default_factory=threading.Event)
+    """Set when any queue of the process has reached one of these two limits."""
     request_stop: Callable[[StopReason], None] = lambda _: None
     """Asks the worker's owner to stop it. No job is running by then."""
     request_kill: Callable[[float], None] | None = None
@@ -86,6 +89,8 @@ class AutoStop(Service):
 
     def run_once(self) -> float:
         """Request the stop only once all outcomes are written, so that ``shutdown_grace`` interrupts no job."""
+        if self._options.recycling.is_set():
+            self._stop_taking_jobs("recycled", "its process is being replaced")
         # Read before the tracker: a job is tracked before it uses up the quota or starts.
         options, reason, quota = self._options, self._reason, self._executor.quota
         if reason:
@@ -127,6 +132,8 @@ class AutoStop(Service):
         if self._reason is None:
             self._executor.stop_admitting()
             self._reason = reason
+            if reason == "recycled":
+                self._options.recycling.set()
             self.wake()
             extra = {"event": LogEvent.WORKER_RETIRING.value, "worker": self._tracker.worker}
             log.info("worker %s takes no more jobs: %s", self._tracker.worker, explanation, extra=extra)

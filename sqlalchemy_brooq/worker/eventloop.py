@@ -26,7 +26,7 @@ class HandlerLoop:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        self._loop = loop
+        self.loop = loop
         self._thread: threading.Thread | None = None
         self.closing = False
 
@@ -37,11 +37,11 @@ class HandlerLoop:
             return False
         if self._thread is not None:
             return self._thread.is_alive()
-        return self._loop is None or self._loop.is_running()
+        return self.loop is None or self.loop.is_running()
 
     def start(self) -> None:
         """Start a private loop, unless the application has provided one."""
-        if self._loop is None:
+        if self.loop is None:
             loop = new_event_loop()
             thread = threading.Thread(target=self._run, args=[loop], name="brooq-loop", daemon=True)
             try:
@@ -49,7 +49,7 @@ class HandlerLoop:
             except RuntimeError:  # thread limit reached
                 loop.close()
                 raise
-            self._loop, self._thread = loop, thread
+            self.loop, self._thread = loop, thread
 
     def call(self, function: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         """Schedule ``function(loop)`` in the loop's thread.
@@ -57,14 +57,14 @@ class HandlerLoop:
         Raises:
             RuntimeError: The loop is closed or closing.
         """
-        if self._loop is None or self.closing:
+        if self.loop is None or self.closing:
             raise RuntimeError("the event loop is not running")
-        self._loop.call_soon_threadsafe(function, self._loop)
+        self.loop.call_soon_threadsafe(function, self.loop)
 
     def close(self, timeout: float) -> None:
         """Stop a private loop and wait up to *timeout* seconds for its thread."""
-        if self._thread is not None and self._loop is not None:
-            self._loop.call_soon_threadsafe(self._stop, self._loop)
+        if self._thread is not None and self.loop is not None:
+            self.loop.call_soon_threadsafe(self._stop, self.loop)
             self._thread.join(timeout)
 
     def _stop(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -7,8 +7,11 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from sqlalchemy import select
+
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.sql.enqueue import notify
+from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.sql.enqueue import notify, schema_channel
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
@@ -72,9 +75,15 @@ class Listener(Service):
         self._connection.drop()
 
     def _listen(self) -> None:
+        from psycopg.sql import SQL, Identifier
+
+        with self._sender() as sender:
+            channel = sender.scalars(select(schema_channel()), {"schema": translated_schema(sender)}).one()
         with self._connection.driver(timeout=SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT) as driver:
             driver.autocommit = True
             driver.execute(f"LISTEN {CHANNEL}")  # Core has no construct for it
+            if channel != CHANNEL:
+                driver.execute(SQL("LISTEN {}").format(Identifier(channel)))
             self._listening = self._self_test(driver)
         if self._listening:
             # There is no pooler, so session settings are safe.
@@ -95,7 +104,7 @@ class Listener(Service):
         """Return whether notifications arrive. Behind a transaction pooler, LISTEN succeeds but receives nothing."""
         token = f"echo:{secrets.token_hex(8)}"
         with self._sender() as connection:
-            connection.execute(notify(), {"wakeups": [token]})
+            connection.execute(notify(), {"wakeups": [token], "schema": translated_schema(connection)})
         deadline = time.monotonic() + SELF_TEST_TIMEOUT
         while (remaining := deadline - time.monotonic()) > 0:
             for notification in driver.notifies(timeout=remaining, stop_after=1):

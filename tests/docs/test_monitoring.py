@@ -22,8 +22,8 @@ DASHBOARD: dict[str, Any] = json.loads((MONITORING / "dashboard.json").read_text
 ALERTS: dict[str, Any] = yaml.safe_load((MONITORING / "alerts.yaml").read_text())
 GUIDE = (ROOT / "docs/how-to/monitoring.md").read_text()
 
-#: Labels that Prometheus adds.
-TARGET = {"instance", "job"}
+#: Labels that Prometheus adds, or a worker with several queues.
+TARGET = {"instance", "job", "queue"}
 
 
 def rules() -> list[dict[str, Any]]:

@@ -11,16 +11,16 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy_brooq.cli.errors import ApplicationError
+from sqlalchemy_brooq.cli.group import QueueGroup
 from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
-from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.worker.health import health_report
+from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -70,34 +70,32 @@ class SupervisedWorker:
             self._channel.send("broken")
             raise
 
-    def run(self, queue: Queue) -> StopReport:
-        """Wait for the supervisor's permission to start, run *queue* until it is stopped, and close it."""
-        config = queue.config
-        self._shutdown_grace = config.shutdown_grace.total_seconds()
+    def run(self, group: QueueGroup, options: RunOptions) -> StopReport:
+        """Wait for the supervisor's permission to start, and run *group* until it is stopped."""
+        config = group.config
+        self._shutdown_grace = max(queue.config.shutdown_grace for queue in group.queues).total_seconds()
         self._collectors = {
-            "health": lambda: health_report(queue.health()),
-            "metrics": lambda: serialize_metrics(queue.metrics.collect_local()),
-            "table_metrics": lambda: serialize_metrics(queue.metrics.collect_sampled()),
+            "health": group.health_report,
+            "metrics": lambda: serialize_metrics(group.metrics.collect_local()),
+            "table_metrics": lambda: serialize_metrics(group.metrics.collect_sampled()),
         }
-        lease = config.lease.total_seconds()
+        lease = max(queue.config.lease for queue in group.queues).total_seconds()
         self._channel.send(
             "settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace, lease=lease
         )
         threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
-        options = queue.run_options
-        queue.run_options = replace(
+        options = replace(
             options, schedules=self._is_first or not options.burst, request_stop=self._retire, request_kill=self._kill
         )
 
         def report_ready() -> None:
-            self._channel.send("ready", topics=sorted(queue.topics - options.excluded_topics), slots=config.workers)
+            self._channel.send("ready", topics=sorted(group.topics - options.excluded_topics), slots=group.slots)
 
         pusher = threading.Thread(target=self._push_metrics, name="brooq-metrics", daemon=True)
         pusher.start()
         try:
-            with closing(queue):
-                return queue.run(ready=report_ready, signals=self._signals)
+            return group.run(options, report_ready, self._signals)
         except SchemaMismatch:
             self._channel.send("fatal")
             raise

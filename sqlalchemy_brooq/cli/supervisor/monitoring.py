@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
 
 from sqlalchemy_brooq.cli.supervisor.process import Replica
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.telemetry.server import HealthApp
+from sqlalchemy_brooq.telemetry.server import HealthApp, combine_health
 
 RESPONSE_TIMEOUT: Final = 2.0
 """Seconds to wait for the workers to respond."""
@@ -53,12 +53,7 @@ def _check_health(replicas: Sequence[Replica]) -> dict[str, Any]:
         reports.append({"process": replica.index, "pid": pid, "restarts": replica.restarts, **health})
     if processes != [replica.process for replica in replicas]:  # a process was replaced, so its report is stale
         return _check_health(replicas)
-    return {
-        "healthy": all(report["healthy"] for report in reports),
-        "database": all(report.get("database", True) for report in reports),
-        **{name: sum(report.get(name, 0) for report in reports) for name in ("leases", "slots", "busy", "hung")},
-        "processes": reports,
-    }
+    return {**combine_health(reports), "processes": reports}
 
 
 def _wait_for(future: Future[Any], deadline: float) -> Any:

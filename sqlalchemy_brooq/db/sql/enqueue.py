@@ -162,11 +162,24 @@ def find_job() -> Executable:
     return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == JOB_ID)
 
 
+def schema_channel() -> ColumnElement[str]:
+    """Return the channel of the job table: ``brooq.SCHEMA``, or ``brooq`` in ``public``, on which all workers listen.
+
+    Parameter: ``schema``; by default the one in which the ``search_path`` finds the table.
+    """
+    # Unlike a join of the catalogs, this function needs no planning.
+    address = func.pg_identify_object_as_address(func.to_regclass("pg_class"), func.to_regclass(JOB.name), 0)
+    visible = select(column("object_names", ARRAY(Text))[1]).select_from(address).scalar_subquery()
+    schema = func.coalesce(bind("schema", None, Text), visible)
+    return func.name(func.concat_ws(".", CHANNEL, func.nullif(schema, "public")))  # truncates, as LISTEN does
+
+
 @cache
 def notify() -> Executable:
-    """Notify the workers when the transaction commits. Parameter: ``wakeups``, an array of payloads."""
+    """Notify the workers on commit, and select ``channel``. Parameters: ``schema``; ``wakeups``, the payloads."""
     wakeups = cast(bind("wakeups", type_=ARRAY(Text)), ARRAY(Text))
-    return select(func.pg_notify(CHANNEL, func.unnest(wakeups)))
+    channel = schema_channel()
+    return select(func.pg_notify(channel, func.unnest(wakeups)), channel.label("channel"))
 
 
 @cache
