@@ -29,7 +29,7 @@ from tests.support.spans import Caller, attempts, attributes, links
 from tests.support.sync_async import MakeHarness, QueueHarness
 from tests.support.waiting import eventually
 
-PAGE = ROOT / "docs/how-to/tracing.md"
+PAGE = ROOT / "docs/how-to/monitoring.md"
 
 
 KINDS = pytest.mark.parametrize("kind", ["ordinary", "transactional"])
