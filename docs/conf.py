@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
@@ -80,7 +81,17 @@ def list_settings(_app: Sphinx, what: str, name: str, _object: object, _options:
             lines.append(f":param {row.name}: {row.help} ({row.kind.name}{rule}; default ``{row.default_text}``)")
 
 
+def add_directives(_app: Sphinx, page: str, source: list[str]) -> None:
+    """Add the directives that the Markdown files omit, because GitHub would show them as code."""
+    if page == "changelog":
+        source[0] = "```{include} ../CHANGELOG.md\n```\n"
+    elif page.endswith("index"):
+        children = re.findall(r"^- \[.+?\]\(([\w-]+(?:/index)?)\.md\)", source[0], re.MULTILINE)
+        source[0] += "\n".join(["", "```{toctree}", ":hidden:", "", *children, "```", ""])
+
+
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", add_directives)
     app.connect("autodoc-process-docstring", list_settings, priority=600)
     app.connect("missing-reference", resolve_short_name)
     app.connect("config-inited", configure_intersphinx, priority=400)

@@ -36,16 +36,16 @@ settled = threading.Event()
 
 
 # The change commits together with the outcome, so it happens exactly once.
-@queue.handler("order.confirm", transactional=True)
-def confirm(claim: brooq.Claim, session: Session) -> None:
-    order = session.get_one(Order, claim.payload["order"])
+@queue.task("order.confirm", transactional=True)
+def confirm(session: Session, order_id: int) -> None:
+    order = session.get_one(Order, order_id)
     order.is_confirmed = True
 
 
 # An email is sent at least once, because the handler may run again.
-@queue.handler("email.send")
-def send(claim: brooq.Claim) -> None:
-    print(f"to {claim.payload['to']}: thank you", flush=True)
+@queue.task("email.send")
+def send(to: str) -> None:
+    print(f"to {to}: thank you", flush=True)
     settled.set()
 
 
@@ -54,8 +54,8 @@ def take_order(customer: str) -> int:
         order = Order(customer=customer)
         session.add(order)
         session.flush()  # now the order has an id
-        session.add(brooq.Job("order.confirm", {"order": order.id}, idempotency_key=f"order-{order.id}"))
-        session.add(brooq.Job("email.send", {"to": customer}))
+        session.add(confirm.using(idempotency_key=f"order-{order.id}").job(order.id))
+        session.add(send.job(customer))
         return order.id
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,17 @@ def test_readme_example_runs_job_to_done(request: pytest.FixtureRequest, empty_e
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(DOCS)))
 def test_page(request: pytest.FixtureRequest, page: Path) -> None:
     run_page(page, request)
+
+
+def test_excerpts_match_their_files() -> None:
+    excerpt = re.compile(r"<!-- not run: excerpt of (\S+) -->\n```\w+\n(.*?)```", re.DOTALL)
+    excerpts = [(page, *found) for page in DOCS.rglob("*.md") for found in excerpt.findall(page.read_text())]
+
+    assert excerpts
+    for page, path, code in excerpts:
+        remaining = map(str.strip, (page.parent / path).read_text().splitlines())
+        for line in filter(None, map(str.strip, code.splitlines())):
+            assert line in remaining, f"{page} differs from {path}"
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,8 @@ The language of a block decides what happens:
 ``shell``
     Each line is a command that must succeed, unless it ends with ``# fails``. ``brooq-worker run``,
     ``brooq-worker web``, ``uvicorn`` and ``flask run`` run in the background until the next one starts or the page
-    ends. Servers use a free port, which is substituted in later commands.
+    ends. Servers use a free port, which is substituted in later commands. ``brooq-worker dev`` does the same,
+    and later shell blocks use its database.
 ``sql``
     Executed. A SELECT is repeated until its result matches.
 ``text``
@@ -18,7 +19,7 @@ The language of a block decides what happens:
     Lines that the worker must eventually print.
 
 To skip a block, put ``<!-- not run: REASON -->`` above it. Blocks inside an HTML comment do run, so a page can have
-hidden setup.
+hidden setup. With the reason ``excerpt of PATH``, the block is compared with that file instead.
 """
 
 from __future__ import annotations
@@ -183,7 +184,7 @@ class PageRunner:
         for line in block.text.splitlines():
             words = shlex.split(line, comments=True)
             match words:
-                case []:
+                case [] | ["export", "DATABASE_URL=$(cat", ".brooq/url)"]:
                     continue
                 case ["export", given] if given.startswith("DATABASE_URL="):
                     options = make_url(given.partition("=")[2]).query  # the rest is the reader's own server
@@ -191,6 +192,8 @@ class PageRunner:
                     self._url = render_url(self._database)
                 case ["brooq-worker", "run", *arguments] if not {"--help", "--burst"} & set(arguments):
                     self._start_worker(arguments)
+                case ["brooq-worker", "dev", target] if target != "--help":
+                    self._start_dev(target)
                 case ["flask", "--app", _, "brooq", "run"]:
                     self._start_worker(words, command=(sys.executable, "-m"))
                 case [server, *arguments] if server in SERVERS and "brooq" not in arguments:
@@ -251,6 +254,17 @@ class PageRunner:
         )
         self._worker = self._stack.enter_context(worker)
         worker.announcement()
+
+    def _start_dev(self, target: str) -> None:
+        self._stop_worker()
+        command = (*COMMAND, "dev", "--listen", "127.0.0.1:0")
+        dev = RunningWorker(target, command=command, cwd=self._directory, PYTHONPATH=self._python_path)
+        self._worker = self._stack.enter_context(dev)
+        self._stack.callback(dev.end, SIGINT)  # stops its server if the page fails
+        eventually(lambda: "process serves" in dev.out or dev.process.poll() is not None)
+        assert dev.process.poll() is None, dev.err
+        self._url = (self._directory / ".brooq/url").read_text().strip()
+        self._database = make_url(self._url)
 
     def _start_dashboard(self, arguments: list[str]) -> None:
         self._stop_worker()
