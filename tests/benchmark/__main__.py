@@ -23,6 +23,7 @@ from tests.benchmark.runner import OURS, PEERS, PUBLISHED_PLANS, Plan, Result
 from tests.benchmark.scenarios import SCENARIOS
 from tests.benchmark.server import Server
 
+DEFAULT_CONTESTANTS: Final = (*OURS, "ours:command", "bare")
 QUICK_SCALE: Final = 0.1
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
@@ -45,7 +46,9 @@ def main() -> None:
 @main.command()
 @_only_option
 @click.option("--case", "cases", multiple=True, metavar="TEXT", help="Run only cases whose name contains TEXT.")
-@click.option("--contestant", "specs", multiple=True, default=(*OURS, "bare"), show_default=True, help="Queue to run.")
+@click.option(
+    "--contestant", "specs", multiple=True, default=DEFAULT_CONTESTANTS, show_default=True, help="Queue to run."
+)
 @click.option("--peers", is_flag=True, help="Include the other queue libraries.")
 @click.option("--repeat", type=click.IntRange(1), help="Number of repetitions (default: 3).")
 @_scale_option

@@ -6,23 +6,24 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from sqlalchemy import create_engine, text
+from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from tests.benchmark import orm
 from tests.benchmark.child import Child, spawn
+from tests.benchmark.command import resident_mb, run_worker
 from tests.benchmark.contestants import JobKind, Kind
 from tests.benchmark.server import Database
 from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, EntryPoint, Progress, RunWorker
-from tests.benchmark.trial import Metrics, Trial, temporary_progress, warm_up
+from tests.benchmark.trial import MIN_WORKER_CONNECTIONS, Metrics, Trial, temporary_progress, warm_up
 
 SCENARIOS: Final[dict[str, Scenario]] = {}
-MIN_WORKER_CONNECTIONS: Final = 5
-IDLE_WARMUP_SECONDS: Final = 3.0
+WORK_STATEMENT: Final = re.compile(r"\A(?!BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET\b|SELECT set_config\()")
+"""Matches all statements except transaction control and settings."""
 
 Measure = Callable[..., Metrics]
 
@@ -80,6 +81,35 @@ def queues(trial: Trial, processes: int) -> Metrics:
 
 
 @scenario(
+    "Drain of a backlog, with default settings",
+    kinds={"async", "threads", "peer"},
+    metrics={"jobs/s": 0},
+    cases=[Case("1 process")],
+)
+def defaults(trial: Trial) -> Metrics:
+    count = trial.scaled(min(4_000, trial.contestant.rates.drain / 2))
+    with trial.database({"ready": count}) as database:
+        return trial.drain(database, count, slots=None)
+
+
+@scenario(
+    "Everyday operations, relative to their baselines",
+    kinds={"threads"},
+    metrics={"ratio": 2, "jobs/s": 0, "baseline/s": 0},
+    cases=[Case(compare.__name__, compare=compare) for compare in (orm.add, orm.transactional, orm.chain)],
+)
+def everyday(trial: Trial, compare: Callable[[Trial, Engine], tuple[float, float]]) -> Metrics:
+    with trial.server.database(trial.contestant) as database:
+        engine = create_engine(database.url, pool_size=orm.POOL_SIZE)
+        try:
+            orm.Base.metadata.create_all(engine)
+            rate, baseline = compare(trial, engine)
+        finally:
+            engine.dispose()
+    return {"ratio": rate / baseline, "jobs/s": rate, "baseline/s": baseline}
+
+
+@scenario(
     "Drain of a backlog",
     kinds={"async", "threads", "loop"},
     metrics={"jobs/s": 0, "WAL B/job": 0},
@@ -113,6 +143,16 @@ def pickup(trial: Trial, count: int, interval: float) -> Metrics:
 )
 def flow(trial: Trial) -> Metrics:
     return trial.pickup(trial.scaled(3_000), interval=0.001, slots=100)
+
+
+@scenario(
+    "Many workers at 30 jobs per second, default settings",
+    kinds={"async"},
+    metrics={"claims/job": 1, "p50 ms": 2, "p99 ms": 2, "enqueued/s": 0},
+    cases=[Case("12 workers", processes=12)],
+)
+def fleet(trial: Trial, processes: int) -> Metrics:
+    return trial.pickup(trial.scaled(240), interval=1 / 30, processes=processes)
 
 
 @scenario(
@@ -284,22 +324,26 @@ def wal(trial: Trial) -> Metrics:
 
 @scenario(
     "Idle worker, default settings",
-    kinds={"async"},
-    metrics={"statements/s": 2},
-    cases=[Case("1 worker", processes=1), Case("20 workers", processes=20)],
-    relative=True,
+    kinds={"command"},
+    metrics={"statements/s": 2, "connections": 0, "MB": 1},
+    cases=[Case("one topic", factory="plain_queue"), Case("all services", factory="queue_with_all_services")],
 )
-def idle(trial: Trial, processes: int) -> Metrics:
-    """Count statements per second and worker, including BEGIN and COMMIT."""
-    with trial.server.database(trial.contestant) as database, temporary_progress(1) as progress:
+def idle(trial: Trial, factory: str) -> Metrics:
+    """Count statements, and take the median of the open connections, because some are opened only briefly."""
+    with trial.server.database(trial.contestant) as database:
         database.enable_statement_count()
-        with spawn(trial.contestant, RunWorker(database.url, progress.path, 1), processes) as workers:
-            for worker in workers:
-                worker.start()
-            time.sleep(IDLE_WARMUP_SECONDS)
-            started, before = time.monotonic(), database.statement_count()
-            time.sleep(trial.scaled(20, minimum=1))
-            return {"statements/s": (database.statement_count() - before) / (time.monotonic() - started) / processes}
+        with run_worker(f"tests.benchmark.command:{factory}", database) as worker:
+            before, started = database.statement_count(WORK_STATEMENT), time.monotonic()
+            connections = []
+            for _ in range(trial.scaled(15, minimum=1)):
+                time.sleep(1)
+                connections.append(database.session_count())
+            seconds = time.monotonic() - started
+            return {
+                "statements/s": (database.statement_count(WORK_STATEMENT) - before) / seconds,
+                "connections": median(connections),
+                "MB": resident_mb(worker.pid),
+            }
 
 
 @scenario(
@@ -315,8 +359,7 @@ def memory(trial: Trial) -> Metrics:
 
     def sample(progress: Progress, worker: Child) -> None:
         if samples or progress.all_started(first=count // 10):
-            status = Path(f"/proc/{worker.pid}/status").read_text()
-            samples.extend(int(size) / 1024 for size in re.findall(r"VmRSS:\s+(\d+) kB", status))
+            samples.append(resident_mb(worker.pid))
 
     with trial.database({"ready": count}) as database:
         metrics = trial.drain(database, count, slots=1_000, on_poll=sample)

@@ -28,10 +28,11 @@ REPORTED_SETTINGS: Final = (
     "max_wal_size",
 )
 
-_LOGGED_STATEMENT: Final = re.compile(r"LOG:  (?:statement|execute [^:]*): ")
-_STATEMENT_COUNT: Final = """
-    SELECT coalesce(sum(calls), 0) FROM pg_stat_statements JOIN pg_database ON oid = dbid
-    WHERE datname = current_database() AND toplevel AND query NOT LIKE '%pg_stat_statements%'"""
+# The log indents the continuation lines of a statement with a tab.
+_LOGGED_STATEMENT: Final = re.compile(r"LOG:  (?:statement|execute [^:]*): (.*(?:\n\t.*)*)")
+_STATEMENT_CALLS: Final = """
+    SELECT query, calls FROM pg_stat_statements JOIN pg_database ON oid = dbid
+    WHERE datname = current_database() AND toplevel AND query NOT LIKE '%pg_stat_%'"""
 
 Connection = psycopg.Connection[tuple[Any, ...]]
 
@@ -85,12 +86,15 @@ class Database:
         else:
             self.set("log_statement", "all")
 
-    def statement_count(self) -> float:
-        """Return the number of statements sent by other clients, or NaN if the server cannot count them."""
+    def statement_count(self, pattern: re.Pattern[str]) -> float:
+        """Return the number of matching statements sent by other clients, or NaN if the server cannot count them."""
         if self._embedded is not None:
-            return len(_LOGGED_STATEMENT.findall(self._embedded.log.read_text(errors="replace")))
+            logged = _LOGGED_STATEMENT.findall(self._embedded.log.read_text(errors="replace"))
+            return sum(1 for query in logged if pattern.search(query))
         try:
-            return self._scalar(_STATEMENT_COUNT)
+            return sum(
+                int(calls) for query, calls in self.connection.execute(_STATEMENT_CALLS) if pattern.search(query)
+            )
         except psycopg.Error:
             return math.nan
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import math
+import re
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,6 +24,8 @@ DRAIN_TIMEOUT: Final = 60.0
 WAIT_TIMEOUT: Final = 30.0
 #: Seconds for a connected worker to finish starting up.
 WARMUP_SECONDS: Final = 1.0
+MIN_WORKER_CONNECTIONS: Final = 2
+CLAIM_STATEMENT: Final = re.compile(r"\bclaimed AS\s")
 
 Metrics = dict[str, float]
 PollCallback = Callable[[Progress, Child], None]
@@ -59,7 +64,7 @@ class Trial:
         self,
         database: Database,
         count: int,
-        slots: int,
+        slots: int | None,
         processes: int = 1,
         on_poll: PollCallback | None = None,
         **options: Any,
@@ -92,19 +97,32 @@ class Trial:
             raise TimeoutError(f"no job started within {DRAIN_TIMEOUT:g} s")
         return count / elapsed
 
-    def pickup(self, count: int, interval: float, slots: int | None = None, steps: int = 1) -> Metrics:
-        """Measure the latency from the producer's commit to the start of the (last) handler."""
+    def pickup(
+        self, count: int, interval: float, slots: int | None = None, steps: int = 1, processes: int = 1
+    ) -> Metrics:
+        """Measure the latency from the producer's commit to the start of the (last) handler.
+
+        With several worker *processes*, also count their claim statements, which slows them down a little.
+        """
         with (
             self.server.database(self.contestant) as database,
             temporary_progress(count) as committed,
             temporary_progress(count) as started,
         ):
+            if processes > 1:
+                database.enable_statement_count()
             worker_task = RunWorker(database.url, started.path, count, slots, timed=True, steps=steps)
             producer_task = EnqueueSingle(database.url, count, interval=interval, progress_path=committed.path)
-            with spawn(self.contestant, worker_task) as (worker,):
-                warm_up(worker, database)
-                seconds = run_task(self.contestant, producer_task)["seconds"]
-                _wait_until(started.all_started, worker, "all jobs to start")
+            with spawn(self.contestant, worker_task, processes) as (worker, *others):
+                for other in others:
+                    other.start()
+                warm_up(worker, database, 1 + len(others) * MIN_WORKER_CONNECTIONS)
+                with spawn(self.contestant, producer_task) as (producer,):
+                    claims_before = database.statement_count(CLAIM_STATEMENT) if others else math.nan
+                    producer.start()
+                    seconds = json.loads(producer.read_line())["seconds"]
+                    _wait_until(started.all_started, worker, "all jobs to start")
+                    claims = database.statement_count(CLAIM_STATEMENT) - claims_before if others else math.nan
             pairs = zip(committed.timestamps(), started.timestamps(), strict=True)
             latencies = [(start - commit) * 1000 for commit, start in pairs]
         return {
@@ -112,6 +130,7 @@ class Trial:
             "p99 ms": quantiles(latencies, n=100, method="inclusive")[-1],
             "max ms": max(latencies),
             "enqueued/s": count / seconds,
+            "claims/job": claims / count,
         }
 
 
