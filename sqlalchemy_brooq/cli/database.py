@@ -1,4 +1,4 @@
-"""The ``migrate`` and ``check`` commands."""
+"""The ``init``, ``migrate`` and ``check`` commands."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +38,37 @@ from sqlalchemy_brooq.queue import Queue
 _PROGRESS_INTERVAL: Final = 0.3
 _LEVEL_WIDTH: Final = max(map(len, Level)) + len(COLUMN_GAP)
 _MIN_WRAP_WIDTH: Final = 40
+
+
+@click.command("init", short_help="Add the job table to your alembic project.")
+@click.option(
+    "-c",
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    envvar="ALEMBIC_CONFIG",
+    help="Your alembic.ini or pyproject.toml.",
+)
+def init_command(config: Path | None) -> None:
+    """Add a revision that creates or upgrades the job table to your alembic or Flask-Migrate project.
+
+    Does not connect to the database, and changes nothing if the project is up to date.
+    """
+    import alembic.util
+
+    from sqlalchemy_brooq.migrations import project
+
+    load_dotenv(config.parent if config else Path())
+    try:
+        added = project.add_revision(config or project.find_config())
+    except alembic.util.CommandError as error:
+        raise CommandError(str(error)) from None
+    except Exception as error:  # noqa: BLE001 - alembic runs the application's revisions and hooks
+        raise CommandError(f"error in the alembic project: {type(error).__name__}: {first_line(error)}") from None
+    status = "added a revision" if added else "nothing to do: the project already has the revision"
+    click.echo(f"{status}; apply it with `alembic upgrade head` or `flask db upgrade`")
+    if not find_spec("alembic.runtime.plugins"):
+        fix = "upgrade it, or pass include_object=brooq.include_object to context.configure()"
+        click.echo(f"Warning: before version 1.18, alembic's autogenerate drops the job table: {fix}", err=True)
 
 
 @click.command("migrate", short_help="Create or upgrade the job table.")

@@ -133,7 +133,8 @@ class SchemaState:
         upgrade = f"run `alembic upgrade head`, or `{migrate}`"
         match self.status:
             case SchemaStatus.MISSING:
-                return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade}"
+                init = "`brooq-worker init` adds the revision to an alembic project"
+                return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade} ({init})"
             case SchemaStatus.FOREIGN:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
@@ -143,12 +144,8 @@ class SchemaState:
                     f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:
-                newer = " and ".join(version_locations(REVISIONS[REVISIONS.index(str(self.revision)) + 1 :]))
-                return (
-                    f"{self.found}; this version needs {REVISION}: list {newer} in version_locations and run "
-                    f"`alembic merge heads` and `alembic upgrade head`, or call brooq.migrations.upgrade(op, "
-                    f"to={REVISION!r}) in a new revision, or run `{migrate}`"
-                )
+                fix = f"run `brooq-worker init` and `alembic upgrade head`, or run `{migrate}`"
+                return f"{self.found}; this version needs {REVISION}: {fix}"
             case SchemaStatus.NEWER:
                 return (
                     f"{self.found}; this version needs {REVISION}: install the newer sqlalchemy-brooq and {upgrade}; "
@@ -233,11 +230,6 @@ def expected_definitions(table: Table = JOB) -> Mapping[Part, str]:
         "property": _PROPERTIES,
     }
     return {(kind, name): definition for kind, parts in kinds.items() for name, definition in parts.items()}
-
-
-def version_locations(revisions: Iterable[str] = REVISIONS) -> list[str]:
-    """Return the distinct locations of *revisions*."""
-    return sorted(set(map(version_location, revisions)))
 
 
 def version_location(revision: str) -> str:

@@ -1,11 +1,11 @@
 """The revisions of the ``job`` table, and the functions that run them.
 
-- An application that uses alembic lists ``sqlalchemy_brooq:migrations/versions`` in ``version_locations``, or calls
-  `upgrade` and `downgrade` from one of its own revisions.
+- An application that uses alembic calls `upgrade` and `downgrade` from a revision that ``brooq-worker init`` writes, or
+  lists ``sqlalchemy_brooq:migrations/versions`` in ``version_locations``.
 - `migrate`, which ``brooq-worker migrate`` calls, uses this package's own alembic environment and version table.
   `stamp` lets it take over an existing table, and `migration_sql` returns its SQL.
 
-Alembic is imported only inside functions, so that importing ``sqlalchemy_brooq`` does not load it.
+Alembic is imported on demand, so that importing ``sqlalchemy_brooq`` does not load it.
 """
 
 from __future__ import annotations

@@ -12,14 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import MetaData, Table
 
-from sqlalchemy_brooq.db.schema import (
-    SchemaState,
-    SchemaStatus,
-    schema_state,
-    state_from_comment,
-    translated_schema,
-    version_locations,
-)
+from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, schema_state, state_from_comment, translated_schema
 from sqlalchemy_brooq.migrations.helpers import command_error, is_skipped, schema_option
 from sqlalchemy_brooq.models import JOB, REVISION, TABLE_PREFIX, is_postgresql
 from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
@@ -128,11 +121,7 @@ def _check_up_to_date(table: Table, reflected: Table | None, migration: Migratio
         schema = schema_option(migration) or translated_schema(migration.connection)
         state = schema_state(migration.connection, schema) if schema else state
     if state.status is SchemaStatus.MISSING:
-        locations = " and ".join(version_locations())
-        raise command_error(
-            f"{state.found}, and autogenerate cannot create it: list {locations} in version_locations, "
-            "then run `alembic merge heads` and `alembic upgrade head`; or call "
-            f"brooq.migrations.upgrade(op, to={REVISION!r}) in your own revision; or run `brooq-worker migrate`"
-        )
+        fix = "run `brooq-worker init` and `alembic upgrade head`, or run `brooq-worker migrate`"
+        raise command_error(f"{state.found}, and autogenerate cannot create it: {fix}")
     if state.problem is not None:
         raise command_error(state.problem)

@@ -23,10 +23,7 @@ if context.is_offline_mode():
 elif "connection" in attributes:
     context.configure(attributes["connection"], version_table=VERSION_TABLE, version_table_schema=attributes["schema"])
 else:
-    raise CommandError(
-        "this environment is internal: run `brooq-worker migrate`,"
-        " or list sqlalchemy_brooq:migrations/versions in your own version_locations"
-    )
+    raise CommandError("this environment is internal: run `brooq-worker migrate` or `brooq-worker init`")
 
 with context.begin_transaction():
     if timeout := attributes.get("lock_timeout"):

@@ -59,23 +59,17 @@ def begin(op: Op, since: str | None) -> str | None:
 
     Returns:
         The option ``brooq_schema``, or else the name given to ``set_schema``; ``None`` for the default schema.
+        The ``schema_translate_map`` is already applied, because alembic's ``ALTER TABLE`` ignores it.
 
     Raises:
         alembic.util.CommandError: The table is missing, isn't this library's, or has another revision. Nothing was
             changed.
     """
     context = op.get_context()
-    require_postgresql(context.dialect)
-    schema = schema_option(context) or JOB.schema
-    if not context.as_sql:
-        _check_revision(read_state(op), since)
-    return schema
-
-
-def target_schema(op: Op) -> str | None:
-    """Return the schema of the job table with the ``schema_translate_map`` applied, which ``ALTER TABLE`` ignores."""
-    context = op.get_context()
-    return schema_option(context) or (JOB.schema if context.as_sql else translated_schema(op.get_bind()))
+    if context.as_sql:
+        return schema_option(context) or JOB.schema
+    _check_revision(read_state(op), since)
+    return schema_option(context) or translated_schema(op.get_bind())
 
 
 def schema_option(context: MigrationContext) -> str | None:

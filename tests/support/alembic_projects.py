@@ -21,7 +21,7 @@ from alembic.util import CommandError
 from sqlalchemy import URL
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.schema import REVISIONS, version_locations
+from sqlalchemy_brooq.db.schema import REVISIONS, version_location
 from tests.support.commands import environment, render_url
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT
@@ -29,7 +29,7 @@ from tests.support.waiting import WAIT_TIMEOUT
 NEWEST: Final = REVISIONS[-1]
 NEXT: Final = f"brooq{len(REVISIONS) + 1:04}"
 """The name of a simulated future revision."""
-LIBRARY_LOCATIONS: Final = tuple(version_locations())
+LIBRARY_LOCATIONS: Final = tuple(sorted(set(map(version_location, REVISIONS))))
 PROJECT_LOCATION: Final = "%(here)s/alembic/versions"
 BOTH_TARGETS: Final = "[brooq.metadata, Base.metadata]"
 HAS_PLUGINS: Final = find_spec("alembic.runtime.plugins") is not None

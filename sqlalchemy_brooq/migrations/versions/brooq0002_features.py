@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from alembic import op
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
-from sqlalchemy_brooq.migrations.helpers import begin, is_skipped, target_schema
+from sqlalchemy_brooq.migrations.helpers import begin, is_skipped
 
 revision = "brooq0002"
 down_revision = "brooq0001"
@@ -45,8 +45,7 @@ def upgrade() -> None:
     """Extend the ``job`` table, and create the other tables."""
     if is_skipped(op.get_context()):
         return
-    begin(op, since=down_revision)
-    schema = target_schema(op)
+    schema = begin(op, since=down_revision)
     for name, type_ in JOB_COLUMNS.items():
         op.add_column("job", sa.Column(name, type_), schema=schema)
     blocked = "waits_for IS NULL OR available_at >= to_timestamp(221845392000)"  # the year 9000
@@ -61,8 +60,7 @@ def downgrade() -> None:
     """Drop the new tables and columns. Blocked jobs are canceled, because nothing would release them."""
     if is_skipped(op.get_context()):
         return
-    begin(op, since=revision)
-    schema = target_schema(op)
+    schema = begin(op, since=revision)
     job = sa.table("job", *map(sa.column, ("state", "last_error", "updated_at")), schema=schema)
     op.execute(
         job.update()

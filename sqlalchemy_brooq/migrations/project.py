@@ -1,0 +1,107 @@
+"""Add a revision to the application's alembic project, for ``brooq-worker init``.
+
+The project's ``env.py`` is never run, so no database is needed.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from contextlib import chdir
+from pathlib import Path
+
+from alembic.config import Config
+from alembic.script import Script, ScriptDirectory
+from alembic.util import CommandError, coerce_resource_to_filename, rev_id
+
+from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
+from sqlalchemy_brooq.models import REVISION
+
+
+def find_config() -> Path:
+    """Return the alembic configuration file in the current directory, or else the only one in its subdirectories."""
+    if Path("alembic.ini").exists():
+        return Path("alembic.ini")
+    if Config(toml_file="pyproject.toml").get_alembic_option("script_location"):
+        return Path("pyproject.toml")
+    if len(paths := sorted(Path().glob("*/alembic.ini"))) == 1:
+        return paths[0]
+    found = " and ".join(map(str, paths)) or "no alembic.ini"
+    raise CommandError(f"found {found}: pass your configuration with -c, or run `brooq-worker migrate` without alembic")
+
+
+def add_revision(config_file: Path) -> bool:
+    """Write a revision that brings the project up to `REVISION`. Return False if it has one already."""
+    config_file = config_file.resolve()
+    ini, toml = config_file, config_file.with_name("pyproject.toml")
+    if config_file.suffix == ".toml":
+        ini, toml = config_file.with_name("alembic.ini"), config_file
+    config = Config(ini if ini.exists() else None, toml)
+    if not config.get_alembic_option("script_location"):
+        config.set_main_option("script_location", config_file.parent.name)  # Flask-Migrate sets it at run time
+
+    # Relative paths start from wherever the project runs alembic, so look for the directory in which they exist.
+    paths = [f"{config.get_alembic_option('script_location')}/env.py", *(config.get_version_locations_list() or ())]
+    root = max([*config_file.parents, Path.cwd()], key=lambda start: sum((start / path).exists() for path in paths))
+    sys.path += [str(root), str(Path.cwd())]  # revisions may import the application
+    with chdir(root):
+        scripts = ScriptDirectory.from_config(config)
+        own = [script for script in scripts.walk_revisions() if script.revision not in REVISIONS]
+        if _newest_mentioned(own) == REVISION:
+            return False
+        upgrades, downgrades = _function_bodies(scripts)
+        scripts.generate_revision(
+            rev_id(),
+            f"sqlalchemy-brooq {REVISION}",
+            head=scripts.get_heads() or None,  # merges the library's branch, if version_locations lists it
+            version_path=_version_path(scripts, [script for script in own if script.is_head]),
+            config=config,
+            imports="",
+            upgrades=upgrades,
+            downgrades=downgrades,
+        )
+    return True
+
+
+def _newest_mentioned(scripts: list[Script]) -> str | None:
+    """Return the library's newest revision that occurs as a string in *scripts*: in a call, a merge or a constant."""
+    nodes = (node for script in scripts for node in ast.walk(ast.parse(Path(script.path).read_bytes())))
+    constants = {node.value for node in nodes if isinstance(node, ast.Constant)}
+    return max((revision for revision in REVISIONS if revision in constants), default=None)
+
+
+def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
+    """Return the version location of the project's head, or its first one if it has no revisions."""
+    default = Path(scripts.dir, "versions")
+    if len(heads) > 1:
+        names = " ".join(sorted(head.revision for head in heads))
+        raise CommandError(f"the project has multiple heads: run `alembic merge {names}` first")
+    if not heads and any(default.glob("[!_]*.py")):
+        raise CommandError(f"alembic does not find the revisions in {default}: fix version_locations or path_separator")
+    for location in scripts.version_locations or [default]:
+        path = coerce_resource_to_filename(str(location))
+        is_installed = {"site-packages", "dist-packages", "sqlalchemy_brooq"} & set(path.resolve().parts)
+        if not is_installed and all(path.resolve() in Path(head.path).resolve().parents for head in heads):
+            path.mkdir(parents=True, exist_ok=True)  # git does not keep an empty directory
+            return path
+    raise CommandError("the revision would be written into an installed package: fix version_locations")
+
+
+def _function_bodies(scripts: ScriptDirectory) -> tuple[str, str]:
+    """Return the code for the revision's ``upgrade()`` and ``downgrade()``."""
+    since = _newest_mentioned(list(scripts.walk_revisions()))
+    if since == REVISION:
+        return "pass", "pass"
+    arguments, previous = f'op, to="{REVISION}"', since or "base"
+    if since or version_location(REVISION) != VERSIONS:
+        # Only --sql has to be told. A real database may be further along, thanks to `migrate` or `dev`.
+        arguments += f', since="{previous}" if op.get_context().as_sql else None'
+    template = Path(scripts.dir, "script.py.mako")
+    if not {b"upgrades", b"downgrades"} <= set(re.findall(rb"\w+", template.read_bytes())):
+        raise CommandError(
+            f"{template} lacks ${{upgrades}} or ${{downgrades}}: "
+            f"write a revision that calls brooq.migrations.upgrade({arguments})"
+        )
+    prefix = "import sqlalchemy_brooq as brooq\n\n    brooq.migrations"  # a custom template may lack ${imports}
+    return f"{prefix}.upgrade({arguments})", f'{prefix}.downgrade(op, to="{previous}", since="{REVISION}")'

@@ -1,0 +1,199 @@
+"""``brooq-worker init`` in the layouts of real alembic projects."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from sqlalchemy import Engine
+
+from sqlalchemy_brooq.db.schema import VERSIONS
+from sqlalchemy_brooq.migrations import migrate
+from tests.support.alembic_chains import add_jobs
+from tests.support.alembic_projects import HAS_PLUGINS, NEWEST, Project, run_alembic
+from tests.support.catalogs import LIBRARY_TABLES, tables
+from tests.support.commands import invoke
+from tests.support.processes import ROOT
+from tests.support.queues import count_by_state
+
+INI = "[alembic]\npath_separator = newline\n"
+TOML = "[tool.alembic]\nscript_location = 'db'"
+RELATIVE = f"{INI}script_location = db\n"
+MERGED = f"version_locations =\n {VERSIONS}\n %(script_location)s/versions"
+
+
+def write(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def revision(name: str, parents: object = None, upgrade: str = "pass") -> str:
+    return (
+        "from alembic import op\nfrom sqlalchemy_brooq import migrations\n"
+        f"revision, down_revision = {name!r}, {parents!r}\ndef upgrade(): {upgrade}\ndef downgrade(): pass\n"
+    )
+
+
+def create_environment(directory: Path) -> None:
+    write(directory / "env.py", "raise ConnectionError('there is no database')")
+    shutil.copy(ROOT / "alembic/script.py.mako", directory)
+
+
+def init(directory: Path, *arguments: str, cwd: str = ".", **variables: str) -> Path:
+    """Run the command twice, and return the one file that it adds."""
+    before = set(directory.rglob("*.py"))
+    for expected in ("added a revision", "nothing to do"):
+        result = invoke("init", *arguments, url=None, cwd=directory / cwd, **variables)
+        assert result.code == 0, result.err
+        assert expected in result.out
+        assert ("include_object" in result.err) != HAS_PLUGINS
+    (added,) = set(directory.rglob("*.py")) - before
+    return added
+
+
+@pytest.mark.parametrize("template", ["generic", "async", "pyproject"])
+def test_revision_upgrades_and_downgrades(project: Project, empty_engine: Engine, template: str) -> None:
+    project.init(template)
+    project.autogenerate("customers")
+
+    assert f'upgrade(op, to="{NEWEST}")' in init(project.directory).read_text()
+
+    assert "No new upgrade operations" in project.alembic("upgrade head", "check")
+    assert tables(empty_engine) > LIBRARY_TABLES
+    project.alembic("downgrade -1")
+    assert tables(empty_engine) == {"customer", "alembic_version"}
+
+
+@pytest.mark.parametrize(
+    ("file", "content", "versions"),
+    [
+        ("alembic.ini", RELATIVE, "db/versions"),
+        ("pyproject.toml", TOML, "db/versions"),
+        ("db/alembic.ini", INI, "db/versions"),
+        ("db/alembic.ini", INI + MERGED, "db/versions"),
+        ("conf/alembic.ini", RELATIVE, "db/versions"),
+        ("db/alembic.ini", f"{INI}script_location = %(here)s\nversion_locations = old\n new", "new"),
+    ],
+    ids=["ini", "toml", "flask", "flask merged", "ini in a subdirectory", "version_locations"],
+)
+@pytest.mark.parametrize("elsewhere", [False, True])
+def test_layout(tmp_path: Path, file: str, content: str, versions: str, elsewhere: bool) -> None:
+    root = tmp_path / "backend"
+    create_environment(root / "db")
+    write(root / file, content)
+    write(root / "column_types.py", "")
+    write(root / versions / "a1.py", f"import column_types  # not yet '{NEWEST}'\n{revision('a1')}")
+
+    added = init(tmp_path, "-c", f"backend/{file}") if elsewhere else init(root)
+
+    assert added.parent == root / versions
+    assert "'a1'" in added.read_text()
+
+
+@pytest.mark.parametrize("options", ["", MERGED], ids=["called", "merged"])
+def test_project_without_revisions(tmp_path: Path, options: str) -> None:
+    create_environment(tmp_path / "db")
+    write(tmp_path / "other.ini", RELATIVE + options)
+
+    assert init(tmp_path, ALEMBIC_CONFIG="other.ini").parent == tmp_path / "db/versions"
+
+
+def test_template_file_name_and_hooks_are_used(tmp_path: Path) -> None:
+    create_environment(tmp_path / "db")
+    template = tmp_path / "db/script.py.mako"
+    write(template, f"# Copyright\n{template.read_text()}")
+    hook = "write_hooks.register('sign')(lambda path, _: Path(path).write_text(Path(path).read_text() + '# signed'))"
+    imports = "from pathlib import Path\nfrom alembic.script import write_hooks\n"
+    write(tmp_path / "db/versions/a1.py", imports + revision("a1") + hook)
+    options = "file_template = x_%%(slug)s\n[post_write_hooks]\nhooks = sign\nsign.type = sign"
+    write(tmp_path / "alembic.ini", RELATIVE + options)
+
+    added = init(tmp_path)
+
+    assert added.name == f"x_sqlalchemy_brooq_{NEWEST}.py"
+    assert added.read_text().startswith("# Copyright")
+    assert added.read_text().endswith("# signed")
+
+
+def test_existing_tables_are_kept(project: Project, empty_engine: Engine) -> None:
+    project.init()
+    migrate(empty_engine)
+    add_jobs(empty_engine, 1)
+
+    init(project.directory)
+    project.alembic("upgrade head")
+
+    assert count_by_state(empty_engine) == {"pending": 1}
+
+
+@pytest.mark.parametrize("migrated", [False, True])
+def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migrated: bool) -> None:
+    project.init()
+    project.write("alembic/versions/a1.py", revision("a1", upgrade="migrations.upgrade(op, 'brooq0001')"))
+    migrate(empty_engine, to="brooq0001")
+    project.alembic("upgrade head")
+    if migrated:
+        migrate(empty_engine)
+
+    init(project.directory)
+
+    assert "CREATE TABLE job " not in project.alembic("upgrade a1:head --sql", "upgrade head")
+    assert tables(empty_engine) > LIBRARY_TABLES
+    project.alembic("downgrade -1")
+    assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
+
+
+@pytest.mark.parametrize("parents", ["a1", ("a1", "brooq0001")], ids=["not merged", "merged earlier"])
+def test_listed_branch_is_merged(project: Project, empty_engine: Engine, parents: object) -> None:
+    project.init()
+    project.add_library_revisions()
+    project.write("alembic/versions/a1.py", revision("a1"))
+    project.write("alembic/versions/a2.py", revision("a2", parents))
+    project.alembic("upgrade a2")
+
+    init(project.directory)
+
+    project.alembic("upgrade head")
+    assert tables(empty_engine) > LIBRARY_TABLES
+    project.alembic("downgrade base")
+    assert tables(empty_engine) == {"alembic_version"}
+
+
+@pytest.mark.parametrize(
+    ("options", "files", "message"),
+    [
+        ("", {"db/versions/a1.py": revision("a1"), "db/versions/b1.py": revision("b1")}, "`alembic merge a1 b1`"),
+        ("", {"db/versions/a1.py": "import not_installed"}, "ModuleNotFoundError: No module named 'not_installed'"),
+        (f"version_locations = typo\n {VERSIONS}", {"db/versions/a1.py": revision("a1")}, "does not find"),
+        (f"version_locations = {VERSIONS}", {}, "installed package"),
+        ("version_locations = site-packages/x", {"site-packages/x/a1.py": revision("a1")}, "installed package"),
+    ],
+    ids=["two heads", "import error", "wrong location", "only the library", "installed head"],
+)
+def test_error_writes_nothing(tmp_path: Path, options: str, files: dict[str, str], message: str) -> None:
+    create_environment(tmp_path / "db")
+    for name, text in {"alembic.ini": RELATIVE + options, **files}.items():
+        write(tmp_path / name, text)
+    before = set(tmp_path.rglob("*.py"))
+
+    result = invoke("init", cwd=tmp_path)
+
+    assert result.code == 1
+    assert message in result.error
+    assert set(tmp_path.rglob("*.py")) == before
+
+
+def test_multidb_template_is_rejected(tmp_path: Path) -> None:
+    run_alembic("init --template multidb db", tmp_path)
+
+    assert "write a revision that calls" in invoke("init", cwd=tmp_path).error
+
+
+def test_missing_or_ambiguous_configuration(tmp_path: Path) -> None:
+    write(tmp_path / "pyproject.toml", "[project]")
+    assert "`brooq-worker migrate`" in invoke("init", cwd=tmp_path).error
+
+    write(tmp_path / "a/alembic.ini", INI)
+    write(tmp_path / "b/alembic.ini", INI)
+    assert "found a/alembic.ini and b/alembic.ini" in invoke("init", cwd=tmp_path).error
