@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import sys
 import textwrap
-import threading
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from importlib.util import find_spec
@@ -15,7 +14,6 @@ from typing import Final
 
 import click
 from sqlalchemy import Engine
-from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
 from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line, mask_secrets
@@ -31,11 +29,9 @@ from sqlalchemy_brooq.cli.options import (
 )
 from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.schema import translated_schema, with_schema
-from sqlalchemy_brooq.db.sql.catalog import index_build_progress
+from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.queue import Queue
 
-_PROGRESS_INTERVAL: Final = 0.3
 _LEVEL_WIDTH: Final = max(map(len, Level)) + len(COLUMN_GAP)
 _MIN_WRAP_WIDTH: Final = 40
 
@@ -111,42 +107,11 @@ def migrate_command(
         raise UsageError("--from requires --sql; otherwise the revision is read from the database")
     operation = migrations.stamp if stamp else migrations.migrate
     try:
-        with database_engine(url, schema) as engine, _index_progress(engine):
+        with database_engine(url, schema) as engine:
             result = operation(engine, to=to, lock_timeout=lock_timeout)
     except alembic.util.CommandError as error:
         raise CommandError(f"migration failed: {first_line(error)}") from None
     click.echo(result.message)
-
-
-@contextmanager
-def _index_progress(engine: Engine) -> Iterator[None]:
-    """Show a progress bar for each index built on the job table within the block, if stderr is a terminal."""
-    if not sys.stderr.isatty():
-        yield
-        return
-    done = threading.Event()
-    watcher = threading.Thread(target=_watch_index_builds, args=(engine, done), daemon=True)
-    watcher.start()
-    try:
-        yield
-    finally:
-        done.set()
-        watcher.join()
-
-
-def _watch_index_builds(engine: Engine, done: threading.Event) -> None:
-    with suppress(SQLAlchemyError), engine.connect() as connection:  # the progress bar is optional
-        connection.execution_options(isolation_level="AUTOCOMMIT")
-        statement = index_build_progress(translated_schema(connection))
-        while not done.wait(_PROGRESS_INTERVAL):
-            if (build := connection.execute(statement).first()) is None:
-                continue
-            with click.progressbar(length=100, file=sys.stderr) as bar:
-                while build is not None:
-                    bar.label = f"building an index ({build.phase})"
-                    bar.update(100 * build.done // max(build.total, 1) - bar.pos)
-                    bar.render_progress()
-                    build = None if done.wait(_PROGRESS_INTERVAL) else connection.execute(statement).first()
 
 
 @click.command("check", short_help="Check the database for problems.")

@@ -14,7 +14,7 @@ from sqlalchemy import MetaData, Table
 
 from sqlalchemy_brooq.db.schema import SchemaState, SchemaStatus, schema_state, state_from_comment, translated_schema
 from sqlalchemy_brooq.migrations.helpers import command_error, is_skipped, schema_option
-from sqlalchemy_brooq.models import JOB, REVISION, TABLE_PREFIX, is_postgresql
+from sqlalchemy_brooq.models import JOB, TABLE_PREFIX, is_postgresql
 from sqlalchemy_brooq.util.compat import OBJECT_FILTERS
 
 if TYPE_CHECKING:

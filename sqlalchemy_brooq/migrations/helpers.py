@@ -19,7 +19,7 @@ from sqlalchemy_brooq.db.schema import (
     translated_schema,
 )
 from sqlalchemy_brooq.errors import SchemaMismatch
-from sqlalchemy_brooq.models import JOB, is_postgresql, require_postgresql
+from sqlalchemy_brooq.models import JOB, is_postgresql
 
 if TYPE_CHECKING:
     from alembic.migration import MigrationContext

@@ -81,8 +81,11 @@ def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
         raise CommandError(f"alembic does not find the revisions in {default}: fix version_locations or path_separator")
     for location in scripts.version_locations or [default]:
         path = coerce_resource_to_filename(str(location))
-        is_installed = {"site-packages", "dist-packages", "sqlalchemy_brooq"} & set(path.resolve().parts)
-        if not is_installed and all(path.resolve() in Path(head.path).resolve().parents for head in heads):
+        real = path.resolve()
+        installed = Path(__file__).resolve().parent in real.parents or {"site-packages", "dist-packages"} & {
+            *real.parts
+        }
+        if not installed and all(real in Path(head.path).resolve().parents for head in heads):
             path.mkdir(parents=True, exist_ok=True)  # git does not keep an empty directory
             return path
     raise CommandError("the revision would be written into an installed package: fix version_locations")

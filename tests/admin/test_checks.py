@@ -305,7 +305,8 @@ def test_missing_or_foreign_table_skips_table_checks(
 ) -> None:
     engine = create_engine(empty_database_url, poolclass=NullPool)
 
-    assert single_problem(engine, "schema").advice == ("run `alembic upgrade head`, or `brooq-worker migrate`",)
+    (advice,) = single_problem(engine, "schema").advice
+    assert advice.startswith("run `alembic upgrade head`, or `brooq-worker migrate` (`brooq-worker init` adds")
     run_sql(engine, "CREATE TABLE job (id int)")
     assert "does not belong to sqlalchemy-brooq" in single_problem(engine, "schema").text
     assert {finding.check for finding in run_checks(engine)} == {"database", "version", "clock", "schema", "wake-up"}

@@ -2,32 +2,20 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from io import StringIO
 from pathlib import Path
 from secrets import token_hex
-from typing import Any
 
 import psycopg
 import pytest
 from psycopg import sql
-from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy import URL, NullPool, create_engine, text
 
-from sqlalchemy_brooq.cli.database import _index_progress
-from sqlalchemy_brooq.db.sql.catalog import index_build_progress
 from sqlalchemy_brooq.migrations.runner import LOCK_KEY
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import LIBRARY_TABLES, run_sql, tables
 from tests.support.commands import SECRET, CommandResult, free_port, invoke, render_url
 from tests.support.local_postgres import LocalPostgres
-from tests.support.waiting import eventually
-
-BLOCKING_FUNCTION = """
-    CREATE FUNCTION hold(text) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$
-    BEGIN IF $1 = 'stop' THEN PERFORM pg_advisory_xact_lock(1); END IF; RETURN $1; END $$
-"""
 
 
 def migrate(*arguments: str, url: URL) -> CommandResult:
@@ -91,57 +79,6 @@ def test_stamp_adopts_and_releases_table(database_url: URL) -> None:
     assert current.out.startswith("nothing to do: ")
     assert released.out.startswith("dropped brooq_alembic_version: ")
     assert tables(database_url) == LIBRARY_TABLES
-
-
-class FakeTerminal(StringIO):
-    def isatty(self) -> bool:
-        return True
-
-
-def test_index_build_shows_progress(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal = FakeTerminal()
-    monkeypatch.setattr("sys.stderr", terminal)
-    monkeypatch.setattr("sqlalchemy_brooq.cli.database._PROGRESS_INTERVAL", 0.02)
-    build = "CREATE INDEX CONCURRENTLY mine ON job (created_at)"
-
-    with engine.connect() as producer, ThreadPoolExecutor(1) as pool:
-        producer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
-        with _index_progress(engine):
-            building = pool.submit(run_sql, engine, build)
-            eventually(lambda: "building an index (waiting for writers before build)" in terminal.getvalue())
-            producer.commit()
-            building.result()
-
-
-def test_index_progress_counts_blocks(engine: Engine) -> None:
-    insert = text("INSERT INTO job (topic) SELECT :topic FROM generate_series(1, :count)")
-    with engine.begin() as connection:
-        connection.execute(text(BLOCKING_FUNCTION))
-        connection.execute(insert, [{"topic": t, "count": n} for t, n in (("t", 500), ("stop", 1), ("t", 500))])
-        blocks = connection.scalar(text("SELECT pg_relation_size('job') / current_setting('block_size')::int"))
-
-    with engine.connect() as connection, ThreadPoolExecutor(1) as pool:
-        connection.execution_options(isolation_level="AUTOCOMMIT")
-        connection.execute(text("SELECT pg_advisory_lock(1)"))
-        building = pool.submit(run_sql, engine, "CREATE INDEX mine ON job (hold(topic))")
-
-        def halfway() -> Any:
-            row = connection.execute(index_build_progress(None)).first()
-            # While PostgreSQL reads the first block, it reports all of them as done.
-            return row is not None and row.total // 3 < row.done < row.total and row
-
-        found = eventually(halfway, message="the build made no progress")
-        assert connection.execute(index_build_progress("pg_catalog")).all() == []
-        connection.execute(text("SELECT pg_advisory_unlock(1)"))
-        building.result()
-
-    assert (found.phase, found.total) == ("building index: scanning table", blocks)
-
-
-def test_no_progress_without_terminal(engine: Engine, capsys: pytest.CaptureFixture[str]) -> None:
-    with _index_progress(engine):
-        assert [thread.name for thread in threading.enumerate() if "_watch" in thread.name] == []
-    assert capsys.readouterr().err == ""
 
 
 # -- usage errors

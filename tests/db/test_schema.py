@@ -25,7 +25,6 @@ from sqlalchemy_brooq.db.schema import (
     check_schema,
     schema_state,
     version_location,
-    version_locations,
 )
 from sqlalchemy_brooq.migrations import migrate, migration_sql
 from sqlalchemy_brooq.migrations.operations import alembic_config
@@ -108,7 +107,7 @@ def test_revisions_are_in_their_version_locations() -> None:
     package = Path(sqlalchemy_brooq.__file__).parent
     checkout = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["alembic"]["version_locations"]
 
-    assert checkout == version_locations()
+    assert checkout == sorted(set(map(version_location, REVISIONS)))
     for script in ScriptDirectory.from_config(alembic_config()).walk_revisions():
         directory = version_location(script.revision).removeprefix("sqlalchemy_brooq:")
         assert Path(script.path).parent == package / directory

@@ -17,11 +17,10 @@ from sqlalchemy import Column, Engine, ForeignKey, Integer, MetaData, NullPool, 
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.schema import REVISIONS, version_location
+from sqlalchemy_brooq.db.schema import REVISIONS
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.alembic_chains import CONVENTION, CUSTOMER, Chain, customer_metadata, merged_chain
 from tests.support.alembic_projects import (
-    LIBRARY_LOCATIONS,
     NEWEST,
     NEXT,
     PLUGIN,
@@ -274,13 +273,7 @@ def assert_check_fails(chain: Chain, *words: str) -> None:
         assert word in message
 
 
-SETUP_HINTS = (
-    f"list {' and '.join(LIBRARY_LOCATIONS)} in version_locations",
-    "`alembic merge heads`",
-    "`alembic upgrade head`",
-    f"brooq.migrations.upgrade(op, to='{NEWEST}')",
-    "`brooq-worker migrate`",
-)
+SETUP_HINTS = ("`brooq-worker init`", "`alembic upgrade head`", "`brooq-worker migrate`")
 
 
 def test_missing_table_is_error(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
@@ -337,8 +330,7 @@ def test_older_table_is_error(
         chain,
         f"is at revision {NEWEST}",
         f"needs {NEXT}",
-        f"list {version_location(NEXT)} in version_locations",
-        "`alembic merge heads`",
+        *SETUP_HINTS,
     )
 
 

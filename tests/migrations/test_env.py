@@ -57,5 +57,5 @@ def test_offline_mode_needs_no_database() -> None:
 
 
 def test_internal_environment_cannot_be_used_directly() -> None:
-    with pytest.raises(CommandError, match="version_locations"):
+    with pytest.raises(CommandError, match="brooq-worker init"):
         command.upgrade(alembic_config(), "head")

@@ -141,10 +141,7 @@ def test_merged_chain_adopts_next_revision(project: Project, next_release: Path)
         project.alembic("check")
     for message in (str(raised.value), worker_startup_error(project)):
         assert f"the table job is at revision {NEWEST}; this version needs {NEXT}: " in message
-        assert (
-            f"list {NEXT_LOCATION} in version_locations and run `alembic merge heads` and `alembic upgrade head`"
-            in message
-        )
+        assert "run `brooq-worker init` and `alembic upgrade head`" in message
 
     # Follow the documented steps.
     with PageRunner(project.directory, project.database, path=(project.library,)) as runner:

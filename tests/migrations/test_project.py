@@ -52,7 +52,9 @@ def init(directory: Path, *arguments: str, cwd: str = ".", **variables: str) -> 
     return added
 
 
-@pytest.mark.parametrize("template", ["generic", "async", "pyproject"])
+@pytest.mark.parametrize(
+    "template", ["generic", *(pytest.param(name, marks=pytest.mark.slow) for name in ("async", "pyproject"))]
+)
 def test_revision_upgrades_and_downgrades(project: Project, empty_engine: Engine, template: str) -> None:
     project.init(template)
     project.autogenerate("customers")
@@ -127,6 +129,7 @@ def test_existing_tables_are_kept(project: Project, empty_engine: Engine) -> Non
     assert count_by_state(empty_engine) == {"pending": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("migrated", [False, True])
 def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migrated: bool) -> None:
     project.init()
@@ -144,6 +147,7 @@ def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migr
     assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parents", ["a1", ("a1", "brooq0001")], ids=["not merged", "merged earlier"])
 def test_listed_branch_is_merged(project: Project, empty_engine: Engine, parents: object) -> None:
     project.init()

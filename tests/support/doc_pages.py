@@ -63,9 +63,6 @@ _NOT_RUN: Final = re.compile(r"<!-- not run: .+ -->\s*\Z")
 _FILE_NAME: Final = re.compile(r"# ([\w/]+\.py)\b")
 _DIFF_NAME: Final = re.compile(r"--- ([\w./]+)")
 _RULE: Final = re.compile(r"[-+]*")
-# alembic 1.16 generates a different annotation from the one that the pages show.
-_OLDER_MERGE: Final = "down_revision: Union[str, None]"
-_NEWER_MERGE: Final = "down_revision: Union[str, Sequence[str], None]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +173,7 @@ class PageRunner:
         old = "".join(line[1:] for line in lines if not line.startswith("+"))
         new = "".join(line[1:] for line in lines if not line.startswith("-"))
         path = self._directory / named[1]
-        before = path.read_text().replace(_OLDER_MERGE, _NEWER_MERGE)
+        before = path.read_text()
         assert before.count(old) == 1, f"{block.location}: {named[1]} has these lines {before.count(old)} times"
         path.write_text(before.replace(old, new))
 
@@ -200,10 +197,20 @@ class PageRunner:
                     self._start_server(server, arguments)
                 case ["brooq-worker", "web", *arguments] if "--help" not in arguments:
                     self._start_dashboard(arguments)
-                # "run", "check" and "config" import the application.
-                case _ if {"|", ">", "run", "alembic", "check", "config", "curl", "flask", "psql", "pytest"} & set(
-                    words
-                ):
+                # "run", "init", "check" and "config" import the application.
+                case _ if {
+                    "|",
+                    ">",
+                    "run",
+                    "init",
+                    "alembic",
+                    "check",
+                    "config",
+                    "curl",
+                    "flask",
+                    "psql",
+                    "pytest",
+                } & set(words):
                     self._set_output(self._shell(line, f"{block.location}: {line}"))
                 case ["brooq-worker", *arguments]:
                     result = invoke(*arguments, url=self._database, cwd=self._directory)

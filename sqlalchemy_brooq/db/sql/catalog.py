@@ -8,7 +8,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, Final
 
-from sqlalchemy import bindparam, case, cast, column, func, literal, select, table, text
+from sqlalchemy import bindparam, cast, column, func, literal, select, table, text
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause
@@ -42,9 +42,6 @@ _PG_CLASS: Final = _catalog("pg_class", "oid", "relname", "relnamespace")
 _PG_NAMESPACE: Final = _catalog("pg_namespace", "oid", "nspname")
 _PG_DATABASE: Final = _catalog("pg_database", "oid", "datname")
 _PG_LOCKS: Final = _catalog("pg_locks", "pid", "granted", "database", "locktype", "relation", "classid", "objid")
-_INDEX_BUILDS: Final = _catalog(
-    "pg_stat_progress_create_index", "relid", "phase", "blocks_done", "blocks_total", "tuples_done", "tuples_total"
-)
 
 
 class Explain(Executable, ClauseElement):
@@ -112,14 +109,6 @@ def definitions(schema: str | None, table_name: str) -> TextClause:
         ) AS properties (property, holds)
     """
     return _about_table(schema, sql, table_name)
-
-
-def index_build_progress(schema: str | None) -> AnySelect:
-    """Select (phase, done, total) of an index that is being built on the table, if any."""
-    build = _INDEX_BUILDS.c
-    done = case((build.blocks_total > 0, build.blocks_done), else_=build.tuples_done).label("done")
-    total = case((build.blocks_total > 0, build.blocks_total), else_=build.tuples_total).label("total")
-    return _select_table_info(schema, build.phase, done, total).where(build.relid == _PG_CLASS.c.oid)
 
 
 def privileges(schema: str | None) -> AnySelect:
