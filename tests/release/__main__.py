@@ -44,6 +44,8 @@ def check_contents(wheel: Path) -> None:
 def install_and_run(archive: Path, directory: Path) -> None:
     run(sys.executable, "-m", "venv", directory)
     run(directory / "bin/pip", "install", "-q", f"{archive}[demo]")
+    run(directory / "bin/alembic", "init", "migrations", cwd=directory)
+    run(directory / "bin/brooq-worker", "init", cwd=directory)
     with EmbeddedPostgres() as server:
         url = server.url().render_as_string(hide_password=False)
         run(directory / "bin/python", Path(__file__).with_name("application.py"), cwd=directory, DATABASE_URL=url)
