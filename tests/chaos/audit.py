@@ -11,6 +11,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
 from tests.chaos.graphs import GRAPH_TOPIC, count_violations
 from tests.chaos.workload import (
+    CHAINING_TOPICS,
     EXTERNAL_TOPICS,
     FOLLOW_UP_TOPIC,
     GLOBAL_CONCURRENCY,
@@ -26,7 +27,7 @@ WHERE job.topic = ANY(:topics) GROUP BY job.id
 FOLLOW_UPS_PER_JOB: Final = """
 SELECT count(follow.id) FROM job LEFT JOIN job AS follow
     ON follow.topic = :follow AND follow.payload ->> 'parent' = job.id::text
-WHERE job.topic = 'chained' GROUP BY job.id
+WHERE job.topic = ANY(:topics) GROUP BY job.id
 """
 ORPHAN_EFFECTS: Final = "SELECT count(*) FROM effect WHERE NOT EXISTS (SELECT FROM job WHERE job.id = effect.job_id)"
 """Effects of jobs that don't exist, such as a follow-up that ran although its enqueue was rolled back."""
@@ -92,7 +93,7 @@ class Auditor:
     def audit(self) -> Audit:
         external = self._column(EFFECTS_PER_JOB, kind="external", topics=list(EXTERNAL_TOPICS))
         transactional = self._column(EFFECTS_PER_JOB, kind="transactional", topics=list(TRANSACTIONAL_TOPICS))
-        follow_ups = self._column(FOLLOW_UPS_PER_JOB, follow=FOLLOW_UP_TOPIC)
+        follow_ups = self._column(FOLLOW_UPS_PER_JOB, follow=FOLLOW_UP_TOPIC, topics=list(CHAINING_TOPICS))
         transitions = self._rows("SELECT old, new, count(*) FROM transition GROUP BY old, new")
         limited, fifo = LeaseLog(self._engine, "limited"), LeaseLog(self._engine, "fifo")
         peaks = limited.peak(), limited.peak(per_key=True), fifo.peak(per_key=True)

@@ -20,11 +20,12 @@ LEASE_SECONDS: Final = 2.0
 SLOTS: Final = 8
 FOLLOW_UP_TOPIC: Final = "follow"
 
-TOPIC_WEIGHTS: Final = {"sync": 5, "async": 5, "transactional": 4, "chained": 4, "limited": 1, "fifo": 1}
-"""Each ``chained`` job also enqueues a follow-up job."""
-EXTERNAL_TOPICS: Final = ("sync", "async", "chained", "limited", "fifo")
+TOPIC_WEIGHTS: Final = {"sync": 5, "async": 5, "transactional": 4, "chained": 2, "callback": 2, "limited": 1, "fifo": 1}
+CHAINING_TOPICS: Final = ("chained", "callback")
+"""These handlers chain a follow-up job. Only the one with a callback needs a transaction of its own."""
+EXTERNAL_TOPICS: Final = ("sync", "async", *CHAINING_TOPICS, "limited", "fifo")
 """These handlers write on their own connection: at least once."""
-TRANSACTIONAL_TOPICS: Final = ("transactional", "chained", FOLLOW_UP_TOPIC)
+TRANSACTIONAL_TOPICS: Final = ("transactional", "callback", FOLLOW_UP_TOPIC)
 """These handlers or their callbacks write in the outcome's transaction: exactly once."""
 GLOBAL_CONCURRENCY, KEY_CONCURRENCY = 8, 2
 KEYS: Final = (*"abcdef", None)
@@ -123,6 +124,10 @@ def _register_sync(queue: brooq.Queue, external: ExternalEffects, seconds: float
         claim.wait(jitter(seconds))
         external.write(claim)
         claim.chain(brooq.Job(FOLLOW_UP_TOPIC, {"parent": str(claim.id)}))
+
+    @queue.handler("callback")
+    def with_callback(claim: brooq.Claim) -> None:
+        chained(claim)
         claim.on_success(lambda session: session.execute(INSERT_EFFECT, effect_row(claim, "transactional")))
 
     def write_transactional(claim: brooq.Claim, session: Session) -> None:
@@ -142,6 +147,10 @@ def _register_async(queue: brooq.Queue, external: ExternalEffects, seconds: floa
         await asyncio.sleep(jitter(seconds))
         await external.awrite(claim)
         claim.chain(brooq.Job(FOLLOW_UP_TOPIC, {"parent": str(claim.id)}))
+
+    @queue.handler("callback")
+    async def with_callback(claim: brooq.Claim) -> None:
+        await chained(claim)
 
         async def callback(session: AsyncSession) -> None:
             await session.execute(INSERT_EFFECT, effect_row(claim, "transactional"))
