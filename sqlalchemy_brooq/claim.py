@@ -199,7 +199,7 @@ class Claim:
         """Call ``function(*args, **kwargs)`` and store its result. Later attempts get that result without a call.
 
         A step runs at least once: if the worker dies before the result is stored, it runs again. Exceptions are not
-        stored.
+        stored. Neither are calls to `chain` and `on_success`, which belong to one attempt: make them outside of steps.
 
         Args:
             name: Identifies the step within the job: 1 to 255 characters.

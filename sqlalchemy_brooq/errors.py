@@ -228,18 +228,14 @@ def delay_of(error: BaseException) -> timedelta | None:
 def find_exception(error: BaseException, kind: type[E]) -> E | None:
     """Return the first exception of type *kind* among *error*, its causes and the members of exception groups."""
     seen: set[int] = set()
-    queue = [error]
-    while queue:
-        current = queue.pop(0)
-        if id(current) in seen:
-            continue
-        seen.add(id(current))
+    queue: list[BaseException | None] = [error]
+    for current in queue:
         if isinstance(current, kind):
             return current
-        if isinstance(current, BaseExceptionGroup):
-            queue.extend(current.exceptions)
-        if current.__cause__ is not None:
-            queue.append(current.__cause__)
+        if current is not None and id(current) not in seen:
+            seen.add(id(current))
+            members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+            queue.extend((*members, current.__cause__))
     return None
 
 

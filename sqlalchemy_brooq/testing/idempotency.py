@@ -18,7 +18,8 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
-from sqlalchemy_brooq.db.sql.common import has_written, set_lock_timeout, transaction_start
+from sqlalchemy_brooq.db.sql.catalog import has_written, transaction_start
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.enqueue import notify
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP, Job

@@ -254,13 +254,9 @@ class _RecordingReporter(EventReporter):
         self.traces: dict[UUID, str] = {}
 
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
-        for claim, outcome in settled:
-            self.settled(claim, outcome)
-
-    def settled(self, claim: Claim, outcome: Outcome) -> None:
         if not self._shared.crashed:
-            super().settled(claim, outcome)
-            self.results.append((claim, outcome))
+            super().settled_all(settled)
+            self.results.extend(settled)
 
     def lost(self, claim: Claim) -> None:
         if not self._shared.crashed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import threading
 import time
 from collections.abc import Callable
@@ -13,8 +14,7 @@ from sqlalchemy_brooq.util.forks import register_after_fork
 
 _VERSION: Final = 0x7 << 76
 _VARIANT: Final = 0b10 << 62
-_TAIL_BITS: Final = 74
-_TAIL_MASK: Final = (1 << _TAIL_BITS) - 1
+_RANDOM_BITS: Final = 74
 _RAND_A_MASK: Final = (1 << 12) - 1
 _RAND_B_MASK: Final = (1 << 62) - 1
 
@@ -28,26 +28,19 @@ class UUID7Generator:
     def __init__(self, clock_ns: Callable[[], int] = time.time_ns) -> None:
         self._clock_ns = clock_ns
         self._lock = threading.Lock()
-        self._millisecond = 0
-        self._tail = 0
+        self._last = 0  # the timestamp followed by the random bits, so that their overflow advances it
 
     def __call__(self) -> UUID:
         """Return a new id."""
-        now = self._clock_ns() // 1_000_000
+        now = (self._clock_ns() // 1_000_000) << _RANDOM_BITS
         with self._lock:
-            if now > self._millisecond:
-                self._millisecond = now
-                # Clear the top bit to leave room for increments.
-                self._tail = int.from_bytes(os.urandom(10)) & (_TAIL_MASK >> 1)
+            if now > self._last:
+                self._last = now | secrets.randbits(_RANDOM_BITS - 1)  # the top bit is room for increments
             else:
-                self._tail += 1 + int.from_bytes(os.urandom(4))
-                if self._tail > _TAIL_MASK:
-                    self._millisecond += 1
-                    self._tail &= _TAIL_MASK >> 1
-            millisecond, tail = self._millisecond, self._tail
-        return UUID(
-            int=millisecond << 80 | _VERSION | (tail >> 62 & _RAND_A_MASK) << 64 | _VARIANT | tail & _RAND_B_MASK
-        )
+                self._last += 1 + int.from_bytes(os.urandom(4))
+            bits = self._last
+        timestamp, rand_a, rand_b = bits >> _RANDOM_BITS, bits >> 62 & _RAND_A_MASK, bits & _RAND_B_MASK
+        return UUID(int=timestamp << 80 | _VERSION | rand_a << 64 | _VARIANT | rand_b)
 
     def renew_lock(self) -> None:
         """Replace the lock in a forked child process, since another thread may have held it at the fork."""

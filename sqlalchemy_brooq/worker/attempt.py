@@ -264,7 +264,7 @@ class AttemptTracker:
     def mark_written(self, attempt: Attempt, outcome: Outcome) -> None:
         """Finish an attempt whose outcome was committed."""
         self.remove([attempt])
-        self.reporter.settled(attempt.claim, outcome)
+        self.reporter.settled_all([(attempt.claim, outcome)])
 
 
 class OutcomeBuffer:

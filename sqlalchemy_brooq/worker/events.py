@@ -53,27 +53,20 @@ class EventReporter:
             for claim in claims:
                 self._emit(JobEvent(Event.CLAIMED, claim.id, claim.topic, claim.attempt))
 
-    def settled(self, claim: Claim, outcome: Outcome) -> None:
-        """Report a written outcome."""
-        if outcome.event is Event.REQUEUED:
-            self._metrics.requeued.labels(claim.topic, "shutdown" if outcome.delay is None else "snoozed").inc()
-        else:
-            self._metrics.settled.labels(claim.topic, outcome.label).inc()
-        if self._is_observed(outcome.event):
-            event = JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error)
-            self._emit(event, claim_state(claim).duration)
-
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
-        """Report a batch of written outcomes. Successes are counted per topic, which is faster."""
+        """Report written outcomes. Successes are counted per topic, which is faster."""
         done = Event.DONE
         for topic, count in Counter(claim.topic for claim, outcome in settled if outcome.event is done).items():
             self._metrics.settled.labels(topic, OutcomeLabel.DONE).inc(count)
-        is_observed = self._is_observed(done)
+        if not self._is_observed(done):
+            settled = [(claim, outcome) for claim, outcome in settled if outcome.event is not done]
         for claim, outcome in settled:
-            if outcome.event is not done:
-                self.settled(claim, outcome)
-            elif is_observed:
-                self._emit(JobEvent(done, claim.id, claim.topic, claim.attempt), claim_state(claim).duration)
+            if outcome.event is Event.REQUEUED:
+                self._metrics.requeued.labels(claim.topic, "shutdown" if outcome.delay is None else "snoozed").inc()
+            elif outcome.event is not done:
+                self._metrics.settled.labels(claim.topic, outcome.label).inc()
+            event = JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error)
+            self._emit(event, claim_state(claim).duration)
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs whose leases had expired."""

@@ -127,8 +127,7 @@ class Reaper(Service):
     def run_once(self) -> float:
         """Process one batch of each kind, and continue immediately if either was full."""
         jobs = self._store.reap(self._max_requeues, REAP_BATCH_SIZE)
-        if jobs:
-            self._reporter.reaped(jobs)
+        self._reporter.reaped(jobs)
         expired = self._store.cancel_expired(REAP_BATCH_SIZE)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)

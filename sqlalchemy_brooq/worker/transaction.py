@@ -22,7 +22,8 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
-from sqlalchemy_brooq.db.sql.common import has_written, is_blocking_lock_holder, set_lock_timeout, transaction_start
+from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api

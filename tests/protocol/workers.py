@@ -78,9 +78,6 @@ class RecordingReporter(EventReporter):
         super().__init__(meter)
         self.entries: list[tuple[Claim, Outcome | None]] = []
 
-    def settled(self, claim: Claim, outcome: Outcome) -> None:
-        self.entries.append((claim, outcome))
-
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
         self.entries += settled
 

@@ -52,7 +52,7 @@ def test_id_contains_latest_timestamp(clock: list[int]) -> None:
 def test_counter_overflows_into_next_millisecond() -> None:
     generate = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
     first = generate()
-    generate._tail = 2**74 - 1
+    generate._last |= 2**74 - 1
 
     later = [generate() for _ in range(3)]
 

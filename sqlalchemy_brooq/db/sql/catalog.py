@@ -6,15 +6,16 @@ A *schema* argument names the schema of the ``job`` table; with ``None``, the ``
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import bindparam, cast, column, func, literal, select, table, text
+from sqlalchemy import and_, any_, bindparam, cast, column, exists, func, literal, select, table, text
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
-from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause
+from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause, literal_column
 from sqlalchemy.types import BigInteger, Float, Text
 
-from sqlalchemy_brooq.db.sql.common import AnySelect
+from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect
 from sqlalchemy_brooq.models import JOB, library_tables
 
 INVALID_SUFFIX: Final = " (not valid)"
@@ -41,7 +42,9 @@ def _catalog(name: str, *columns: str) -> TableClause:
 _PG_CLASS: Final = _catalog("pg_class", "oid", "relname", "relnamespace")
 _PG_NAMESPACE: Final = _catalog("pg_namespace", "oid", "nspname")
 _PG_DATABASE: Final = _catalog("pg_database", "oid", "datname")
-_PG_LOCKS: Final = _catalog("pg_locks", "pid", "granted", "database", "locktype", "relation", "classid", "objid")
+_PG_LOCKS: Final = _catalog(
+    "pg_locks", "pid", "granted", "database", "locktype", "relation", "classid", "objid", "transactionid", "mode"
+)
 
 
 class Explain(Executable, ClauseElement):
@@ -252,6 +255,34 @@ def advisory_lock_holders(key: int) -> AnySelect:
 def table_lock_holders() -> AnySelect:
     """Select the process IDs of the other sessions that hold a lock on a ``job`` table in any schema."""
     return _lock_holders().where(_PG_LOCKS.c.relation == _PG_CLASS.c.oid, _PG_CLASS.c.relname == JOB.name)
+
+
+@cache
+def is_blocking_lock_holder() -> Executable:
+    """Select whether the transaction that has locked the job ``job_id`` is waiting for the current transaction.
+
+    False if several transactions share the lock.
+    """
+    lock = _PG_LOCKS.c
+    # A locked row has the ID of the locking transaction in xmax, and each transaction holds a lock on its own ID.
+    holds = and_(lock.transactionid == literal_column("xmax"), lock.granted)
+    waits = func.pg_backend_pid() == any_(func.pg_blocking_pids(lock.pid))
+    return select(exists().select_from(JOB.join(_PG_LOCKS, holds)).where(JOB.c.id == JOB_ID, waits))
+
+
+@cache
+def transaction_start() -> Executable:
+    """Select when the transaction began, in seconds. This identifies it without assigning a transaction ID."""
+    return select(func.extract("epoch", func.transaction_timestamp()))
+
+
+@cache
+def has_written() -> Executable:
+    """Select whether the transaction has written to a table. ``SELECT ... FOR UPDATE`` does not count."""
+    lock = _PG_LOCKS.c
+    is_write = and_(lock.locktype == "relation", lock.mode.in_(["RowExclusiveLock", "AccessExclusiveLock"]))
+    holds_write_lock = exists().where(lock.pid == func.pg_backend_pid(), is_write)
+    return select(and_(func.txid_current_if_assigned().is_not(None), holds_write_lock))
 
 
 def _lock_holders() -> AnySelect:

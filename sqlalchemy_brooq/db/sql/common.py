@@ -9,24 +9,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
-from sqlalchemy import (
-    Update,
-    all_,
-    and_,
-    any_,
-    bindparam,
-    case,
-    cast,
-    column,
-    exists,
-    func,
-    literal_column,
-    null,
-    select,
-    table,
-    true,
-    update,
-)
+from sqlalchemy import Update, all_, and_, bindparam, case, cast, column, func, literal_column, select, true, update
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.engine import Dialect
 from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
@@ -103,6 +86,22 @@ def lock_held(claims: FromClause, *conditions: ColumnElement[bool]) -> CTE:
 def update_joined(rows: CTE) -> Update:
     """Update the jobs in ``rows.id``. The new values can refer to the other columns of *rows*."""
     return update(JOB).where(JOB.c.id == rows.c.id, in_array(JOB.c.id, select(rows.c.id)))
+
+
+def update_keeping_timestamp(*conditions: ColumnElement[bool]) -> Update:
+    """Update jobs without changing ``updated_at``: it is the end of the last attempt, and retention counts from it."""
+    return update(JOB).where(*conditions).values(updated_at=JOB.c.updated_at)
+
+
+def cancel_where(*conditions: ColumnElement[bool]) -> Update:
+    """Cancel the jobs that meet *conditions*, which must exclude finished jobs."""
+    return update(JOB).where(*conditions).values(state=entering(Event.CANCELED), updated_at=func.now())
+
+
+def skip_locked(*conditions: ColumnElement[bool], name: str = "locked") -> ColumnElement[bool]:
+    """Match the jobs that meet *conditions* and can be locked at once. An UPDATE has no SKIP LOCKED of its own."""
+    locked = select(JOB.c.id).where(*conditions).with_for_update(skip_locked=True, key_share=True).cte(name)
+    return in_array(JOB.c.id, select(locked.c.id))
 
 
 def per_row(value: ColumnElement[Any]) -> ColumnElement[Any]:
@@ -226,7 +225,7 @@ def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetim
 
 def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:
     """Like `clamp_timestamp`, but preserve NULL."""
-    return case((timestamp.is_(None), null()), else_=clamp_timestamp(timestamp))
+    return case((timestamp.is_not(None), clamp_timestamp(timestamp)))
 
 
 @cache
@@ -258,31 +257,3 @@ def set_lock_timeout() -> Executable:
     """
     before = func.current_setting("lock_timeout").label("before")
     return select(before, func.set_config("lock_timeout", bindparam("limit", type_=Text), True))
-
-
-@cache
-def is_blocking_lock_holder() -> Executable:
-    """Select whether the transaction that has locked the job ``job_id`` is waiting for the current transaction.
-
-    False if several transactions share the lock.
-    """
-    holder = table("pg_locks", *map(column, ("transactionid", "pid", "granted")), schema="pg_catalog").alias("holder")
-    # A locked row has the ID of the locking transaction in xmax, and each transaction holds a lock on its own ID.
-    holds = and_(holder.c.transactionid == literal_column("xmax"), holder.c.granted)
-    waits = func.pg_backend_pid() == any_(func.pg_blocking_pids(holder.c.pid))
-    return select(exists().select_from(JOB.join(holder, holds)).where(JOB.c.id == JOB_ID, waits))
-
-
-@cache
-def transaction_start() -> Executable:
-    """Select when the transaction began, in seconds. This identifies it without assigning a transaction ID."""
-    return select(func.extract("epoch", func.transaction_timestamp()))
-
-
-@cache
-def has_written() -> Executable:
-    """Select whether the transaction has written to a table. ``SELECT ... FOR UPDATE`` does not count."""
-    locks = table("pg_locks", *map(column, ("locktype", "pid", "mode")), schema="pg_catalog")
-    is_write = and_(locks.c.locktype == "relation", locks.c.mode.in_(["RowExclusiveLock", "AccessExclusiveLock"]))
-    holds_write_lock = exists().where(locks.c.pid == func.pg_backend_pid(), is_write)
-    return select(and_(func.txid_current_if_assigned().is_not(None), holds_write_lock))

@@ -11,23 +11,9 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import (
-    Insert,
-    and_,
-    bindparam,
-    case,
-    cast,
-    func,
-    literal_column,
-    null,
-    or_,
-    select,
-    true,
-    tuple_,
-    update,
-)
+from sqlalchemy import and_, bindparam, case, cast, func, literal_column, null, or_, select, true, tuple_, update
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import ColumnElement, Executable, Update
+from sqlalchemy.sql.expression import ColumnElement, Executable, Insert
 from sqlalchemy.types import Boolean, Integer, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -39,17 +25,19 @@ from sqlalchemy_brooq.db.sql.common import (
     AnySelect,
     PackedArray,
     blocked,
+    cancel_where,
     clamp_timestamp,
-    entering,
     in_array,
     in_states,
     job_column,
     per_row,
+    skip_locked,
     state_literal,
     unnest_params,
+    update_keeping_timestamp,
 )
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, DEPENDENCY, JOB, UNRESOLVED
-from sqlalchemy_brooq.states import TERMINAL, Event, JobState
+from sqlalchemy_brooq.states import TERMINAL, JobState
 
 FAILURE_PREFIX: Final = "DependencyFailed: "
 """How ``last_error`` begins if a job was canceled because of a parent."""
@@ -178,7 +166,8 @@ def flag_parents() -> Executable:
 
     One that has ended meanwhile is skipped, because another resolver may be about to clear its flag.
     """
-    return _update_unlocked(IN_BATCH & ~in_states(TERMINAL)).values(awaited=true()).returning(JOB.c.id, JOB.c.topic)
+    unfinished = skip_locked(IN_BATCH, ~in_states(TERMINAL))
+    return update_keeping_timestamp(unfinished).values(awaited=true()).returning(JOB.c.id, JOB.c.topic)
 
 
 @cache
@@ -186,7 +175,7 @@ def watch_parents() -> Executable:
     """Make each job in the array ``watch_id`` watch the corresponding one in ``watch_parent_id``."""
     watch = select(unnest_params("watch", {"id": UUID_ARRAY, "parent_id": UUID_ARRAY})).cte("watches")
     parent_id = _first(select(watch.c.parent_id).where(watch.c.id == JOB.c.id))
-    return _update(in_array(JOB.c.id, select(watch.c.id))).values(waits_for=parent_id)
+    return update_keeping_timestamp(in_array(JOB.c.id, select(watch.c.id))).values(waits_for=parent_id)
 
 
 @cache
@@ -195,8 +184,7 @@ def cancel_children() -> Executable:
 
     They keep ``waits_for``, which shows a replay that they were never released.
     """
-    values = {"state": entering(Event.CANCELED), "last_error": FAILURE_PREFIX + failure(), "updated_at": func.now()}
-    canceled = update(JOB).where(IN_BATCH).values(values)
+    canceled = cancel_where(IN_BATCH).values(last_error=FAILURE_PREFIX + failure())
     return canceled.returning(*JOB.c["id", "topic", "attempts", "last_error"])
 
 
@@ -213,7 +201,7 @@ def unflag_parents() -> Executable:
     given = JOB_IDS.subquery("given")
     watchers = select(JOB.c.id).where(blocked(), JOB.c.waits_for.between(given.c.id, given.c.id)).correlate(given)
     unwatched = select(given.c.id).where(_first(watchers.order_by(JOB.c.waits_for)).is_(None))
-    return _update_unlocked(in_array(JOB.c.id, unwatched) & JOB.c.awaited).values(awaited=null())
+    return update_keeping_timestamp(skip_locked(in_array(JOB.c.id, unwatched), JOB.c.awaited)).values(awaited=null())
 
 
 # Replaying
@@ -243,7 +231,8 @@ def adopt_children() -> Executable:
     """
     of_originals = and_(_BY_PARENT, in_array(_EDGE.parent_id, select(COPIES.c.job_id)))
     children = (
-        _update(in_array(JOB.c.id, select(_EDGE.job_id).where(of_originals)), JOB.c.waits_for.is_not(None))
+        update_keeping_timestamp(in_array(JOB.c.id, select(_EDGE.job_id).where(of_originals)))
+        .where(JOB.c.waits_for.is_not(None))
         .values(waits_for=UNRESOLVED)
         .returning(JOB.c.id, JOB.c.last_error.startswith(FAILURE_PREFIX).label("has_failed_parent"))
         .cte("children")
@@ -272,7 +261,7 @@ def move_to_back() -> Executable:
     """Move the jobs in the array ``job_id`` to the end of their FIFO queues, in order."""
     given = select(unnest_params("job", {"id": UUID_ARRAY}, numbered=True)).subquery("given")
     created_at = func.statement_timestamp() + given.c.n * literal_column("interval '1 microsecond'")
-    return _update(JOB.c.id == given.c.id).values(created_at=per_row(created_at))
+    return update_keeping_timestamp(JOB.c.id == given.c.id).values(created_at=per_row(created_at))
 
 
 def _children(parent_id: ColumnElement[Any]) -> AnySelect:
@@ -296,13 +285,3 @@ def _is_one_of(state: ColumnElement[str], states: Iterable[JobState]) -> ColumnE
 def _among(value: ColumnElement[Any], rows: AnySelect) -> ColumnElement[bool]:
     # IS TRUE makes this a hash lookup. A plain IN becomes a join, which may be a quadratic nested loop.
     return value.in_(rows).is_(true())
-
-
-def _update(*conditions: ColumnElement[bool]) -> Update:
-    """Update jobs without changing ``updated_at``, from which retention counts."""
-    return update(JOB).where(*conditions).values(updated_at=JOB.c.updated_at)
-
-
-def _update_unlocked(condition: ColumnElement[bool]) -> Update:
-    locked = select(JOB.c.id).where(condition).with_for_update(skip_locked=True, key_share=True).cte("locked")
-    return _update(in_array(JOB.c.id, select(locked.c.id)))

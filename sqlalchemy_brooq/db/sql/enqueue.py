@@ -17,8 +17,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, UTC_ZONE, AnySelect, leaving, materialized
-from sqlalchemy_brooq.db.sql.jobs import cancel_where
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, UTC_ZONE, AnySelect, cancel_where, leaving, materialized
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
 from sqlalchemy_brooq.states import CHANNEL, Event

@@ -8,23 +8,9 @@ from functools import cache
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import (
-    and_,
-    bindparam,
-    case,
-    cast,
-    exists,
-    false,
-    func,
-    literal_column,
-    or_,
-    select,
-    true,
-    tuple_,
-    update,
-)
+from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import ColumnElement, Executable, Update
+from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
 from sqlalchemy.types import Interval, Text
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -32,14 +18,16 @@ from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,
     AnySelect,
     blocked,
+    cancel_where,
     clamp_nullable,
     clamp_timestamp,
-    entering,
     in_array,
     in_states,
     json_object,
     leased,
     materialized,
+    skip_locked,
+    update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, with_copied_edges
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
@@ -81,12 +69,22 @@ _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
 _IS_REPLAY: Final = and_(_REPLAY.c.topic == JOB.c.topic, _REPLAY.c.idempotency_key == _REPLAY_KEY)
 
 
+def distinct_topics(indexed: ColumnElement[bool]) -> CTE:
+    """Return the topics in the partial index with the predicate *indexed*, and then a NULL, with one lookup each."""
+    first = select(JOB.c.topic).where(indexed).order_by(JOB.c.topic).limit(literal_column("1"))
+    topics = select(first.scalar_subquery().label("topic")).cte("topics", recursive=True)
+    following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
+    return topics.union_all(select(following).where(topics.c.topic.is_not(None)))
+
+
 def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
     """Match jobs of *topics* (any topic if empty) and, if given, with the idempotency key *key*."""
     conditions: Conditions = [JOB.c.topic.in_(topics)] if topics else []
     if key is None:
         return conditions
-    return [*(conditions or [in_array(JOB.c.topic, _keyed_topics())]), JOB.c.idempotency_key == key]
+    # The index starts with the topic, so before PostgreSQL 18 a search by key alone would scan all of it.
+    keyed_topics = select(distinct_topics(JOB.c.idempotency_key.is_not(None)))
+    return [*(conditions or [in_array(JOB.c.topic, keyed_topics)]), JOB.c.idempotency_key == key]
 
 
 def match_states(states: frozenset[JobState], if_finished: Conditions) -> Conditions:
@@ -200,29 +198,15 @@ def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySel
 def make_ready(job_id: UUID) -> Executable:
     """Make a job ready if it only waits for its time and is not locked; returns its topic."""
     is_delayed = in_states(CLAIMABLE), JOB.c.available_at > func.now(), JOB.c.waits_for.is_(None)
-    locked = select(JOB.c.id).where(JOB.c.id == job_id, *is_delayed).with_for_update(skip_locked=True, key_share=True)
-    # For a failed job, updated_at is the end of its last attempt.
-    statement = update(JOB).values(available_at=func.now(), updated_at=JOB.c.updated_at)
-    return statement.where(in_array(JOB.c.id, locked.correlate(None))).returning(JOB.c.topic)
-
-
-def cancel_where(*conditions: ColumnElement[bool]) -> Update:
-    """Cancel the jobs that meet *conditions*, which must exclude finished jobs."""
-    return update(JOB).where(*conditions).values(state=entering(Event.CANCELED), updated_at=func.now())
+    statement = update_keeping_timestamp(skip_locked(JOB.c.id == job_id, *is_delayed))
+    return statement.values(available_at=func.now()).returning(JOB.c.topic)
 
 
 def cancel_batch(states: Iterable[JobState]) -> Executable:
     """Cancel the jobs in the array ``job_id`` that are in *states* and not locked; returns (id, locked_by)."""
     cancelable, _ = TRANSITIONS[Event.CANCELED]
-    locked = (
-        select(JOB.c.id)
-        .where(IN_BATCH, in_states(cancelable & frozenset(states)))
-        .order_by(JOB.c.id)
-        .with_for_update(skip_locked=True, key_share=True)
-        .cte("locked")
-        .prefix_with("MATERIALIZED")
-    )
-    return cancel_where(in_array(JOB.c.id, select(locked.c.id))).returning(JOB.c.id, JOB.c.locked_by)
+    is_cancelable = in_states(cancelable & frozenset(states)).is_(true())  # IS TRUE: by ID, not via a partial index
+    return cancel_where(skip_locked(IN_BATCH, is_cancelable)).returning(JOB.c.id, JOB.c.locked_by)
 
 
 @cache
@@ -283,15 +267,3 @@ def _relatives(job_id: ColumnElement[UUID]) -> AnySelect:
     job = select(JOB.c.topic, JOB.c.state).where(JOB.c.id == job_id).limit(1).lateral()
     state = func.coalesce(job.c.state, "deleted", type_=Text).label("state")
     return select(job_id.label("id"), job.c.topic, state, DEPENDENCY.c.required).outerjoin_from(DEPENDENCY, job, true())
-
-
-def _keyed_topics() -> AnySelect:
-    """Select the topics that have idempotency keys, followed by a NULL, with one index lookup per topic.
-
-    The index starts with the topic, so before PostgreSQL 18 a search by key alone would scan all of it.
-    """
-    job = JOB.alias()
-    first = select(job.c.topic).where(job.c.idempotency_key.is_not(None)).order_by(job.c.topic).limit(1)
-    topics = select(first.scalar_subquery().label("topic")).cte("keyed_topics", recursive=True)
-    following = first.where(job.c.topic > topics.c.topic).scalar_subquery()
-    return select(topics.union_all(select(following).where(topics.c.topic.is_not(None))))

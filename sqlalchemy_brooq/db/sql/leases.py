@@ -19,16 +19,17 @@ from sqlalchemy_brooq.db.sql.common import (
     WORKER,
     AnySelect,
     append_error,
+    cancel_where,
     entering,
     in_array,
     leased,
     leaving,
     lock_held,
     per_row,
+    skip_locked,
     unnest_params,
     update_joined,
 )
-from sqlalchemy_brooq.db.sql.jobs import cancel_where
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import JOB_EXPIRED, Event
 
@@ -78,15 +79,9 @@ def release() -> Executable:
     """
     known = unnest_params("claim", CLAIM_KEY)
     is_known = exists().where(known.c.id == JOB.c.id, known.c.claimed_at == JOB.c.claimed_at)
-    orphaned = (
-        select(JOB.c.id)
-        .where(leased(), _unexpired(), JOB.c.locked_by == WORKER, ~is_known)
-        .with_for_update(skip_locked=True, key_share=True)
-        .cte("orphaned")
-    )
     return (
         update(JOB)
-        .where(in_array(JOB.c.id, select(orphaned.c.id)))
+        .where(skip_locked(leased(), _unexpired(), JOB.c.locked_by == WORKER, ~is_known, name="orphaned"))
         .values(
             state=entering(Event.REQUEUED),
             attempts=func.greatest(JOB.c.attempts - 1, 0),

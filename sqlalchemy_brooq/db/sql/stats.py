@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db.sql.common import (
     state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
-from sqlalchemy_brooq.db.sql.jobs import error_type, match_states, match_topics
+from sqlalchemy_brooq.db.sql.jobs import distinct_topics, error_type, match_states, match_topics
 from sqlalchemy_brooq.db.sql.workers import served_topics
 from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, PRIORITIES, TERMINAL, JobState
@@ -81,11 +81,7 @@ def ready_ages() -> AnySelect:
 
     This takes one index lookup per topic and priority, however many jobs there are.
     """
-    first = select(func.min(JOB.c.topic)).where(in_states(CLAIMABLE))
-    topics = select(first.scalar_subquery().label("topic")).cte("topics", recursive=True)
-    following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
-    topics = topics.union_all(select(following).where(topics.c.topic.is_not(None)))
-
+    topics = distinct_topics(in_states(CLAIMABLE))
     ready = in_states(CLAIMABLE), JOB.c.topic == topics.c.topic, JOB.c.available_at <= func.now()
     oldest = select(func.min(JOB.c.available_at)).where(*ready)
     by_priority = (oldest.where(JOB.c.priority == literal_column(str(n))).scalar_subquery() for n in PRIORITIES)

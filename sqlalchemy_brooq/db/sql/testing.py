@@ -9,7 +9,7 @@ from sqlalchemy import bindparam, case, cast, column, func, literal, select, tab
 from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, per_row, processing
+from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, per_row, processing, skip_locked
 from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import Event
 
@@ -32,13 +32,12 @@ def advance_time() -> Executable:
     ``claimed_at``, because it is part of the fence.
     """
     by = bindparam("by", type_=Interval)
-    unlocked = select(JOB.c.id).with_for_update(skip_locked=True, key_share=True).cte("unlocked")
     timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
     timestamps["available_at"] = case((JOB.c.waits_for.is_(None), timestamps["available_at"]), else_=JOB.c.available_at)
     timestamps["claimed_at"] = case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - by)
     timestamps["locked_until"] = JOB.c.locked_until - by - _MICROSECOND
     values = {name: per_row(value) for name, value in timestamps.items()}
-    return update(JOB).where(JOB.c.id == unlocked.c.id).values(values)
+    return update(JOB).where(skip_locked()).values(values)
 
 
 def advance_steps() -> Update:
