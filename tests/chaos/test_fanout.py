@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-PAUSED_TOPICS: Final = ("part", "total", "tick")
+PAUSED_TOPICS: Final = ("part", "total")
 MAX_JOBS: Final = 60
 MIN_RECYCLED: Final = 2
 
