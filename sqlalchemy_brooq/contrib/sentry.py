@@ -19,8 +19,11 @@ __all__ = ["install"]
 _DATABASE_PACKAGES: Final = frozenset({"sqlalchemy", "psycopg", "psycopg2", "asyncpg"})
 _SQL_DETAILS: Final = re.compile(r"(?:\n|\\n)(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: )")
 """Recognizes the ``str`` or ``repr`` of a database error inside another message."""
-_VALUES_START: Final = re.compile(r"""\n|\\n|(?::| value) \\?["']|(?<= query argument) """)
-"""Matches where the message of a database error begins to quote values."""
+_VALUES_START: Final = re.compile(
+    r"\n|\\n|(?::| value) \\?'|(?<= query argument) |"
+    r'(?<!constraint)(?<!relation)(?<!column)(?<!table)(?:^|:? )\\?["«»]'
+)
+"""Matches where the message of a database error may begin to quote values, as in ``time zone "x" not recognized``."""
 
 _covered: Final[deque[tuple[Any, ...]]] = deque(maxlen=10_000)
 """The (event, job id, attempt) of the worker's log records that would only repeat our event."""

@@ -31,6 +31,7 @@ def test_one_redacted_event_per_failure(engine: Engine, log_level: int) -> None:
     failures = {
         "user": "KeyError",
         "psycopg": "DataError",
+        "timezone": "DataError",
         "psycopg2": "RuntimeError",
         "asyncpg": "LookupError",
         "commit": "IntegrityError",
@@ -60,6 +61,10 @@ def register_database_failures(queue: brooq.Queue, engine: Engine) -> None:
     @queue.handler("psycopg", transactional=True)
     def direct(claim: Claim, session: Session) -> None:
         session.execute(cast, {"secret": claim.payload})
+
+    @queue.handler("timezone", transactional=True)
+    def quoted_mid_sentence(claim: Claim, session: Session) -> None:
+        session.execute(text("SELECT now() AT TIME ZONE :secret"), {"secret": f"<{claim.payload}"})
 
     @queue.handler("psycopg2")
     def wrapped(claim: Claim) -> None:
