@@ -9,12 +9,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from inspect import unwrap
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
 from sqlalchemy import Connection, DateTime, Inspector, Uuid, inspect
-from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
@@ -103,7 +103,7 @@ def crash_everywhere(
     """
     __tracebackhide__ = True
     target = api.resolve_session("crash_everywhere", session)
-    with worker_factory(target, queue, engines, is_async=False) as make_worker:
+    with worker_factory(target, queue, engines) as make_worker:
         report = _CrashTest(make_worker, ensure_enqueued(target, job), outside).run(queue, handler, ignore)
     if check and not report.is_idempotent:
         raise NotIdempotent(report)
@@ -123,12 +123,8 @@ async def acrash_everywhere(
 ) -> CrashReport:
     """Like `crash_everywhere`, for an async session."""
     __tracebackhide__ = True
-
-    def run(target: Session | Connection) -> CrashReport:
-        with worker_factory(target, queue, engines, is_async=True) as make_worker:
-            return _CrashTest(make_worker, ensure_enqueued(target, job), outside).run(queue, handler, ignore)
-
-    report = await api.run_sync("acrash_everywhere", session, run)
+    run = partial(crash_everywhere, handler, queue=queue, job=job, outside=outside, ignore=ignore, engines=engines)
+    report = await api.run_sync("acrash_everywhere", session, partial(run, check=False))  # for a short traceback
     if check and not report.is_idempotent:
         raise NotIdempotent(report)
     return report

@@ -1,6 +1,6 @@
 """Running jobs and advancing time in a test.
 
-The sync and async functions share one implementation, which the async ones call in SQLAlchemy's greenlet.
+The async functions call the sync ones in SQLAlchemy's greenlet, where async handlers can use the running event loop.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
+from sqlalchemy_brooq.util.compat import in_greenlet
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 from sqlalchemy_brooq.util.platforms import new_event_loop
 from sqlalchemy_brooq.worker.eventloop import running_loop
@@ -64,7 +65,10 @@ def drain(
         LifecycleError: A worker of this queue is running, or an event loop is running and a handler is async.
         AssertionError: There were more than *limit* attempts.
     """
-    return _drain(api.resolve_session("drain", session), queue, engines, limit, is_async=False)
+    target = api.resolve_session("drain", session)
+    with worker_factory(target, queue, engines) as make_worker:
+        schedules.fire_due(target, queue.handler_registry.schedules)
+        return make_worker(apply_faults).drain(limit)
 
 
 async def adrain(
@@ -74,7 +78,7 @@ async def adrain(
 
     The loaded attributes of the session's objects are refreshed immediately.
     """
-    return await api.run_sync("adrain", session, lambda target: _drain(target, queue, engines, limit, is_async=True))
+    return await api.run_sync("adrain", session, lambda target: drain(target, queue, limit=limit, engines=engines))
 
 
 def run_job(
@@ -98,14 +102,16 @@ def run_job(
         RegistrationError: The queue has no handler for the job's topic.
         LifecycleError: The job has finished, is blocked by a parent or is locked. Other errors are those of `drain`.
     """
-    return _run_job(api.resolve_session("run_job", session), queue, engines, job, is_async=False)
+    target = api.resolve_session("run_job", session)
+    with worker_factory(target, queue, engines) as make_worker:
+        return make_worker(apply_faults).run_job(ensure_enqueued(target, job))
 
 
 async def arun_job(
     session: AsyncSessionLike, queue: Queue, job: Job | UUID | str, *, engines: Sequence[AnyEngine] = ()
 ) -> AttemptRecord:
     """Like `run_job`, for an async session."""
-    return await api.run_sync("arun_job", session, lambda target: _run_job(target, queue, engines, job, is_async=True))
+    return await api.run_sync("arun_job", session, lambda target: run_job(target, queue, job, engines=engines))
 
 
 def advance(session: SessionLike, by: DurationLike) -> None:
@@ -125,30 +131,33 @@ def advance(session: SessionLike, by: DurationLike) -> None:
     Raises:
         ValueError: *by* is negative or not a duration.
     """
-    _advance(api.resolve_session("advance", session), by, is_async=False)
+    target = api.resolve_session("advance", session)
+    duration = parse_duration(by)
+    with _synchronized(target) as connection:
+        connection.execute(statements.advance_time(), {"by": duration})
+        schedules.fire_skipped(target, connection, duration)
+        connection.execute(statements.advance_steps(), {"by": duration})
 
 
 async def aadvance(session: AsyncSessionLike, by: DurationLike) -> None:
     """Like `advance`, for an async session."""
-    await api.run_sync("aadvance", session, lambda target: _advance(target, by, is_async=True))
+    await api.run_sync("aadvance", session, lambda target: advance(target, by))
 
 
 @contextmanager
-def worker_factory(
-    target: Session | Connection, queue: Queue, engines: Sequence[AnyEngine], *, is_async: bool
-) -> Iterator[WorkerFactory]:
+def worker_factory(target: Session | Connection, queue: Queue, engines: Sequence[AnyEngine]) -> Iterator[WorkerFactory]:
     """Route the engines to the connection of *target*, and yield a factory of workers that run on it."""
     engine = get_engine(queue)
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running: stop it before running jobs in a test")
     has_async_handlers = any(handler.is_async for handler in queue.handler_registry.handlers.values())
-    if has_async_handlers and not is_async and running_loop() is not None:
+    if has_async_handlers and not in_greenlet() and running_loop() is not None:
         raise LifecycleError("cannot run async handlers from a running event loop: use the async test helpers")
-    with _synchronized(target, is_async=is_async) as connection:
+    with _synchronized(target) as connection:
         shared, routes = route_engines([connection.engine, engine, *engines], connection)
         # With closing(), the runner creates its event loop only if a handler needs one.
         with routes, closing(asyncio.Runner(loop_factory=new_event_loop)) as runner:
-            yield partial(InlineWorker, queue, shared, await_only if is_async else runner.run)
+            yield partial(InlineWorker, queue, shared, await_only if in_greenlet() else runner.run)
 
 
 def ensure_enqueued(target: Session | Connection, job: Job | UUID | str) -> UUID:
@@ -159,31 +168,8 @@ def ensure_enqueued(target: Session | Connection, job: Job | UUID | str) -> UUID
     return identity[0] if identity is not None else api.enqueue(target, job).id
 
 
-def _drain(
-    target: Session | Connection, queue: Queue, engines: Sequence[AnyEngine], limit: int, *, is_async: bool
-) -> list[AttemptRecord]:
-    with worker_factory(target, queue, engines, is_async=is_async) as make_worker:
-        schedules.fire_due(target, queue.handler_registry.schedules)
-        return make_worker(apply_faults).drain(limit)
-
-
-def _run_job(
-    target: Session | Connection, queue: Queue, engines: Sequence[AnyEngine], job: Job | UUID | str, *, is_async: bool
-) -> AttemptRecord:
-    with worker_factory(target, queue, engines, is_async=is_async) as make_worker:
-        return make_worker(apply_faults).run_job(ensure_enqueued(target, job))
-
-
-def _advance(target: Session | Connection, by: DurationLike, *, is_async: bool) -> None:
-    duration = parse_duration(by)
-    with _synchronized(target, is_async=is_async) as connection:
-        connection.execute(statements.advance_time(), {"by": duration})
-        schedules.fire_skipped(target, connection, duration)
-        connection.execute(statements.advance_steps(), {"by": duration})
-
-
 @contextmanager
-def _synchronized(target: Session | Connection, *, is_async: bool) -> Iterator[Connection]:
+def _synchronized(target: Session | Connection) -> Iterator[Connection]:
     """Yield the connection of *target*. A session is flushed before the block, and sees its changes afterwards."""
     if isinstance(target, Connection):
         if not target.in_transaction():
@@ -194,7 +180,7 @@ def _synchronized(target: Session | Connection, *, is_async: bool) -> Iterator[C
     try:
         yield get_connection(target)
     finally:
-        if is_async:
+        if in_greenlet():
             _refresh_all(target)  # an async session cannot load expired attributes on access
         else:
             target.expire_all()

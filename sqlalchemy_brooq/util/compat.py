@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, Engine, MetaData, Pool, Table
 from sqlalchemy.orm import Session
+from sqlalchemy.util import concurrency
 
 INSTANCE_STATE: Final = "_sa_instance_state"
 """The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
@@ -22,6 +23,9 @@ DRIVER_CONNECTION: Final = "_connection"
 
 OBJECT_FILTERS: Final = "_object_filters"
 """The attribute of alembic's `AutogenContext` with the filters that exclude objects from a comparison."""
+
+in_greenlet: Final = concurrency.in_greenlet
+"""Returns whether the caller runs inside ``run_sync``, where ``await_only`` works."""
 
 NativeQueue = SimpleQueue
 """The original ``queue.SimpleQueue``. Even with ``thread=False``, gevent replaces it with one that hangs in threads."""
