@@ -17,7 +17,7 @@ from uuid import UUID
 
 from sqlalchemy import Executable
 
-from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows, to_view
+from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
@@ -106,11 +106,21 @@ class Relatives:
     is_more: bool
 
 
-@dataclass(frozen=True)
-class JobDetails:
-    """A job and what belongs to it."""
+@dataclass(frozen=True, slots=True)
+class RelatedJob:
+    """A reference to another job."""
 
-    job: JobView
+    id: UUID
+    state: JobState
+
+
+@dataclass(kw_only=True)
+class JobDetails(JobView):
+    """A job with all its fields, its latest steps (oldest first) and its related jobs."""
+
+    chained_by: str | None
+    replays: str | None
+    replayed_by: RelatedJob | None
     reason: Reason | None
     expires_at: datetime | None
     concurrency_key: str | None
@@ -122,16 +132,9 @@ class JobDetails:
     errors: list[FailedAttempt]
     progress: Progress | None
     steps: list[Step]
-    """The latest `MAX_LISTED` steps, oldest first."""
     step_count: int
     parents: Relatives
     children: Relatives
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return a flat dictionary for `redact.to_json`."""
-        job, replay = self.job, self.job.replayed_by
-        links = {"chained_by": job.chained_by, "replays": job.replays, "replayed_by": replay and replay._asdict()}
-        return job.to_dict() | links | {name: value for name, value in vars(self).items() if name != "job"}
 
 
 def get_details(
@@ -171,15 +174,11 @@ def get_details(
 
     steps = fetch(jobs_sql.latest_steps(job_id, MAX_LISTED))
     parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
-    return JobDetails(
-        job=to_view(row).redacted(redactor),
+    return JobDetails.from_row(
+        row,
+        replayed_by=row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state)),
         reason=_explain(fetch, row, parents),
-        expires_at=row.expires_at,
-        concurrency_key=row.concurrency_key,
-        debounce_key=row.debounce_key,
-        schedule=row.schedule,
         scheduled_at=_parse_timestamp(row.scheduled_at),
-        payload_cleared=row.payload_cleared,
         headers=load("headers", dict) if payload else {},
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
         progress=_to_progress(load("progress", dict)),
@@ -190,7 +189,7 @@ def get_details(
         step_count=steps[0].total if steps else 0,
         parents=parents,
         children=_get_relatives(fetch, partial(jobs_sql.children, job_id)),
-    )
+    ).redacted(redactor)
 
 
 def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> Relatives:

@@ -13,13 +13,13 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Self
 from uuid import UUID
 
 from sqlalchemy import Executable
 from sqlalchemy.exc import DataError, OperationalError
 
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso
+from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, Redactor, format_iso
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
@@ -123,16 +123,12 @@ class JobQuery:
         ]
 
 
-class Replay(NamedTuple):
-    """The job that replays another job."""
-
-    id: UUID
-    state: str
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(kw_only=True)
 class JobView:
-    """A read-only snapshot of a job."""
+    """A snapshot of a job. The key, error, payload and result are only present on request; masked values are •••.
+
+    `is_ready` means that a worker may claim the job now, and `is_blocked` that it waits for its parents.
+    """
 
     id: UUID
     topic: str
@@ -140,26 +136,45 @@ class JobView:
     state: JobState
     attempts: int
     requeues: int
+    is_ready: bool = False
+    is_blocked: bool = False
+    created_at: datetime
     available_at: datetime
     claimed_at: datetime | None
-    lease: Lease | None
-    """The current lease or, for a finished job, the last one."""
-    created_at: datetime
     updated_at: datetime
-    asked_at: datetime
+    waited_seconds: float | None = None
+    ran_seconds: float | None = None
+    locked_by: str | None
+    locked_until: datetime | None
+    idempotency_key: str | None = OMITTED
+    last_error: str | None = OMITTED
+    payload: Any = OMITTED
+    result: Any = OMITTED
+    asked_at: datetime = field(metadata=NOT_IN_JSON)
     """The time of the snapshot, on the database clock."""
-    private: Mapping[str, str | RawJson | None] = field(default_factory=dict)
-    """The requested fields out of ``key``, ``error``, ``payload`` and ``result``."""
-    is_blocked: bool = False
-    """Whether the job waits for its parents."""
-    chained_by: str | None = None
-    replays: str | None = None
-    replayed_by: Replay | None = None
+
+    def __post_init__(self) -> None:
+        self.state = JobState(self.state)
+        self.is_ready = self.state in CLAIMABLE and self.available_at <= self.asked_at
+        self.waited_seconds = None if self.waited is None else self.waited.total_seconds()
+        self.ran_seconds = None if self.ran is None else self.ran.total_seconds()
+
+    @classmethod
+    def from_row(cls, row: Any, **overrides: Any) -> Self:
+        """Take each field from *overrides*, or else from the column of the same name."""
+        values = row._asdict() | overrides
+        values |= {name: RawJson(values[name]) for name in JSON_FIELDS if values.get(name) is not None}
+        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
 
     @property
-    def is_ready(self) -> bool:
-        """Whether a worker may claim the job now."""
-        return self.state in CLAIMABLE and self.available_at <= self.asked_at
+    def private(self) -> dict[str, str | RawJson | None]:
+        """The requested fields out of ``key``, ``error``, ``payload`` and ``result``."""
+        return {name: value for name, key in PRIVATE_FIELDS.items() if (value := getattr(self, key)) is not OMITTED}
+
+    @property
+    def lease(self) -> Lease | None:
+        """The current lease or, for a finished job, the last one."""
+        return None if self.locked_by is None or self.locked_until is None else Lease(self.locked_by, self.locked_until)
 
     @property
     def since(self) -> datetime:
@@ -189,37 +204,17 @@ class JobView:
         settled = self.state == JobState.FAILED or (self.state in TERMINAL and self.lease is not None)
         return self.updated_at - self.claimed_at if settled and self.updated_at >= self.claimed_at else None
 
-    def redacted(self, redactor: Redactor) -> JobView:
+    def redacted(self, redactor: Redactor) -> Self:
         """Return a copy in which the payload and the result are masked."""
         masked = {name: redactor.redact(value) for name, value in self.private.items() if isinstance(value, RawJson)}
-        return replace(self, private={**self.private, **masked})
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return the job as a dictionary for `redact.to_json`."""
-        timestamps = ("created_at", "available_at", "claimed_at", "updated_at")
-        return {
-            "id": str(self.id),
-            "topic": self.topic,
-            "priority": self.priority,
-            "state": self.state.value,
-            "attempts": self.attempts,
-            "requeues": self.requeues,
-            "is_ready": self.is_ready,
-            "is_blocked": self.is_blocked,
-            **{name: format_iso(getattr(self, name)) for name in timestamps},
-            "waited_seconds": None if self.waited is None else self.waited.total_seconds(),
-            "ran_seconds": None if self.ran is None else self.ran.total_seconds(),
-            "locked_by": self.lease and self.lease.worker,
-            "locked_until": self.lease and format_iso(self.lease.until),
-            **{PRIVATE_FIELDS[name]: value for name, value in self.private.items()},
-        }
+        return replace(self, **masked)  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True, slots=True)
 class JobPage:
     """A page of search results."""
 
-    jobs: Sequence[JobView]
+    jobs: list[JobView]
     next: str | None
     """The cursor of the next page, or ``None`` on the last page."""
     period: TimeBound | None
@@ -271,7 +266,8 @@ def get_page(
     if len(rows) > limit:
         last = rows[limit - 1]
         cursor = _encode_cursor(query, now or last.asked_at, last.id, last.ended if by_end else None)
-    return JobPage([to_view(row) for row in rows[:limit]], cursor, query.ended_since if exhaustive else query.period)
+    jobs = [JobView.from_row(row) for row in rows[:limit]]
+    return JobPage(jobs, cursor, query.ended_since if exhaustive else query.period)
 
 
 def iter_jobs(
@@ -309,19 +305,15 @@ def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, timeout
     return sorted(row.id for row in fetch_rows(transactions, statement, timeout))
 
 
-def list_running(
-    transactions: Transactions, *, limit: int, private: Collection[str] = (), timeout: timedelta
-) -> list[JobView]:
+def list_running(transactions: Transactions, *, limit: int, timeout: timedelta) -> list[JobView]:
     """Return up to *limit* running jobs, longest-running first."""
-    return [to_view(row) for row in fetch_rows(transactions, jobs_sql.longest_running(private, limit), timeout)]
+    return [JobView.from_row(row) for row in fetch_rows(transactions, jobs_sql.longest_running(limit), timeout)]
 
 
-def list_dead(
-    transactions: Transactions, *, limit: int, private: Collection[str] = (), timeout: timedelta
-) -> list[JobView]:
-    """Return up to *limit* dead jobs of the last `DEFAULT_PERIOD`, most recent first."""
+def list_dead(transactions: Transactions, *, limit: int, timeout: timedelta) -> list[JobView]:
+    """Return up to *limit* dead jobs of the last `DEFAULT_PERIOD` with their errors, most recent first."""
     query = JobQuery(states=frozenset({JobState.DEAD}))
-    return list(get_page(transactions, query, limit=limit, private=private, timeout=timeout).jobs)
+    return get_page(transactions, query, limit=limit, private=["error"], timeout=timeout).jobs
 
 
 def fetch_rows(transactions: Transactions, statement: Executable, timeout: timedelta) -> Sequence[Any]:
@@ -334,21 +326,6 @@ def fetch_rows(transactions: Transactions, statement: Executable, timeout: timed
         if sqlstate(error) != QUERY_CANCELED:
             raise
         raise QueryTimeout(f"the query took longer than {format_duration(timeout)} and was canceled") from None
-
-
-def to_view(row: Any) -> JobView:
-    """Convert a row of a job query."""
-    values = row._asdict()
-    for name in JSON_FIELDS:
-        if values.get(name) is not None:
-            values[name] = RawJson(values[name])
-    values.update(
-        state=JobState(row.state),
-        lease=None if row.locked_by is None or row.locked_until is None else Lease(row.locked_by, row.locked_until),
-        private={name: values[name] for name in PRIVATE_FIELDS if name in values},
-        replayed_by=values.get("replay_id") and Replay(row.replay_id, row.replay_state),
-    )
-    return JobView(**{attribute.name: values.get(attribute.name) for attribute in fields(JobView)})
 
 
 def _encode_cursor(query: JobQuery, now: datetime | None, job_id: UUID, ended: str | None) -> str:

@@ -13,6 +13,10 @@ from uuid import UUID
 
 HIDDEN: Final = "•••"
 """The placeholder for a redacted value."""
+OMITTED: Final[Any] = object()
+"""The default of a dataclass field that is only loaded on request. `to_json` leaves such a field out."""
+NOT_IN_JSON: Final = {"exclude": True}
+"""The ``metadata`` of a dataclass field that `to_json` and, through pydantic, the OpenAPI document leave out."""
 
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
 _TOKEN: Final = re.compile(r'(?P<string>"(?:[^"\\]++|\\.)*+")(?P<colon>\s*+:\s*+)?|[{}\[\]]|[^\s{}\[\],:"]++')
@@ -105,7 +109,8 @@ def escape_character(character: str) -> str:
 
 def _to_json_type(value: object) -> object:
     if is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in fields(value)}
+        names = (field.name for field in fields(value) if field.metadata != NOT_IN_JSON)
+        return {name: item for name in names if (item := getattr(value, name)) is not OMITTED}
     if isinstance(value, datetime):
         return format_iso(value)
     if isinstance(value, UUID):

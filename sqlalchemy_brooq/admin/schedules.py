@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final, Literal
 from uuid import UUID
 
 from sqlalchemy import Connection
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor
+from sqlalchemy_brooq.admin.redact import OMITTED, RawJson, Redactor
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
@@ -20,6 +21,7 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.insert import insert_transient
 from sqlalchemy_brooq.producer.ticks import prepare_job
 from sqlalchemy_brooq.schedules import restart
+from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import MAX_DURATION, format_duration
 
@@ -30,10 +32,45 @@ class ScheduleNotFoundError(BrooqError, LookupError):
     """There is no schedule with this name."""
 
 
-class SchedulePage(NamedTuple):
-    """Schedules with the columns of `sql.page`, and the name after which the next page starts, if there is one."""
+@dataclass(slots=True)
+class ScheduleView:
+    """A schedule at the database time `asked_at`. The payload is only present on request; masked values are •••.
 
-    schedules: list[dict[str, Any]]
+    A `declared` schedule comes from code. `next_at` is the next tick of an active schedule.
+    """
+
+    name: str
+    topic: str
+    cron: str | None
+    every_seconds: float | None
+    timezone: str
+    priority: int
+    missed: str
+    catch_up_seconds: float
+    overlap: str
+    paused: bool
+    declared: bool
+    status: Literal["active", "paused", "invalid", "undeclared"]
+    next_at: datetime | None
+    last_job_id: UUID | None
+    last_job_state: JobState | None
+    last_error: str | None
+    asked_at: datetime
+    payload: Any = OMITTED
+
+    @property
+    def timing(self) -> str:
+        """A description such as ``every 10s`` or ``30 2 * * * Europe/Berlin``."""
+        if self.every_seconds is not None and abs(self.every_seconds) <= MAX_DURATION.total_seconds():
+            return f"every {format_duration(timedelta(seconds=self.every_seconds))}"
+        return f"{self.cron or '?'} {self.timezone}"
+
+
+@dataclass(frozen=True, slots=True)
+class SchedulePage:
+    """A page of schedules. `next` is the value of `after` for the next page, if there is one."""
+
+    schedules: list[ScheduleView]
     next: str | None
 
 
@@ -48,18 +85,11 @@ def list_schedules(
 ) -> SchedulePage:
     """Return up to *limit* schedules whose name starts with *prefix* and follows *after*. *redactor* adds payloads."""
     rows = fetch_rows(transactions, sql.page(prefix, after, limit + 1, payload=redactor is not None), timeout)
-    schedules = [row._asdict() for row in rows[:limit]]
+    schedules = [ScheduleView(**row._asdict()) for row in rows[:limit]]
     if redactor is not None:
         for schedule in schedules:
-            schedule["payload"] = redactor.redact(RawJson(schedule["payload"]))
+            schedule.payload = redactor.redact(RawJson(schedule.payload))
     return SchedulePage(schedules, rows[limit - 1].name if len(rows) > limit else None)
-
-
-def format_timing(schedule: Mapping[str, Any]) -> str:
-    """Return a description such as ``every 10s`` or ``30 2 * * * Europe/Berlin``."""
-    if (seconds := schedule["every_seconds"]) is not None and abs(seconds) <= MAX_DURATION.total_seconds():
-        return f"every {format_duration(timedelta(seconds=seconds))}"
-    return f"{schedule['cron'] or '?'} {schedule['timezone']}"
 
 
 def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:

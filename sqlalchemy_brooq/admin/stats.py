@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
+from sqlalchemy_brooq.admin.redact import NOT_IN_JSON
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
@@ -99,11 +100,10 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """Finished jobs over time, by topic."""
+    """Finished jobs over time, by topic. `moments` holds the start of each bucket; the last is the current one."""
 
+    width_seconds: float
     moments: list[datetime]
-    """The start of each bucket; the last bucket is the current one."""
-    width: timedelta
     topics: dict[str, Series]
 
 
@@ -164,15 +164,15 @@ class Reference:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """The retention settings and backlog."""
+    """The retention settings and backlog, by state. Unknown values are null."""
 
-    ttls: Mapping[JobState, timedelta] | None
+    ttl_seconds: Mapping[JobState, float] | None
     """How long finished jobs are kept (zero means forever); ``None`` if unknown."""
     rows: Mapping[JobState, int] | None
     """The planner's row estimates; ``None`` if the table was never analyzed."""
     oldest_end: datetime | None
     """The earliest finish time of any job."""
-    asked_at: datetime
+    asked_at: datetime = field(metadata=NOT_IN_JSON)
     due: Mapping[JobState, int | None] | None
     """Jobs due for deletion, counted up to `MAX_DUE_COUNT` + 1."""
     held_by: Sequence[Reference]
@@ -217,7 +217,7 @@ def throughput(
     for row in fetch_rows(transactions, stats_sql.throughput([topic] if topic else [], starts[0], width), timeout):
         index = min(round((row.bucket - starts[0].timestamp()) / width.total_seconds()), buckets - 1)
         getattr(series[row.topic], row.state)[index] += row.jobs
-    return Throughput(starts, width, dict(sorted(series.items())))
+    return Throughput(width.total_seconds(), starts, dict(sorted(series.items())))
 
 
 def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[LeaseHolder]:
@@ -228,6 +228,12 @@ def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[Lea
 def live_workers(transactions: Transactions, *, timeout: timedelta) -> list[LiveWorker]:
     """Return the live workers, sorted by name."""
     return [LiveWorker(**row._asdict()) for row in fetch_rows(transactions, workers_sql.live(), timeout)]
+
+
+def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
+    """Return the topics that have a live worker or a waiting job. No index could find those of finished jobs."""
+    statements = workers_sql.served_topics(), stats_sql.ready_ages()
+    return {row[0] for statement in statements for row in fetch_rows(transactions, statement, timeout)}
 
 
 def failure_groups(transactions: Transactions, *, timeout: timedelta) -> list[FailureGroup]:
@@ -255,7 +261,8 @@ def retention(
     rows = {state: estimates.get(state, 0) for state in FINISHED_STATES} if estimates else None
     due = None if ttls is None else {state: count_due(state, ttl) for state, ttl in ttls.items()}
     references = [Reference(*row) for row in fetch_rows(transactions, catalog_sql.foreign_keys(schema), timeout)]
-    return Retention(ttls, rows, oldest_end, now, due, references)
+    seconds = None if ttls is None else {state: ttl.total_seconds() for state, ttl in ttls.items()}
+    return Retention(seconds, rows, oldest_end, now, due, references)
 
 
 def _count_by_topic(

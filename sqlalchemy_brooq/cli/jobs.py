@@ -7,7 +7,7 @@ import json
 import select
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import chain, islice
@@ -22,7 +22,7 @@ from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selectio
 from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, Relatives, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, iter_jobs
 from sqlalchemy_brooq.admin.redact import Redactor, to_json
-from sqlalchemy_brooq.admin.stats import LiveWorker, TopicStats, live_workers, topic_stats
+from sqlalchemy_brooq.admin.stats import LiveWorker, TopicStats, known_topics, live_workers, topic_stats
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.options import (
@@ -40,7 +40,7 @@ from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer.api import enqueue
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.util import pluralize, short_repr
+from sqlalchemy_brooq.util import pluralize, short_repr, suggest
 
 _JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")
 _STATS_COLUMNS: Final = (
@@ -59,6 +59,7 @@ _WORKER_COLUMNS: Final = ("WORKER", "VERSION", "BUSY>", "SLOTS>", "UP>", "SEEN>"
 _PROGRESS_WIDTH: Final = 20
 _WIDTH_SAMPLE_SIZE: Final = 200
 """Number of jobs that determine the column widths. The rest are streamed."""
+_TOPIC_LOOKUP_TIMEOUT: Final = timedelta(seconds=2)
 _STDIN_TIMEOUT: Final = 1.0
 """Seconds to wait for a confirmation from a pipe."""
 
@@ -166,7 +167,7 @@ def jobs_command(
         jobs = iter_jobs(transactions, query, limit=limit + 1, after=after, private=fields, timeout=timeout)
         try:
             if as_json:
-                output.print_json_array(job.to_dict() for job in islice(jobs, limit))
+                output.print_json_array(islice(jobs, limit))
             else:
                 _print_jobs(jobs, limit)
         except QueryTimeout as error:
@@ -221,19 +222,19 @@ def show_command(job_id: UUID, no_payload: bool, as_json: bool, url: str | None,
             transactions, job_id, Redactor(), payload=not no_payload, pretty=not as_json, timeout=timedelta(0)
         )
     if as_json:
-        click.echo(to_json(details.to_dict(), indent=2))
+        click.echo(to_json(details, indent=2))
     else:
         output.print_fields(_job_fields(details))
 
 
-def _job_fields(details: JobDetails) -> dict[str, object]:
-    job, reason = details.job, details.reason
+def _job_fields(job: JobDetails) -> dict[str, object]:
+    reason = job.reason
     return {
         "id": job.id,
         "topic": job.topic,
         "state": f"{job.state} ({_describe_age(job)})",
         "why": reason and output.escape(reason.text) + (f": {reason.job_id}" if reason.job_id else ""),
-        "progress": details.progress and _describe_progress(details.progress),
+        "progress": job.progress and _describe_progress(job.progress),
         "attempts": job.attempts,
         "requeues": job.requeues,
         "priority": job.priority,
@@ -241,7 +242,7 @@ def _job_fields(details: JobDetails) -> dict[str, object]:
         "available": None if job.is_blocked else job.available_at,
         "claimed": job.claimed_at,
         "updated": job.updated_at,
-        "expires": details.expires_at,
+        "expires": job.expires_at,
         "waited": job.waited,
         "ran": job.ran,
         "worker": job.lease and job.lease.worker,
@@ -249,17 +250,17 @@ def _job_fields(details: JobDetails) -> dict[str, object]:
         "chained by": job.chained_by,
         "replays": job.replays,
         "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
-        "schedule": details.schedule,
-        "tick": details.scheduled_at,
-        "concurrency key": details.concurrency_key,
-        "debounce key": details.debounce_key,
-        "headers": _join_lines(f"{name}: {value}" for name, value in details.headers.items()),
+        "schedule": job.schedule,
+        "tick": job.scheduled_at,
+        "concurrency key": job.concurrency_key,
+        "debounce key": job.debounce_key,
+        "headers": _join_lines(f"{name}: {value}" for name, value in job.headers.items()),
         **job.private,
-        **({"payload": "(cleared, because keep_payload is off)"} if details.payload_cleared else {}),
-        "steps": _join_lines(_step_lines(details)),
-        "parents": _join_lines(_relative_lines(details.parents)),
-        "children": _join_lines(_relative_lines(details.children)),
-        "failures": "\n".join(map(_describe_attempt, details.errors)) or None,
+        **({"payload": "(cleared, because keep_payload is off)"} if job.payload_cleared else {}),
+        "steps": _join_lines(_step_lines(job)),
+        "parents": _join_lines(_relative_lines(job.parents)),
+        "children": _join_lines(_relative_lines(job.children)),
+        "failures": "\n".join(map(_describe_attempt, job.errors)) or None,
     }
 
 
@@ -279,10 +280,10 @@ def _describe_attempt(attempt: FailedAttempt) -> str:
     return f"{output.escape(title)}\n{indent(attempt.traceback or '', '    ')}".rstrip()
 
 
-def _step_lines(details: JobDetails) -> Iterator[str]:
-    if details.step_count > len(details.steps):
-        yield f"the latest {len(details.steps)} of {details.step_count:,}"
-    for step in details.steps:
+def _step_lines(job: JobDetails) -> Iterator[str]:
+    if job.step_count > len(job.steps):
+        yield f"the latest {len(job.steps)} of {job.step_count:,}"
+    for step in job.steps:
         yield f"{output.format_value(step.created_at)}  {step.name}  {step.result.text if step.result else ''}"
 
 
@@ -392,7 +393,10 @@ def pause_command(topic: str, url: str | None, schema: str | None) -> None:
     """
     with connect(url, schema) as transactions:
         changed = bulk.set_paused(transactions, topic, paused=True)
-    click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
+        click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
+        with suppress(QueryTimeout):  # the pause has succeeded even if the job table is locked
+            if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT)):
+                click.echo(f"Warning: no live worker or waiting job has this topic{suggest(topic, known)}", err=True)
 
 
 @click.command("resume", short_help="Resume a paused topic.")

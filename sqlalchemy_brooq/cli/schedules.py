@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from sqlalchemy_brooq.admin.redact import format_iso
-from sqlalchemy_brooq.admin.schedules import SchedulePage, format_timing, list_schedules, run_now, set_paused
+from sqlalchemy_brooq.admin.schedules import SchedulePage, ScheduleView, list_schedules, run_now, set_paused
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import UsageError
 from sqlalchemy_brooq.cli.options import connect, database_options, json_option, limit_option
@@ -57,15 +57,15 @@ def _print_page(page: SchedulePage, as_json: bool) -> None:
         table.print_row(table.header)
         for schedule in page.schedules:
             table.print_row(_row(schedule))
-            if schedule["last_error"]:
-                click.echo(f"    error: {output.escape(schedule['last_error'])}")
+            if schedule.last_error:
+                click.echo(f"    error: {output.escape(schedule.last_error)}")
     else:
         click.echo("no schedules", err=True)
     if page.next:
         click.echo(f"next page: --after {page.next!r}", err=True)
 
 
-def _row(schedule: dict[str, Any]) -> list[str]:
-    next_at = schedule["next_at"] and format_iso(schedule["next_at"].replace(microsecond=0))
-    cells = schedule["name"], schedule["topic"], format_timing(schedule), schedule["status"]
-    return [*cells, next_at or "-", schedule["last_job_state"] or "-"]
+def _row(schedule: ScheduleView) -> list[str]:
+    next_at = schedule.next_at and format_iso(schedule.next_at.replace(microsecond=0))
+    cells = schedule.name, schedule.topic, schedule.timing, schedule.status
+    return [*cells, next_at or "-", schedule.last_job_state or "-"]

@@ -14,6 +14,8 @@ from typing import Final
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
+
 try:
     from flask import Flask, abort
 except ImportError as error:
@@ -27,7 +29,7 @@ from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_eng
 from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.models import is_postgresql
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.web import api, views
 from sqlalchemy_brooq.web.auth import Auth, Authorize, Grant, Role
 from sqlalchemy_brooq.web.backend import Backend
@@ -114,7 +116,7 @@ def _require_database(engine: Engine | AsyncEngine | None) -> None:
 def _get_ttls(config: Config | None) -> dict[JobState, timedelta] | None:
     if config is None:
         return None
-    return {state: getattr(config, f"retention_ttl_{state}") for state in JobState if state in TERMINAL}
+    return {state: getattr(config, f"retention_ttl_{state}") for state in FINISHED_STATES}
 
 
 def _get_engine(source: Engine | AsyncEngine | Queue) -> Engine:

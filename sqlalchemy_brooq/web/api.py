@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -10,11 +9,15 @@ from uuid import UUID
 from flask import request
 from werkzeug.exceptions import Conflict
 
+from sqlalchemy_brooq.admin import stats
+from sqlalchemy_brooq.admin.details import JobDetails
 from sqlalchemy_brooq.admin.redact import format_iso
+from sqlalchemy_brooq.admin.schedules import SchedulePage
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import schemas
 from sqlalchemy_brooq.web.auth import current_user
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, Action, current_backend
+from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
 from sqlalchemy_brooq.web.openapi import ApiBlueprint
 
 api: Final = ApiBlueprint()
@@ -57,11 +60,9 @@ def list_failures() -> schemas.FailureList:
 
 
 @api.operation("GET", "/throughput")
-def show_throughput(params: schemas.ThroughputParams) -> schemas.Throughput:
+def show_throughput(params: schemas.ThroughputParams) -> stats.Throughput:
     """Count finished jobs by topic and time."""
-    throughput = current_backend().get_throughput(params.period, params.buckets, params.topic)
-    width, topics = throughput.width.total_seconds(), asdict(throughput)["topics"]
-    return schemas.Throughput(width_seconds=width, moments=throughput.moments, topics=topics)
+    return current_backend().get_throughput(params.period, params.buckets, params.topic)
 
 
 @api.operation("GET", "/holders")
@@ -71,17 +72,15 @@ def list_holders() -> schemas.HolderList:
 
 
 @api.operation("GET", "/retention")
-def show_retention() -> schemas.Retention:
+def show_retention() -> stats.Retention:
     """Show how long jobs are kept and what will be deleted."""
-    retention = current_backend().get_retention()
-    ttls = {state: ttl.total_seconds() for state, ttl in retention.ttls.items()} if retention.ttls else None
-    return schemas.Retention(ttl_seconds=ttls, **asdict(retention))
+    return current_backend().get_retention()
 
 
 @api.operation("GET", "/schedules")
-def list_schedules(params: schemas.ScheduleSearch) -> schemas.ScheduleList:
+def list_schedules(params: schemas.ScheduleSearch) -> SchedulePage:
     """List schedules by name."""
-    return schemas.ScheduleList(**current_backend().list_schedules(params)._asdict())
+    return current_backend().list_schedules(params)
 
 
 @api.operation("POST", "/schedules/{name}/pause")
@@ -106,14 +105,13 @@ def run_schedule(name: str) -> schemas.ScheduleChange:
 def list_jobs(params: schemas.JobSearch) -> schemas.JobList:
     """List jobs, newest first."""
     page = current_backend().list_jobs(params.to_query(), params.after, params.limit, set(params.include))
-    jobs = [schemas.Job(**job.to_dict()) for job in page.jobs]
-    return schemas.JobList(jobs=jobs, next=page.next, ended_since=_format_time_bound(page.period))
+    return schemas.JobList(jobs=page.jobs, next=page.next, ended_since=_format_time_bound(page.period))
 
 
 @api.operation("GET", "/jobs/{id}")
-def show_job(job_id: UUID) -> schemas.JobDetail:
+def show_job(job_id: UUID) -> JobDetails:
     """Show one job."""
-    return schemas.JobDetail(**current_backend().get_job(job_id).to_dict())
+    return current_backend().get_job(job_id)
 
 
 @api.operation("POST", "/jobs/cancel")
@@ -141,10 +139,10 @@ def replay_job(job_id: UUID) -> schemas.Changes:
 
 
 @api.operation("POST", "/jobs/{id}/run")
-def run_job(job_id: UUID) -> schemas.JobDetail:
+def run_job(job_id: UUID) -> JobDetails:
     """Make a scheduled or retrying job ready now."""
     if not current_backend().run_now(job_id, current_user()):
-        raise Conflict("The job is not scheduled or waiting for a retry, or is locked by another transaction.")
+        raise Conflict(SKIP_MESSAGES["not-delayed"])
     return show_job(job_id)
 
 
@@ -167,12 +165,8 @@ def _apply_to_many(action: Action, body: schemas.BulkRequest) -> schemas.Changes
 
 def _apply_to_one(action: Action, job_id: UUID) -> schemas.Changes:
     changes = current_backend().apply_to_job(action, job_id, current_user())
-    if changes.cleared:
-        raise Conflict("The job cannot be replayed because its payload was cleared.")
-    if changes.unfit:
-        raise Conflict("Only done, dead or canceled jobs can be replayed, unless a required parent has failed.")
-    if changes.held:
-        raise Conflict("The job is locked by another transaction. Try again.")
+    if reason := skip_reason(changes):
+        raise Conflict(SKIP_MESSAGES[reason])
     return changes
 
 

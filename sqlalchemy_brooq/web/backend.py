@@ -43,7 +43,6 @@ CACHE_TTL: Final = timedelta(seconds=1)
 MAX_CHART_CACHE_TTL: Final = timedelta(seconds=10)
 MAX_CACHE_ENTRIES: Final = 200
 _REFRESHES_PER_BUCKET: Final = 60
-_LIST_FIELDS: Final = ("key", "error")
 
 
 class DatabaseUnavailableError(BrooqError):
@@ -109,14 +108,14 @@ class Backend:
 
     def list_running(self, limit: int) -> list[JobView]:
         """Return the longest-running jobs."""
-        return self._query(jobs.list_running, limit=limit, private=_LIST_FIELDS)
+        return self._query(jobs.list_running, limit=limit)
 
     def list_dead(self, limit: int) -> list[JobView]:
         """Return the most recent dead jobs of the last 24 hours."""
-        return self._query(jobs.list_dead, limit=limit, private=_LIST_FIELDS)
+        return self._query(jobs.list_dead, limit=limit)
 
     def list_jobs(
-        self, query: JobQuery, after: str | None, limit: int, include: Collection[str] = _LIST_FIELDS
+        self, query: JobQuery, after: str | None, limit: int, include: Collection[str] = ("key", "error")
     ) -> jobs.JobPage:
         """Return the page of jobs that follows the cursor *after*."""
         self._reject_masked_search(query)
@@ -154,7 +153,7 @@ class Backend:
                 bulk.cancel_jobs(self._transaction, ids, counts=counts, states=states, progress=log_progress)
             else:
                 bulk.replay_jobs(self._transaction, ids, counts=counts, replays=replays, progress=log_progress)
-        return Changes(**asdict(counts), replays={job_id: Replay(**new._asdict()) for job_id, new in replays.items()})
+        return Changes(**asdict(counts), replays={str(job_id): Replay(*new) for job_id, new in replays.items()})
 
     def apply_to_job(self, action: Action, job_id: UUID, user: str) -> Changes:
         """Cancel or replay one job, or raise `JobNotFound`."""
@@ -340,18 +339,12 @@ def _describe_selection(selection: _Selection) -> str:
     """Describe the selected jobs for the audit log, without payload values."""
     if not isinstance(selection, JobQuery):
         return ", ".join(map(str, selection))
-    conditions = {
+    conditions = asdict(selection) | {
         "topics": ",".join(map(_escape_for_log, selection.topics)),
         "states": ",".join(state for state in JobState if state in selection.states),
-        "key": _escape_for_log(selection.key or ""),
-        "error_type": _escape_for_log(selection.error_type or ""),
-        "created_since": selection.created_since,
-        "created_until": selection.created_until,
-        "ended_since": selection.ended_since,
-        "ended_until": selection.ended_until,
         "payload": ",".join(_escape_for_log(path) for path, _ in selection.payload),
     }
-    return " ".join(f"{name}={value}" for name, value in conditions.items() if value)
+    return " ".join(f"{name}={_escape_for_log(str(value))}" for name, value in conditions.items() if value)
 
 
 def _escape_for_log(value: str) -> str:

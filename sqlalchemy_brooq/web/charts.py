@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final, TypeAlias
 
 from sqlalchemy_brooq.admin.stats import Throughput
@@ -31,7 +31,7 @@ class Chart:
     """
 
     def __init__(self, title: str, throughput: Throughput) -> None:
-        starts, width = throughput.moments, throughput.width
+        starts, width = throughput.moments, timedelta(seconds=throughput.width_seconds)
         counts = _sum_topics(throughput, list(throughput.topics))
         self.title = title
         self.buckets = [

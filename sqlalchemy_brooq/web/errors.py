@@ -15,7 +15,7 @@ from sqlalchemy_brooq.admin.schedules import ScheduleNotFoundError
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.backend import DatabaseUnavailableError, TooManyJobsError
-from sqlalchemy_brooq.web.schemas import Problem
+from sqlalchemy_brooq.web.schemas import Changes, Problem
 
 log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web"))
 
@@ -30,6 +30,18 @@ _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
     QueryTimeout: HTTPStatus.SERVICE_UNAVAILABLE,
     DatabaseUnavailableError: HTTPStatus.SERVICE_UNAVAILABLE,
 }
+SKIP_MESSAGES: Final = {
+    "cleared": "The job cannot be replayed because its payload was cleared.",
+    "unfit": "Only done, dead or canceled jobs can be replayed, unless a required parent has failed.",
+    "held": "The job is locked by another transaction. Try again.",
+    "not-delayed": "The job is not scheduled or waiting for a retry, or is locked by another transaction.",
+}
+"""Why an action on one job was not possible."""
+
+
+def skip_reason(changes: Changes) -> str | None:
+    """Return the key in `SKIP_MESSAGES` that says why a job could not be canceled or replayed, if any."""
+    return next((name for name in ("cleared", "unfit", "held") if getattr(changes, name)), None)
 
 
 def handle_error(error: Exception) -> Response:

@@ -11,13 +11,12 @@ from uuid import UUID
 from markupsafe import Markup, escape
 
 from sqlalchemy_brooq.admin.redact import format_iso
-from sqlalchemy_brooq.admin.schedules import format_timing
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-FILTERS: Final[dict[str, Callable[..., Any]]] = {"iso": format_iso, "pluralize": pluralize, "timing": format_timing}
+FILTERS: Final[dict[str, Callable[..., Any]]] = {"iso": format_iso, "pluralize": pluralize}
 
 _NO_VALUE: Final = "\N{EN DASH}"
 _MIN_FRACTION: Final = 0.001

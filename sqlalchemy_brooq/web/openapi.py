@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from dataclasses import is_dataclass
 from http import HTTPStatus
 from typing import Any, Final, NoReturn, TypeVar, get_origin, get_type_hints
 from urllib.parse import parse_qs
@@ -13,12 +12,12 @@ from flask import Blueprint, Response, request
 from pydantic import BaseModel, TypeAdapter
 from pydantic.alias_generators import to_camel
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
-from pydantic_core import core_schema, to_jsonable_python
+from pydantic_core import core_schema
 from werkzeug.exceptions import BadRequest, UnsupportedMediaType
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin.jobs import InvalidQuery
-from sqlalchemy_brooq.admin.redact import to_json
+from sqlalchemy_brooq.admin.redact import OMITTED, to_json
 from sqlalchemy_brooq.web.errors import PROBLEM_JSON
 from sqlalchemy_brooq.web.schemas import Problem, RequestModel, validate
 
@@ -92,7 +91,9 @@ class _Operation:
             arguments["params"] = params
         if "body" in self._types:
             arguments["body"] = validate(self._types["body"], _read_body())
-        return Response(to_json(_serialize(self._view(**arguments))) + "\n", mimetype=_JSON)
+        result = self._view(**arguments)
+        # Not model_dump(), which cannot embed a `RawJson`.
+        return Response(to_json(dict(result) if isinstance(result, BaseModel) else result) + "\n", mimetype=_JSON)
 
     def describe(self, schemas: dict[str, Any]) -> dict[str, Any]:
         operation: dict[str, Any] = {"operationId": to_camel(self._view.__name__), "summary": self._view.__doc__}
@@ -124,11 +125,13 @@ class _SchemaGenerator(GenerateJsonSchema):
         return self.generate_inner(schema["schema"]) if self.mode == "validation" else super().nullable_schema(schema)
 
     def field_is_required(self, field: Any, total: bool) -> bool:
-        # A response always has all fields of a dataclass, including those with a default.
-        return field["type"] == "dataclass-field" or super().field_is_required(field, total)
+        if field["type"] == "dataclass-field":  # a response also has the fields with an ordinary default
+            return field["schema"].get("default") is not OMITTED
+        return super().field_is_required(field, total)
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
-        return super().default_schema(schema) if schema.get("default") else self.generate_inner(schema["schema"])
+        has_default = self.mode == "validation" and schema.get("default")
+        return super().default_schema(schema) if has_default else self.generate_inner(schema["schema"])
 
 
 def _json_schema(annotation: Any, mode: JsonSchemaMode, schemas: dict[str, Any]) -> dict[str, Any]:
@@ -181,12 +184,3 @@ def _read_body() -> object:
 
 def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not allowed")
-
-
-def _serialize(value: object) -> object:
-    """Dump the fields that are set. Unlike ``model_dump``, keep dataclasses for `to_json`, `RawJson` among them."""
-    if isinstance(value, BaseModel):
-        return {name: _serialize(field) for name, field in value if name in value.model_fields_set}
-    if isinstance(value, list):
-        return [_serialize(item) for item in value]
-    return value if is_dataclass(value) else to_jsonable_python(value)

@@ -1,9 +1,10 @@
-"""Request and response models. They validate input, serialize output and define the OpenAPI schemas."""
+"""Request and response models, which also define the OpenAPI schemas. Responses reuse the dataclasses of `admin`."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Final, Literal, Self, TypeAlias, TypeVar
 from uuid import UUID
@@ -11,11 +12,11 @@ from uuid import UUID
 import pydantic
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainValidator, WithJsonSchema
 
-from sqlalchemy_brooq.admin.details import FailedAttempt, Progress, Reason, Relatives, Step
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
-from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, Reference, TopicOverview
+from sqlalchemy_brooq.admin.bulk import BulkResult
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
+from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
+from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
 
 _ModelT = TypeVar("_ModelT", bound=BaseModel)
 
@@ -55,8 +56,8 @@ def _validate_string(value: str) -> str:
 
 def _parse_duration(value: object) -> timedelta:
     with suppress(ValueError):
-        if isinstance(value, str) and (duration := parse_duration(value)) <= MAX_DURATION:
-            return duration
+        if isinstance(value, str):
+            return parse_bounded_duration(value)
     raise ValueError(f"Input should be a duration such as 1h30m, at most {MAX_DURATION.days}d")
 
 
@@ -91,9 +92,7 @@ _TimeBound = Annotated[
     PlainValidator(_parse_time_bound),
     WithJsonSchema({"anyOf": [_TIMESTAMP_SCHEMA, _DURATION_SCHEMA]}),
 ]
-_Timestamp = Annotated[datetime, AfterValidator(lambda value: value.astimezone(UTC))]
 ScheduleAction: TypeAlias = Literal["pause", "resume", "run"]
-_FinishedState: TypeAlias = Literal["done", "dead", "canceled"]
 
 
 # Requests
@@ -163,7 +162,7 @@ class CancelFilter(_JobFilter):
 class ReplayFilter(_FinishedJobFilter):
     """Selects finished jobs."""
 
-    states: list[_FinishedState] = Field(min_length=1)
+    states: list[Literal["done", "dead", "canceled"]] = Field(min_length=1)
 
 
 class BulkRequest(RequestModel):
@@ -255,14 +254,6 @@ class TopicList(BaseModel):
     topics: list[TopicOverview]
 
 
-class Throughput(BaseModel):
-    """Finished jobs per bucket, by topic and state."""
-
-    width_seconds: float
-    moments: list[_Timestamp] = Field(description="The start of each bucket.")
-    topics: dict[str, dict[_FinishedState, list[int]]]
-
-
 class HolderList(BaseModel):
     """The busy workers."""
 
@@ -288,106 +279,12 @@ class PauseState(BaseModel):
     changed: bool
 
 
-class Retention(BaseModel):
-    """Retention periods and row counts, by state. Unknown values are null."""
-
-    ttl_seconds: dict[JobState, float] | None
-    rows: dict[JobState, int] | None
-    oldest_end: _Timestamp | None
-    due: dict[JobState, int | None] | None
-    held_by: list[Reference]
-
-
-class Job(BaseModel):
-    """A job. Lists contain the key, error, payload and result only if they are requested with `include`."""
-
-    id: UUID
-    topic: str
-    priority: int
-    state: JobState
-    attempts: int
-    requeues: int
-    is_ready: bool = Field(description="Whether a worker may claim the job now.")
-    is_blocked: bool = Field(description="Whether the job waits for its parents.")
-    created_at: _Timestamp
-    available_at: _Timestamp
-    claimed_at: _Timestamp | None
-    updated_at: _Timestamp
-    waited_seconds: float | None
-    ran_seconds: float | None
-    locked_by: str | None
-    locked_until: _Timestamp | None
-    idempotency_key: str | None = None
-    last_error: str | None = None
-    payload: Any = Field(None, description="Any JSON value. Masked values are •••.")
-    result: Any = Field(None, description="Any JSON value. Masked values are •••.")
-
-
-class RelatedJob(BaseModel):
-    """A reference to another job."""
-
-    id: UUID
-    state: JobState
-
-
-class JobDetail(Job):
-    """A job with all its fields and its related jobs."""
-
-    chained_by: str | None
-    replays: str | None
-    replayed_by: RelatedJob | None
-    reason: Reason | None
-    expires_at: _Timestamp | None
-    concurrency_key: str | None
-    debounce_key: str | None
-    schedule: str | None
-    scheduled_at: _Timestamp | None
-    payload_cleared: bool
-    headers: dict[str, Any]
-    errors: list[FailedAttempt]
-    progress: Progress | None
-    steps: list[Step] = Field(description="The latest steps, oldest first.")
-    step_count: int
-    parents: Relatives
-    children: Relatives
-
-
 class JobList(BaseModel):
     """A page of jobs."""
 
-    jobs: list[Job]
+    jobs: list[JobView]
     next: str | None = Field(description="The cursor of the next page.")
     ended_since: str | None = Field(description="How far back finished jobs were searched.")
-
-
-class Schedule(BaseModel):
-    """The schedule of a periodic job."""
-
-    name: str
-    topic: str
-    cron: str | None
-    every_seconds: float | None
-    timezone: str
-    priority: int
-    missed: str
-    catch_up_seconds: float
-    overlap: str
-    paused: bool
-    declared: bool = Field(description="Whether the schedule comes from code.")
-    status: Literal["active", "paused", "invalid", "undeclared"]
-    next_at: _Timestamp | None = Field(description="The next tick of an active schedule.")
-    last_job_id: UUID | None
-    last_job_state: JobState | None
-    last_error: str | None
-    asked_at: _Timestamp = Field(description="The database time of the query.")
-    payload: Any = Field(None, description="Only if requested with `include`. Masked values are •••.")
-
-
-class ScheduleList(BaseModel):
-    """A page of schedules."""
-
-    schedules: list[Schedule]
-    next: str | None = Field(description="The value of `after` for the next page.")
 
 
 class ScheduleChange(BaseModel):
@@ -397,23 +294,23 @@ class ScheduleChange(BaseModel):
     job_id: UUID | None = Field(description="The job that was enqueued, if any.")
 
 
-class Replay(BaseModel):
+@dataclass
+class Replay:
     """The replay of a job. `created` is false if it already existed."""
 
     id: UUID
     created: bool
 
 
-class Changes(BaseModel):
-    """The result of canceling or replaying jobs."""
+@dataclass(kw_only=True)
+class Changes(BulkResult):
+    """The result of canceling or replaying jobs.
 
-    changed: int = Field(description="Canceled or replayed by this request.")
-    already: int = Field(description="Already finished or already replayed.")
-    unfit: int = Field(description="Skipped because of their state.")
-    cleared: int = Field(description="Not replayed because their payload was cleared.")
-    held: int = Field(description="Skipped because another transaction kept them locked.")
-    missing: list[UUID]
-    replays: dict[UUID, Replay] = Field(description="The replays, by the ID of the original job.")
+    Jobs are skipped if they were `already` finished or replayed, their state is `unfit`, their payload was `cleared`,
+    or another transaction `held` their lock. `replays` has the new jobs, by the IDs of the originals.
+    """
+
+    replays: dict[str, Replay]
 
 
 class DryRun(BaseModel):

@@ -25,6 +25,7 @@ from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, timeline
 from sqlalchemy_brooq.web.auth import current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, current_backend
+from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
 from sqlalchemy_brooq.web.forms import BulkForm, Pagination, SearchForm
 from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, validate
 
@@ -32,17 +33,13 @@ PAGE_SIZE: Final = 50
 TOPICS_PER_PAGE: Final = 25
 _OVERVIEW_LIST_SIZE: Final = 8
 # Selected by the "note" parameter after a redirect. flash() would need a session secret.
-_MESSAGES: Final = {
+_MESSAGES: Final = SKIP_MESSAGES | {
     "canceled": "Job canceled. If it is running, its handler is notified at its next check.",
     "enqueued": "Job enqueued. The schedule's next tick is unchanged.",
     "finished": "The job had already finished.",
     "replayed": "Job replayed. This is the new job.",
     "already-replayed": "The job was already replayed. This is the existing replay.",
-    "cleared": "The job cannot be replayed because its payload was cleared.",
-    "unfinished": "Only finished jobs can be replayed, unless a required parent has failed.",
     "expedited": "The job was made ready. Pauses and limits still apply.",
-    "not-delayed": "The job is not scheduled or waiting for a retry, or is locked by another transaction.",
-    "locked": "The job is locked by another transaction. Try again.",
 }
 
 _GetContext = Callable[..., dict[str, Any]]
@@ -60,6 +57,7 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         Chart=charts.Chart,
         Sparkline=charts.Sparkline,
         now=lambda: datetime.now(UTC),
+        timedelta=timedelta,
         version=__version__,
         states=list(JobState),
         active_states=CLAIMABLE | HELD,
@@ -113,7 +111,7 @@ def jobs() -> ResponseReturnValue:
     form = SearchForm.parse(request.args)
     if form.params.keys() == {"key"} and (job_id := formatting.parse_uuid(form.key)):
         with suppress(JobNotFound):  # the UUID may be an idempotency key
-            return redirect(url_for(".job", job_id=current_backend().get_job(job_id, for_page=True).job.id))
+            return redirect(url_for(".job", job_id=current_backend().get_job(job_id, for_page=True).id))
     try:
         return render_template("jobs.html", **_results_context())
     except InvalidQuery as error:
@@ -151,9 +149,7 @@ def job(job_id: UUID) -> str:
 def cancel(job_id: UUID) -> ResponseReturnValue:
     """Cancel a job."""
     changes = current_backend().apply_to_job("cancel", job_id, current_user())
-    if changes.changed:
-        return _redirect_to_job(job_id, "canceled")
-    return _redirect_to_job(job_id, "locked" if changes.held else "finished")
+    return _redirect_to_job(job_id, "canceled" if changes.changed else skip_reason(changes) or "finished")
 
 
 @views.post("/jobs/<uuid:job_id>/run")
@@ -166,11 +162,9 @@ def run_now(job_id: UUID) -> ResponseReturnValue:
 def replay(job_id: UUID) -> ResponseReturnValue:
     """Replay a job and redirect to the new one."""
     changes = current_backend().apply_to_job("replay", job_id, current_user())
-    if new_job := changes.replays.get(job_id):
+    if new_job := changes.replays.get(str(job_id)):
         return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
-    if changes.cleared:
-        return _redirect_to_job(job_id, "cleared")
-    return _redirect_to_job(job_id, "locked" if changes.held else "unfinished")
+    return _redirect_to_job(job_id, skip_reason(changes))
 
 
 @views.get("/schedules")
@@ -216,7 +210,7 @@ def logout() -> ResponseReturnValue:
     return response
 
 
-@_live_section("summary", "/parts/glance")
+@_live_section("summary", "/parts/summary")
 def _summary_context() -> dict[str, Any]:
     topics = _catch_timeout(current_backend().list_topics)
     holders, page = _catch_timeout(current_backend().list_holders), request.args.get("page", type=int)
@@ -231,7 +225,7 @@ def _activity_context() -> dict[str, Any]:
     }
 
 
-@_live_section("running", "/parts/flight")
+@_live_section("running", "/parts/running")
 def _running_context() -> dict[str, Any]:
     running_jobs = _catch_timeout(current_backend().list_running, _OVERVIEW_LIST_SIZE + 1)
     holders = _catch_timeout(current_backend().list_holders)
@@ -254,7 +248,7 @@ def _workers_context() -> dict[str, Any]:
     return {"workers": _catch_timeout(backend.list_workers), "topics": _catch_timeout(backend.list_topics)}
 
 
-@_live_section("dead", "/parts/died")
+@_live_section("dead", "/parts/dead")
 def _dead_context() -> dict[str, Any]:
     dead_jobs = _catch_timeout(current_backend().list_dead, _OVERVIEW_LIST_SIZE + 1)
     return {"dead_jobs": dead_jobs, "limit": _OVERVIEW_LIST_SIZE}
@@ -271,8 +265,7 @@ def _results_context() -> dict[str, Any]:
 @_live_section("job", "/jobs/<uuid:job_id>/part")
 def _job_context(job_id: UUID) -> dict[str, Any]:
     details = current_backend().get_job(job_id, for_page=True)
-    events, segments = timeline.iter_events(details.job), timeline.build_segments(details.job)
-    return {"details": details, "job": details.job, "events": events, "segments": segments}
+    return {"job": details, "events": timeline.iter_events(details), "segments": timeline.build_segments(details)}
 
 
 @_live_section("schedules", "/schedules/part")
@@ -299,5 +292,5 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     return render_template("bulk_confirm.html", form=form, query=query, matches=matches, error=error)
 
 
-def _redirect_to_job(job_id: UUID, note: str) -> ResponseReturnValue:
+def _redirect_to_job(job_id: UUID, note: str | None) -> ResponseReturnValue:
     return redirect(url_for(".job", job_id=job_id, note=note), HTTPStatus.SEE_OTHER)

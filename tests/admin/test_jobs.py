@@ -13,9 +13,9 @@ from sqlalchemy import Connection, Engine, text
 
 from sqlalchemy_brooq.admin import jobs
 from sqlalchemy_brooq.admin.bulk import CANCELABLE
-from sqlalchemy_brooq.admin.details import get_details
+from sqlalchemy_brooq.admin.details import JobDetails, RelatedJob, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor, to_json
 from sqlalchemy_brooq.admin.stats import topic_stats
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -36,8 +36,8 @@ def list_jobs(engine: Engine, query: JobQuery, limit: int = 1_000_000, **options
     return list(jobs.iter_jobs(transactions_on(engine), query, limit=limit, timeout=TIMEOUT, **options))
 
 
-def get_job(engine: Engine, job_id: UUID, **options: Any) -> JobView:
-    return get_details(transactions_on(engine), job_id, Redactor(), timeout=TIMEOUT, **options).job
+def get_job(engine: Engine, job_id: UUID, **options: Any) -> JobDetails:
+    return get_details(transactions_on(engine), job_id, Redactor(), timeout=TIMEOUT, **options)
 
 
 # -- iter_jobs
@@ -126,7 +126,7 @@ def test_out_of_range_values_are_readable(engine: Engine) -> None:
 
     views = list_jobs(engine, JobQuery(), private=("payload", "key"))
     assert len(views) == 4
-    assert len({str(job.to_dict()) for job in views}) == 4
+    assert len({to_json(job) for job in views}) == 4
     assert get_job(engine, views[0].id, pretty=True).chained_by is None
     (counts,) = topic_stats(transactions_on(engine), timeout=TIMEOUT)
     assert (counts.ready, counts.scheduled) == (2, 2)
@@ -207,7 +207,7 @@ def test_job_links_to_related_jobs(engine: Engine) -> None:
 
     job = get_job(engine, job_id)
 
-    assert (job.chained_by, job.replays, job.replayed_by) == ("one", "two", (replay_id, "pending"))
+    assert (job.chained_by, job.replays, job.replayed_by) == ("one", "two", RelatedJob(replay_id, JobState.PENDING))
 
 
 # -- plans

@@ -600,6 +600,26 @@ def test_replay_of_unfinished_job_fails(engine: Engine, database_url: URL) -> No
 # -- pause and resume
 
 
+def test_pause_warns_about_an_unknown_topic(engine: Engine, database_url: URL) -> None:
+    insert_jobs(engine, "pending", topic="email.send", available_at="now() + interval '1 h'")
+    insert_worker(engine)
+
+    result = invoke("pause", "email.sned", url=database_url)
+
+    assert (result.code, result.out) == (0, "paused email.sned\n")
+    assert result.err == "Warning: no live worker or waiting job has this topic, did you mean email.send?\n"
+    assert [invoke("pause", topic, url=database_url).err for topic in ("email.send", "t")] == ["", ""]
+
+
+@pytest.mark.slow
+def test_pause_succeeds_while_the_job_table_is_locked(engine: Engine, database_url: URL) -> None:
+    with engine.begin() as other:
+        other.exec_driver_sql("LOCK TABLE job")
+        result = invoke("pause", "t", url=database_url)
+
+    assert (result.code, result.out, result.err) == (0, "paused t\n", "")
+
+
 def test_stats_mark_paused_and_unserved_topics(engine: Engine, database_url: URL) -> None:
     for topic in ("held", "t", "typo"):
         insert_jobs(engine, "pending", topic=topic)

@@ -17,7 +17,7 @@ NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
 def make_chart(series: Series) -> charts.Chart:
     width = timedelta(minutes=15)
     starts = [NOON + width * index for index in range(len(series.done))]
-    return charts.Chart("Last hour", Throughput(starts, width, {"topic": series}))
+    return charts.Chart("Last hour", Throughput(width.total_seconds(), starts, {"topic": series}))
 
 
 @given(st.integers(0, 10**15))

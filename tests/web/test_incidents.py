@@ -104,10 +104,10 @@ def test_topics_are_paginated(engine: Engine, api: ApiClient) -> None:
     run_sql(engine, "INSERT INTO job (topic) SELECT 't' || n FROM generate_series(10, 39) AS n")
     insert_worker(engine, topics=[f"t{n}" for n in range(10, 39)])
 
-    pages = [api.get_page(f"/parts/glance{query}") for query in ("", "?page=2", "?page=99", "?page=-1", "?page=x")]
+    pages = [api.get_page(f"/parts/summary{query}") for query in ("", "?page=2", "?page=99", "?page=-1", "?page=x")]
 
     assert [page.count('class="topic"') for page in pages] == [25, 5, 5, 25, 25]
-    assert 'hx-get="/parts/glance?page=2"' in pages[1]
+    assert 'hx-get="/parts/summary?page=2"' in pages[1]
     assert "ready jobs of <code>t39</code>." in pages[0]
 
 

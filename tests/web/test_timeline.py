@@ -20,7 +20,7 @@ def seconds(count: float) -> timedelta:
     return timedelta(seconds=count)
 
 
-def make_job(state: JobState, **fields: Any) -> JobView:
+def make_job(state: JobState, lease: Lease | None = None, **fields: Any) -> JobView:
     defaults: dict[str, Any] = {
         "id": JOB_ID,
         "topic": "t",
@@ -29,7 +29,8 @@ def make_job(state: JobState, **fields: Any) -> JobView:
         "requeues": 0,
         "available_at": NOON,
         "claimed_at": None,
-        "lease": None,
+        "locked_by": lease and lease.worker,
+        "locked_until": lease and lease.until,
         "created_at": NOON,
         "updated_at": NOON,
         "asked_at": NOON + seconds(60),

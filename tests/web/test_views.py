@@ -64,7 +64,7 @@ def test_locked_job_message(engine: Engine, client: FlaskClient, action: str, st
 def test_action_result_messages(engine: Engine, client: FlaskClient) -> None:
     (pending,), (done,) = insert_jobs(engine, "pending"), insert_jobs(engine, "done")
 
-    assert "Only finished jobs" in submit(client, pending, "replay")[1]
+    assert "Only done, dead or canceled jobs" in submit(client, pending, "replay")[1]
     assert "already finished" in submit(client, done, "cancel")[1]
     assert "Job canceled." in submit(client, pending, "cancel")[1]
     for action in ("cancel", "replay"):
@@ -87,7 +87,7 @@ def test_ages_use_database_clock(engine: Engine, client: FlaskClient, monkeypatc
     assert "Oldest finished 10m" in client.get("/retention").text
     # The worker table does not depend on the list of running jobs.
     monkeypatch.setattr("sqlalchemy_brooq.web.backend.Backend.list_running", lambda *_: QueryTimeout("timed out"))
-    assert "20m" in client.get("/parts/flight").text
+    assert "20m" in client.get("/parts/running").text
 
 
 @pytest.mark.parametrize(

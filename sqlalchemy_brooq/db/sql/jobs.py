@@ -173,9 +173,9 @@ def page(where: Conditions, private: Collection[str], limit: int, *, by_end: boo
     return statement.order_by(*(column.desc() for column in key)).limit(limit)
 
 
-def longest_running(private: Collection[str], limit: int) -> AnySelect:
+def longest_running(limit: int) -> AnySelect:
     """Select running jobs, earliest claim first."""
-    return _select_jobs(private).where(leased()).order_by(JOB.c.claimed_at, JOB.c.id).limit(limit)
+    return _select_jobs(()).where(leased()).order_by(JOB.c.claimed_at, JOB.c.id).limit(limit)
 
 
 def matching(where: Conditions, limit: int | None = None, *, for_replay: bool = False) -> AnySelect:
@@ -248,7 +248,7 @@ def _select_jobs(
     for name in sorted(set(private)):
         column = JOB.c[PRIVATE_FIELDS[name]]
         value = _json_text(column, max_bytes, pretty=pretty) if name in JSON_FIELDS else column
-        statement = statement.add_columns(value.label(name))
+        statement = statement.add_columns(value.label(column.name))
     return statement
 
 
