@@ -88,7 +88,7 @@ spec:
               value: "8"
             - name: QUEUE_SHUTDOWN_GRACE
               value: 30s
-            # Probes come from outside of the pod, so the worker has to listen on all addresses.
+            # Probes come from outside the pod, so the worker has to listen on all addresses.
             - name: QUEUE_LISTEN_ADDRESS
               value: 0.0.0.0:8090
             - name: QUEUE_ALLOW_PUBLIC
