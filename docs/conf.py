@@ -42,7 +42,7 @@ maximum_signature_line_length = 80
 nitpicky = True
 nitpick_ignore_regex = [
     # Internal types that appear in signatures.
-    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function|worker\.health\.\w+)"),
+    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function)"),
     ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.Outside)"),
     ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
     ("py:class", r"(sqlalchemy_brooq\.(claim|models)\.)?~?(_Hook|_P(\.\w+)?)"),

@@ -56,12 +56,12 @@ from sqlalchemy_brooq.producer.api import (
     resume,
 )
 from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.runtime import service_app
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease, Parent
 from sqlalchemy_brooq.tasks import Task
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.util.version import __version__ as __version__
-from sqlalchemy_brooq.worker.health import service_app
 
 __all__ = [
     "AttemptTimeout",

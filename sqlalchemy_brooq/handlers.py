@@ -37,25 +37,18 @@ class Registry:
         self._has_async_engine: bool | None = None  # until the queue is bound
         self.session_classes: set[type] = set()
         """The classes with which transactional handlers annotate their sessions."""
-        self._options: dict[str, HandlerOptions] = {}
-        self._callbacks: dict[Event, list[Callback]] = {}
+        self._options: Mapping[str, HandlerOptions] = {}
+        self.callbacks: Callbacks = {}
         self._middleware: list[tuple[Middleware, str]] = []  # with its topic pattern
         self.handlers: Mapping[str, Handler] = MappingProxyType({})
         """The handlers by topic. The mapping is replaced, never mutated."""
         self.schedules: dict[str, Declaration] = {}
         """The schedules that are declared in code, by name."""
 
-    @property
-    def callbacks(self) -> Callbacks:
-        """The callbacks by event."""
-        return {event: tuple(callbacks) for event, callbacks in self._callbacks.items()}
-
     def copy(self) -> Registry:
         """Return an independent registry with the same contents."""
-        other = copy.copy(self)
+        other = copy.copy(self)  # the remaining attributes are replaced, never mutated
         other.session_classes, other.schedules = set(self.session_classes), dict(self.schedules)
-        other._options = dict(self._options)  # noqa: SLF001
-        other._callbacks = {event: list(callbacks) for event, callbacks in self._callbacks.items()}  # noqa: SLF001
         return other
 
     def add(
@@ -92,7 +85,7 @@ class Registry:
             schedule = Schedule(topic, topic, priority=tick_keywords.pop("priority", 0), **timing)
             self.add_schedule(schedule, tick_keywords)
         self.handlers = MappingProxyType({**self.handlers, topic: handler})
-        self._options[topic] = options
+        self._options = {**self._options, topic: options}
         if resolved.transactional:
             for parameter in get_signature(call).parameters.values():
                 classes = union_classes(evaluate_annotation(parameter.annotation, call))
@@ -135,7 +128,7 @@ class Registry:
                 f"invalid callback for {event}: {callback!r} is async def, but callbacks run without an event loop:"
                 " use a sync function that calls asyncio.run_coroutine_threadsafe()"
             )
-        self._callbacks.setdefault(Event(event), []).append(callback)
+        self.callbacks = {**self.callbacks, Event(event): (*self.callbacks.get(Event(event), ()), callback)}
 
     def bind(self, config: Config, *, has_async_engine: bool) -> None:
         """Check the handlers against the queue's new engine, and `reconfigure` them.

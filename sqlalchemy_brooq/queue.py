@@ -1,61 +1,49 @@
 """The `Queue` facade: registers handlers, enqueues jobs and runs the worker of this process."""
 
-# ruff: noqa: SLF001 - run_queues() drives the private lifecycle of several queues
-
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
-from concurrent.futures import Future, wait
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
-from sqlalchemy_brooq.db.connection import check_out, short_transaction, wait_for_database
+from sqlalchemy_brooq.db.connection import check_out, short_transaction
 from sqlalchemy_brooq.db.derived import sync_engine
-from sqlalchemy_brooq.db.engines import Database, begin_read_committed
+from sqlalchemy_brooq.db.engines import Database, begin_read_committed, creates
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.producer.results import ResultPoller
+from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.schedules import Schedule
-from sqlalchemy_brooq.states import Enqueued, JobEvent, LogEvent
+from sqlalchemy_brooq.states import Enqueued, JobEvent
 from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import register_after_fork
-from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
-from sqlalchemy_brooq.worker.eventloop import HandlerLoop, resolve_future, run_in_thread, running_loop
+from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.signals import StopSignals
-from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT, Health, StopReport, Worker
+from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
-HEALTH_CHECK_INTERVAL: Final = 1.0
-"""Seconds between checks by `Queue.run` for hung handlers in all slots."""
-SIGNAL_POLL_INTERVAL: Final = 0.1
-"""Seconds between checks for a signal during startup and shutdown."""
-STARTUP_TIMEOUT: Final = 2.0
-"""Seconds for which queues wait for each other's startup checks, so that a bad deployment fails before it is ready."""
-
-T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -67,15 +55,15 @@ class Queue:
             to declare tasks before the engine exists, and call `bind` later.
         config: The settings; ``Config()`` by default.
         session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
-            ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``. By default, sessions have the class with
-            which transactional handlers annotate them, such as SQLModel's ``Session``.
+            ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``, or a session class. By default, sessions have
+            the class with which transactional handlers annotate them, such as SQLModel's ``Session``.
         registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
             driver, the default copies its URL, ``connect_args`` and event listeners; starting raises `LifecycleError`
             if psycopg cannot use one of them.
 
     Raises:
-        TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``.
+        TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``, or *session_factory* is for the other kind.
     """
 
     def __init__(
@@ -94,13 +82,12 @@ class Queue:
         self.config = config if config is not None else Config()
         self.metrics = Metrics(registry)
         self.metrics.count_enqueued(notify.subscribe)
-        self.run_options = RunOptions()  # internal: set by ``brooq-worker run``
         self._lock = threading.Lock()
         self._worker: Worker | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
         self._closed = False
-        self._last_report = StopReport(0, 0)
+        self.last_report = StopReport(0, 0)  # internal: what `run` returns if the application has called `stop`
         register_after_fork(self._reset_after_fork)
         if engine is not None:
             self.bind(engine, session_factory=session_factory, worker_engine=worker_engine)
@@ -127,7 +114,7 @@ class Queue:
         given together with an earlier engine. After an error, nothing has changed.
 
         Raises:
-            TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``.
+            TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``, or *session_factory* is for the other kind.
             LifecycleError: The queue is running.
             RegistrationError: A transactional handler is async and the engine is not, or the reverse.
             ConfigError: *config* conflicts with the options of a handler.
@@ -149,8 +136,9 @@ class Queue:
         """Return a queue for another shard or schema. The arguments and errors are those of `bind`.
 
         It has this queue's settings, and the tasks, handlers, schedules, middleware and callbacks registered so far.
+        A *session_factory* or *worker_engine* is not copied, because it may connect to this queue's database.
         """
-        queue = Queue(None, self.config, session_factory=self._session_factory, registry=self.metrics.registry)
+        queue = Queue(None, self.config, registry=self.metrics.registry)
         queue.handler_registry = self.handler_registry.copy()
         queue.bind(engine, config, **options)
         return queue
@@ -165,7 +153,7 @@ class Queue:
 
         :meta private:
         """
-        return isinstance(self._session_factory, async_sessionmaker) or any(
+        return creates(self._session_factory, AsyncSession) or any(
             handler.is_async and handler.options.transactional for handler in self.handler_registry.handlers.values()
         )
 
@@ -451,13 +439,13 @@ class Queue:
             LifecycleError: The queue is running or closed, needs a ``worker_engine``, or gevent or eventlet has
                 patched threading; or the database is not PostgreSQL.
         """
-        self._start(running_loop())
+        self.start_worker(running_loop())
 
     async def astart(self) -> None:
         """`start` without blocking the event loop. If the call is canceled, the worker is stopped again."""
         require_native_threads()
         loop = asyncio.get_running_loop()
-        starting = asyncio.ensure_future(run_in_thread(lambda: self._start(loop)))
+        starting = asyncio.ensure_future(run_in_thread(lambda: self.start_worker(loop)))
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
@@ -535,7 +523,7 @@ class Queue:
             SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: It was not called in the main thread, or the queue is running or closed.
         """
-        return run_queues([self], ready, StopSignals())
+        return QueueGroup({self: ""}).run(RunOptions(), ready, StopSignals())
 
     def health(self) -> Health | None:
         """Return the health of the worker; ``None`` if no worker is running."""
@@ -548,6 +536,42 @@ class Queue:
         :meta private:
         """
         return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
+
+    def start_worker(
+        self, loop: asyncio.AbstractEventLoop | None, options: RunOptions | None = None, *, checked: bool = False
+    ) -> Worker:
+        """`start`, with async handlers in *loop*. If the caller has *checked* the database, this does not wait for it.
+
+        :meta private:
+        """
+        with self._lock:
+            if self._closed:
+                raise LifecycleError("the queue is closed; create a new one")
+            if self._worker is not None:
+                raise LifecycleError("the queue is already running")
+            require_native_threads()
+            use_tables(self.database.engine.dialect)
+            self.database.check_pool()
+            if not checked:
+                with self.database.explain_connect_errors(), short_transaction(self.worker_engine()) as connection:
+                    check_startup(connection)
+            handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
+            worker = Worker(
+                self.database,
+                self.config,
+                handlers,
+                self.metrics,
+                loop=loop,
+                callbacks=callbacks,
+                options=options,
+                schedules=self.handler_registry.schedules,
+            )
+            worker.start()
+            self._worker, self._loop = worker, loop
+            self.metrics.workers.inc(self.config.workers)
+            self.metrics.init_topics(self.topics)
+            self._unsubscribe = notify.subscribe(self._on_commit)
+            return worker
 
     @contextlib.contextmanager
     def _registering(self, what: str) -> Iterator[Registry]:
@@ -568,35 +592,6 @@ class Queue:
         if self._database is not None:
             self._database.detach_after_fork()
 
-    def _start(self, loop: asyncio.AbstractEventLoop | None, *, checked: bool = False) -> None:
-        with self._lock:
-            if self._closed:
-                raise LifecycleError("the queue is closed; create a new one")
-            if self._worker is not None:
-                raise LifecycleError("the queue is already running")
-            require_native_threads()
-            use_tables(self.database.engine.dialect)
-            self.database.check_pool()
-            if not checked:
-                with self.database.explain_connect_errors(), short_transaction(self.worker_engine()) as connection:
-                    check_startup(connection)
-            handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
-            worker = Worker(
-                self.database,
-                self.config,
-                handlers,
-                self.metrics,
-                loop=loop,
-                callbacks=callbacks,
-                options=self.run_options,
-                schedules=self.handler_registry.schedules,
-            )
-            worker.start()
-            self._worker, self._loop = worker, loop
-            self.metrics.workers.inc(self.config.workers)
-            self.metrics.init_topics(self.topics)
-            self._unsubscribe = notify.subscribe(self._on_commit)
-
     def _check_deadlock(self) -> None:
         if self._loop is not None and running_loop() is self._loop:
             raise LifecycleError("stop() would block the handlers' event loop; use `await queue.astop()`")
@@ -610,17 +605,13 @@ class Queue:
             return None
         self._unsubscribe()
         try:
-            self._last_report = worker.stop()
-            return self._last_report
+            self.last_report = worker.stop()
+            return self.last_report
         finally:
             # Only now, because health() must keep working while the handlers drain.
             self._worker = self._loop = None
             self.metrics.workers.dec(self.config.workers)
             self.database.close()  # idle connections; the engine stays usable
-
-    def _wait_for_database(self, stop: threading.Event, *, retry_all: bool) -> None:
-        with self.database.explain_connect_errors():
-            wait_for_database(self.worker_engine(), check_startup, stop, retry_all=retry_all)
 
     def _on_commit(self, changes: notify.CommittedChanges) -> None:
         """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
@@ -636,70 +627,6 @@ class Queue:
             worker.check_blocked()
         if worker.name in changes.holders:
             worker.check_leases()
-
-
-def run_queues(queues: Collection[Queue], ready: Callable[[], None] | None, signals: StopSignals) -> StopReport:
-    """Do what `Queue.run` does, for all *queues*. Each starts once its database is reachable; they stop together."""
-    require_native_threads()
-    started: list[Queue] = []
-    stopping, loop, hung = threading.Event(), HandlerLoop(running_loop()), 0
-    with signals:
-        try:
-            if several := len(queues) > 1:
-                loop.start()  # the queues may share an async pool or client, which works in only one event loop
-            checks = {_submit(partial(q._wait_for_database, stopping, retry_all=several), "connect"): q for q in queues}
-            _wait_for_checks(checks, signals)
-            while not signals.count and all(queue._worker for queue in started) and not (hung := _hung_slots(started)):
-                # result() raises the error of any check before the first queue starts.
-                for check in [check for check in checks if check.done() and check.result() is None]:
-                    checks[check]._start(loop.loop, checked=True)
-                    started.append(checks.pop(check))
-                if ready is not None:
-                    ready()
-                    ready = None
-                signals.wait(HEALTH_CHECK_INTERVAL)
-        finally:
-            stopping.set()
-            reports = _stop_or_force(started, signals)
-            loop.close(JOIN_TIMEOUT)
-    return StopReport(sum(report.abandoned for report in reports), sum(report.unwritten for report in reports), hung)
-
-
-def _submit(function: Callable[[], T], name: str) -> Future[T]:
-    """Call *function* on a daemon thread, because it can hang while the main thread must watch for signals."""
-    future: Future[T] = Future()
-    run = contextvars.copy_context().run
-    threading.Thread(target=run, args=[resolve_future, future, function], name=f"brooq-{name}", daemon=True).start()
-    return future
-
-
-def _wait_for_checks(checks: Collection[Future[None]], signals: StopSignals) -> None:
-    """Wait for a signal or for all *checks*. After `STARTUP_TIMEOUT`, one of them is enough."""
-    deadline = time.monotonic() + STARTUP_TIMEOUT
-    while not signals.count and wait(checks, SIGNAL_POLL_INTERVAL).not_done:
-        if time.monotonic() > deadline and any(check.done() for check in checks):
-            return
-
-
-def _hung_slots(queues: Collection[Queue]) -> int:
-    """Return the number of slots of a queue in which all are hung, otherwise 0."""
-    for queue in queues:
-        if (health := queue.health()) and health.hung >= health.slots:
-            extra = {"event": LogEvent.SLOTS_HUNG.value}
-            log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
-            return health.slots
-    return 0
-
-
-def _stop_or_force(queues: Collection[Queue], signals: StopSignals) -> list[StopReport]:
-    """Stop the workers concurrently, and watch for a further signal."""
-    handled = min(signals.count, 1)  # 0 if they are stopping for another reason
-    stops = {_submit(queue.stop, "stop"): queue for queue in queues}
-    while wait(stops, SIGNAL_POLL_INTERVAL).not_done:
-        for queue in queues:
-            if signals.count > handled and (worker := queue._worker):
-                worker.force_stop()
-    return [stop.result() or queue._last_report for stop, queue in stops.items()]  # the application may call stop() too
 
 
 def _enqueue(engine: Engine, job: Job) -> Enqueued:

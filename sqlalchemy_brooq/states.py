@@ -46,7 +46,7 @@ class LogEvent(StrEnum):
     """Other events in a worker's log, which don't change the state of a job."""
 
     WORKER_STARTED = "WorkerStarted"
-    WORKER_RETIRING = "WorkerRetiring"
+    WORKER_DRAINING = "WorkerDraining"
     WORKER_KILLING = "WorkerKilling"
     WORKER_STOPPING = "WorkerStopping"
     WORKER_STOPPED = "WorkerStopped"

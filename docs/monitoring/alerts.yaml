@@ -4,7 +4,7 @@ groups:
   - name: sqlalchemy-brooq
     rules:
       - alert: BrooqNoWorkers
-        expr: absent(brooq_workers) or sum(brooq_workers) == 0
+        expr: absent(brooq_workers) or sum by (queue) (brooq_workers) == 0
         for: 5m
         labels:
           severity: critical
@@ -14,7 +14,7 @@ groups:
 
       # A paused topic reports an age of 0.
       - alert: BrooqJobsWaitTooLong
-        expr: max by (topic) (brooq_ready_oldest_age_seconds) > 300
+        expr: max by (queue, topic) (brooq_ready_oldest_age_seconds) > 300
         for: 5m
         labels:
           severity: critical
@@ -23,7 +23,7 @@ groups:
           description: There are too few workers, all slots are occupied, or no worker handles this topic.
 
       - alert: BrooqSchedulesLate
-        expr: max by (topic) (brooq_schedule_lateness_seconds) > 120
+        expr: max by (queue, topic) (brooq_schedule_lateness_seconds) > 120
         for: 5m
         labels:
           severity: warning
@@ -67,7 +67,7 @@ groups:
           description: Each of them occupies a slot until it ends. Add timeouts to the calls in the handler.
 
       - alert: BrooqSlotsFull
-        expr: sum(brooq_worker_busy) / sum(brooq_workers) > 0.95
+        expr: sum by (queue) (brooq_worker_busy) / sum by (queue) (brooq_workers) > 0.95
         for: 15m
         labels:
           severity: warning

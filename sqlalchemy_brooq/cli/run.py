@@ -10,18 +10,15 @@ import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
 from fnmatch import fnmatchcase
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 import click
-from prometheus_client import make_wsgi_app
 
 from sqlalchemy_brooq.cli.dev import DEV_URL_VARIABLE, prepare_dev_queue
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, mask_secrets, requires_extra
-from sqlalchemy_brooq.cli.group import QueueGroup
 from sqlalchemy_brooq.cli.logs import log_to_stderr, print_banner
 from sqlalchemy_brooq.cli.options import (
     SETTING_FLAGS,
@@ -43,6 +40,7 @@ from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
+from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
@@ -184,8 +182,8 @@ def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
 
 
 def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
-    config, metrics = group.config, group.metrics
-    app = HealthApp(group.health_report, make_wsgi_app(metrics.exposed()), config.api_token, metrics.requests)
+    config = group.config
+    app = HealthApp(group.health_report, group.metrics, config.api_token)
     # Bind the port first, so that a worker started twice by mistake exits without claiming a job.
     try:
         server = HealthServer(app, *config.listen) if config.listen else None
@@ -193,13 +191,12 @@ def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
         raise UsageError(str(error)) from None
 
     def announce() -> None:
-        if workers := ",".join(health.worker for queue in group.queues if (health := queue.health())):
-            topics = ", ".join(sorted(group.topics - options.excluded_topics))
-            print_banner(f"worker {workers} serves {topics} in {pluralize(group.slots, 'slot')}", server)
+        workers = ",".join(worker.name for worker in group.workers.values())
+        topics = ", ".join(sorted(group.topics - options.excluded_topics))
+        print_banner(f"worker {workers} serves {topics} in {pluralize(group.slots, 'slot')}", server)
 
-    signals = StopSignals()
     with server or nullcontext():
-        return group.run(replace(options, request_stop=lambda _: signals.stop()), announce, signals)
+        return group.run(options, announce, StopSignals())
 
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:

@@ -399,12 +399,15 @@ def configure_session(driver_connection: Any, _record: object = None) -> None:
 
 
 def wait_for_database(
-    engine: Engine, check: Callable[[Connection], None], stop: threading.Event, *, retry_all: bool = False
+    engine: Engine,
+    check: Callable[[Connection], None],
+    stop: threading.Event,
+    name: str = "the database",
+    should_retry: Callable[[Exception], bool] = lambda _: False,
 ) -> None:
     """Run *check* in a transaction, logging and retrying until the server is reachable or *stop* is set.
 
-    Raises:
-        sqlalchemy.exc.OperationalError: The failure is permanent, such as a wrong password, and *retry_all* is false.
+    Any other error, such as a wrong password, is raised unless *should_retry* accepts it. *name* is for the log.
     """
     delays = reconnect_delays()
     while not stop.is_set():
@@ -412,11 +415,11 @@ def wait_for_database(
             with limit_connect(), short_transaction(engine) as connection:
                 check(connection)
                 return
-        except OperationalError as error:
-            if not (retry_all or _is_transient(error)):
+        except Exception as error:
+            if not (should_retry(error) or (isinstance(error, OperationalError) and _is_transient(error))):
                 raise
             delay, text = next(delays), format_error(error).partition("\n")[0]
-            log.error("cannot reach the database, retrying in %.1f s: %s", delay, text)
+            log.error("cannot reach %s, retrying in %.1f s: %s", name, delay, text)
         stop.wait(delay)
 
 

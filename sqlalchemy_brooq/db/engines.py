@@ -34,7 +34,7 @@ class Database:
         session_classes: The session classes that handlers expect, now or later. Used if there is no *session_factory*.
 
     Raises:
-        TypeError: *engine* is not an engine.
+        TypeError: *engine* is not an engine, or *session_factory* does not match it.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Database:
         worker_engine: Engine | None = None,
         session_classes: Collection[type] = (),
     ) -> None:
-        _check_engine(engine)
+        _check_engine(engine, session_factory)
         self.engine = engine
         self._session_factory = session_factory
         self._session_classes = session_classes
@@ -167,6 +167,8 @@ class Database:
         factory = self._session_factory
         if isinstance(factory, sessionmaker | async_sessionmaker) and factory.kw.get("bind") is None:
             return partial(factory, bind=self.engine)  # it was created before the engine
+        if isinstance(factory, type) and factory is self.session_class():
+            return partial(factory, bind=self.engine)
         return factory
 
 
@@ -176,9 +178,18 @@ def begin_read_committed(session: Session) -> None:
     session.connection(bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED})
 
 
-def _check_engine(engine: object) -> None:
+def creates(session_factory: object, base: type) -> bool:
+    """Return whether *session_factory* is a subclass of *base*, or a sessionmaker for one."""
+    cls = getattr(session_factory, "class_", session_factory)
+    return isinstance(cls, type) and issubclass(cls, base)
+
+
+def _check_engine(engine: object, session_factory: object) -> None:
     if not isinstance(engine, Engine | AsyncEngine):
         raise TypeError(f"Queue takes an Engine or an AsyncEngine, not {type(engine).__name__}")
+    expected, wrong = (Session, AsyncSession) if isinstance(engine, Engine) else (AsyncSession, Session)
+    if creates(session_factory, wrong):
+        raise TypeError(f"session_factory must create {expected.__name__} for this engine, got {wrong.__name__}")
 
 
 def _ensure_transaction(session: Session) -> None:

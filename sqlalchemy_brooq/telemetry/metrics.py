@@ -58,6 +58,11 @@ class Metrics:
         self.samples = SampleCache()
         self._collector = self._once_per_registry("collector", lambda: GaugeCollector(self.registry))
         self._collector.add(self.samples)
+        self._queues: dict[str, Metrics] = {}
+
+    def add_queue(self, name: str) -> Metrics:
+        """Return separate metrics for one of several queues. These expose them with the label ``queue``."""
+        return self._queues.setdefault(name, Metrics(CollectorRegistry()))
 
     def init_topics(self, topics: Iterable[str]) -> None:
         """Create the series of *topics* at 0, because ``increase()`` misses the event that creates a series."""
@@ -90,24 +95,41 @@ class Metrics:
         If ``PROMETHEUS_MULTIPROC_DIR`` is set, it has the totals of all processes. The sampled gauges describe the
         whole table, so they always come from this process alone.
         """
-        if "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
+        registry = CollectorRegistry(auto_describe=bool(self._queues))
+        if self._queues:
+            registry.register(self)
+        elif "PROMETHEUS_MULTIPROC_DIR" in os.environ:
+            MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
+            registry.register(self._collector)
+        else:
             return self.registry
-        registry = CollectorRegistry()
-        MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
-        registry.register(self._collector)
         return registry
+
+    def collect(self) -> Iterable[Metric]:
+        """Collect everything, as a Prometheus collector."""
+        return self._with_queues(self.registry.collect(), Metrics.collect)
 
     def collect_sampled(self) -> Iterable[Metric]:
         """Collect only the sampled gauges. This counts as a scrape."""
-        return self._collector.collect()
+        return self._with_queues(self._collector.collect(), Metrics.collect_sampled)
 
     def collect_local(self) -> list[Metric]:
         """Collect everything except the sampled gauges. This does not count as a scrape."""
         token = _skip_sampled.set(True)
         try:
-            return list(self.registry.collect())
+            return list(self.collect())
         finally:
             _skip_sampled.reset(token)
+
+    def _with_queues(self, own: Iterable[Metric], collect: Callable[[Metrics], Iterable[Metric]]) -> list[Metric]:
+        """Return the families in *own*, replacing those for which the added queues have samples."""
+        labeled: dict[str, Metric] = {}
+        for name, metrics in self._queues.items():
+            for family in collect(metrics):
+                for sample in family.samples:
+                    merged = labeled.setdefault(family.name, Metric(family.name, family.documentation, family.type))
+                    merged.add_sample(sample.name, {**sample.labels, "queue": name}, sample.value)
+        return [labeled.get(family.name, family) for family in own]
 
     def _register(self, cls: Callable[..., T], name: str, description: str, *labels: str, **options: Any) -> T:
         return self._once_per_registry(
@@ -120,42 +142,6 @@ class Metrics:
             if key not in shared:
                 shared[key] = create()
             return shared[key]
-
-
-class LabeledMetrics(Metrics):
-    """Exposes the application's *registry* together with the metrics of several queues, labeled ``queue``."""
-
-    def __init__(self, registry: CollectorRegistry) -> None:
-        super().__init__(registry)
-        self._queues: dict[str, Metrics] = {}
-
-    def add_queue(self, name: str) -> Metrics:
-        """Return the metrics for the queue called *name* to update."""
-        return self._queues.setdefault(name, Metrics(CollectorRegistry()))
-
-    def exposed(self) -> CollectorRegistry:  # noqa: D102
-        registry = CollectorRegistry(auto_describe=True)
-        registry.register(self)
-        return registry
-
-    def collect(self) -> list[Metric]:
-        """Collect everything, as a Prometheus collector."""
-        return self._merge(lambda metrics: metrics.registry.collect())
-
-    def collect_sampled(self) -> list[Metric]:  # noqa: D102
-        return self._merge(Metrics.collect_sampled)
-
-    def collect_local(self) -> list[Metric]:  # noqa: D102
-        return self._merge(Metrics.collect_local)
-
-    def _merge(self, collect: Callable[[Metrics], Iterable[Metric]]) -> list[Metric]:
-        labeled: dict[str, Metric] = {}
-        for name, metrics in self._queues.items():
-            for family in collect(metrics):
-                for sample in family.samples:
-                    merged = labeled.setdefault(family.name, Metric(family.name, family.documentation, family.type))
-                    merged.add_sample(sample.name, {**sample.labels, "queue": name}, sample.value)
-        return [labeled.get(family.name, family) for family in collect(self)]
 
 
 class SampleKind(Enum):

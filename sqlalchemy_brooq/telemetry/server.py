@@ -16,16 +16,16 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
 from http import HTTPStatus
 from socketserver import TCPServer, ThreadingMixIn
 from typing import Any, Final, Self
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from prometheus_client import Counter
+from prometheus_client import make_wsgi_app
 
 from sqlalchemy_brooq.errors import BrooqError
+from sqlalchemy_brooq.telemetry.metrics import Metrics
 
 log = logging.getLogger("sqlalchemy_brooq.service")
 
@@ -59,17 +59,20 @@ def combine_health(reports: Collection[dict[str, Any]]) -> dict[str, Any]:
     }
 
 
-@dataclass(eq=False)
 class HealthApp:
-    """The WSGI application that serves ``/healthz`` and ``/metrics``."""
+    """The WSGI application that serves ``/healthz`` and ``/metrics``. Neither queries the database.
 
-    health: Callable[[], Mapping[str, Any]]
-    """Returns the body of ``/healthz``. The status is 200 if its ``healthy`` is true, otherwise 503."""
-    metrics_app: WSGIApplication
-    token: str | None = field(repr=False)
-    """If set, other paths return 401 instead of 404 to requests without this bearer token."""
-    requests: Counter
-    """Counts requests by path and status code."""
+    Args:
+        health: Returns the body of ``/healthz``. The status is 200 if its ``healthy`` is true, otherwise 503.
+        metrics: The metrics to expose, which also count the requests.
+        token: If set, other paths return 401 instead of 404 to requests without this bearer token.
+    """
+
+    def __init__(self, health: Callable[[], Mapping[str, Any]], metrics: Metrics, token: str | None) -> None:
+        self.health = health
+        self.metrics_app: WSGIApplication = make_wsgi_app(metrics.exposed())
+        self.requests = metrics.requests
+        self.token = token
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Handle one request."""

@@ -41,8 +41,8 @@ class RunOptions:
     """Resident memory of the process, in bytes."""
     recycling: threading.Event = field(default_factory=threading.Event)
     """Set when any queue of the process has reached one of these two limits."""
-    request_stop: Callable[[StopReason], None] = lambda _: None
-    """Asks the worker's owner to stop it. No job is running by then."""
+    on_drained: Callable[[StopReason], None] = lambda _: None
+    """Tells the worker's owner that it holds no jobs and takes no more. Called repeatedly until it is stopped."""
     request_kill: Callable[[float], None] | None = None
     """Asks for a stop, and for the process to be killed by a monotonic deadline. Without it, time limits are soft."""
 
@@ -99,7 +99,7 @@ class AutoStop(Service):
             return self.period
         started = time.monotonic()
         if reason:
-            options.request_stop(reason)
+            options.on_drained(reason)
         elif quota <= 0:
             self._stop_taking_jobs("recycled", f"it has reached --max-jobs {options.max_jobs}")
         elif options.burst and not self._jobs_left():
@@ -135,5 +135,5 @@ class AutoStop(Service):
             if reason == "recycled":
                 self._options.recycling.set()
             self.wake()
-            extra = {"event": LogEvent.WORKER_RETIRING.value, "worker": self._tracker.worker}
+            extra = {"event": LogEvent.WORKER_DRAINING.value, "worker": self._tracker.worker}
             log.info("worker %s takes no more jobs: %s", self._tracker.worker, explanation, extra=extra)

@@ -109,26 +109,31 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def resolve_future(future: Future[T], function: Callable[[], T]) -> None:
-    """Call *function* and store its result or exception in *future*."""
-    try:
-        future.set_result(function())
-    except BaseException as error:  # noqa: BLE001 - re-raised by the future
-        future.set_exception(error)
+class ThreadFuture(Future[T]):
+    """The result of calling *function* on a new thread. Unlike that of an executor, it cannot block the exit."""
+
+    def __init__(self, function: Callable[[], T], name: str) -> None:
+        super().__init__()
+        run = contextvars.copy_context().run
+        self.thread = threading.Thread(target=run, args=[self._call, function], name=f"brooq-{name}", daemon=True)
+        self.thread.start()
+
+    def _call(self, function: Callable[[], T]) -> None:
+        try:
+            self.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - re-raised by result()
+            self.set_exception(error)
 
 
 async def run_in_thread(function: Callable[[], T]) -> T:
     """Run *function* like ``asyncio.to_thread``, but without leaving an idle thread behind."""
-    future: Future[T] = Future()
-    run = contextvars.copy_context().run
-    thread = threading.Thread(target=run, args=[resolve_future, future, function], name="brooq-blocking", daemon=True)
-    thread.start()
+    future = ThreadFuture(function, "blocking")
     try:
         # A thread cannot be canceled, so the function runs to completion even if the caller is.
         return await asyncio.shield(asyncio.wrap_future(future))
     finally:
         if future.done():
-            thread.join()
+            future.thread.join()
 
 
 def _cancel_all_tasks(loop: asyncio.AbstractEventLoop) -> bool:

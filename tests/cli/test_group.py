@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import runpy
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,9 +15,11 @@ from sqlalchemy.exc import IntegrityError
 
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
+from tests.cli.test_dev import printed_engine
 from tests.support.commands import UNREACHABLE_URL, RunningWorker, brooq_worker, http_get, invoke, render_url
 from tests.support.doc_pages import blocks
 from tests.support.local_postgres import LocalPostgres
+from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
 from tests.support.processes import ROOT
 from tests.support.queues import add_jobs, count_by_state, count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -46,6 +50,23 @@ rejected = queue.copy(create_async_engine(engine.url.set(database="missing")))
 both = lambda: [a, b]
 empty, mixed, one, other = [], [a, 1], dict(x=a), dict(x=b)
 """
+FLASK_SHOP = """
+import flask, flask_sqlalchemy, os
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.flask import init_app
+
+brooq.set_schema("queue")
+app, queue = flask.Flask(__name__), brooq.Queue()
+app.config["SQLALCHEMY_DATABASE_URI"] = os.environ.get("DATABASE_URL", "sqlite://")
+init_app(queue, app, db := flask_sqlalchemy.SQLAlchemy(app))
+
+@queue.task(transactional=True)
+def where(session):
+    return flask.current_app.name
+
+def both():
+    return [queue.copy(db.engine.execution_options(schema_translate_map={"queue": s})) for s in ("public", "b")]
+"""
 ALL_JOBS = "(SELECT * FROM job UNION ALL SELECT * FROM b.job) AS jobs"
 
 
@@ -54,6 +75,10 @@ def tenant(engine: Engine, tmp_path: Path) -> Engine:
     """Write the application, and return the engine of its second schema."""
     down = UNREACHABLE_URL.replace("postgresql", "postgresql+psycopg")
     (tmp_path / "shop.py").write_text(SHOP.format(url=render_url(engine.url), down=down))
+    return create_tenant(engine)
+
+
+def create_tenant(engine: Engine) -> Engine:
     with engine.begin() as connection:
         connection.execute(text("CREATE SCHEMA b"))
     tenant = engine.execution_options(schema_translate_map={None: "b"})
@@ -95,6 +120,56 @@ def test_missing_table_is_fatal(tenant: Engine, tmp_path: Path) -> None:
 
     assert result.code == 1
     assert "schema 'c'" in result.err
+
+
+@pytest.mark.slow
+def test_shard_that_returns_without_a_table_does_not_stop_the_others(
+    engine: Engine, postgres_server: LocalPostgres, tmp_path: Path
+) -> None:
+    late = create_engine(postgres_server.url(), poolclass=NullPool)
+    (tmp_path / "shop.py").write_text(SHOP.format(url=render_url(engine.url), down=render_url(late.url)))
+    postgres_server.stop()
+    with RunningWorker("shop:a", "shop:down", "--processes=1", cwd=tmp_path) as worker:
+        assert http_get(worker.url("/healthz"))[0] == 503
+        postgres_server.start()
+        eventually(lambda: re.search("the database of shop:down.*SchemaMismatch", worker.err))
+        add_jobs(engine, Job("where", {}))
+        eventually(lambda: count_by_state(engine) == {"done": 1})
+        assert 'brooq_workers{queue="shop:down"} 0.0' in http_get(worker.url("/metrics"))[1]
+
+        migrate(late)
+        eventually(lambda: http_get(worker.url("/healthz"))[0] == 200)
+        assert json.loads(http_get(worker.url("/healthz"))[1])["processes"][0]["restarts"] == 0
+        assert worker.end(timeout=WAIT_TIMEOUT) == 0
+
+
+@pytest.mark.slow
+@needs_pgbouncer
+def test_burst_in_several_processes_behind_pgbouncer(tmp_path: Path) -> None:
+    with pgbouncer(log_statements=False) as pooled:
+        engine, url = create_engine(pooled.direct, poolclass=NullPool), render_url(pooled.url)
+        shop = SHOP.replace("{url!r}", "{url!r}, connect_args=dict(prepare_threshold=None)")
+        (tmp_path / "shop.py").write_text(shop.format(url=url, down=url))
+        migrate(engine)
+        for shard in (engine, create_tenant(engine)):
+            add_jobs(shard, *(Job("where", {}) for _ in range(30)))
+
+        result = brooq_worker("run", "shop:both", "--burst", "--processes=2", cwd=tmp_path, QUEUE_WAKEUP="poll")
+
+        assert (result.code, count_done(engine)) == (0, 60)
+
+
+@pytest.mark.slow
+def test_dev_with_flask_and_set_schema(public_directory: Path) -> None:
+    (public_directory / "shop.py").write_text(FLASK_SHOP)
+    command = sys.executable, "-m", "flask", "--app=shop", "brooq", "dev"
+    with RunningWorker("shop:both", "--listen=127.0.0.1:0", command=command, cwd=public_directory) as dev:
+        engine = printed_engine(dev)
+        for schema in ("public", "b"):
+            add_jobs(engine.execution_options(schema_translate_map={None: schema}), Job("where", {}))
+
+        eventually(lambda: count_done(engine) == 2)
+        assert dev.end(timeout=WAIT_TIMEOUT) == 0
 
 
 @pytest.mark.slow

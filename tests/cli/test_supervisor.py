@@ -396,7 +396,7 @@ def test_recycling_is_healthy(tmp_path: Path) -> None:
     code = """
     settings(listen=["127.0.0.1", 0])["first"] or time.sleep(600)
     ready()
-    send("retiring", reason="recycled")
+    send("recycled")
     """
     with RunningSupervisor(tmp_path, code, 1) as supervisor:
         supervisor.pids("started", 2)

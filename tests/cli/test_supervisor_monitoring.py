@@ -190,14 +190,14 @@ def test_update_replaces_previous_values() -> None:
 def test_exited_worker_keeps_counters_and_drops_gauges() -> None:
     aggregator = MetricsAggregator()
     aggregator.update(101, 0, worker_metrics(sold=2, busy=1, heat=20.0))
-    aggregator.retire(101)
+    aggregator.mark_exited(101)
     aggregator.update(102, 0, worker_metrics(sold=1, busy=2, heat=30.0))
 
     samples = scrape(aggregator)
 
     assert (samples["sold_total what=tea"], samples["took_count"], samples["waits_bucket le=5.0"]) == (3, 3, 3)
     assert (samples["brooq_busy"], samples["heat brooq_process=0"]) == (2, 30.0)
-    aggregator.retire(102)
+    aggregator.mark_exited(102)
     assert scrape(aggregator)["sold_total what=tea"] == 3
     assert "brooq_busy" not in scrape(aggregator)
 
@@ -221,8 +221,8 @@ def test_created_timestamps_are_dropped() -> None:
     assert not [name for name in scrape(aggregator) if "_created" in name]
 
 
-def test_retire_worker_without_metrics() -> None:
+def test_exited_worker_without_metrics() -> None:
     aggregator = MetricsAggregator()
-    aggregator.retire(101)
+    aggregator.mark_exited(101)
 
     assert scrape(aggregator) == {}

@@ -91,10 +91,11 @@ def test_failed_bind_changes_nothing() -> None:
     assert (queue.is_bound, queue.config) == (False, brooq.Config())
 
 
-@pytest.mark.parametrize("kind", ["annotation", "unbound", "scoped", "function"])
+@pytest.mark.parametrize("kind", ["annotation", "unbound", "scoped", "function", "class"])
 def test_application_session_class_is_used(engine: Engine, kind: str) -> None:
     factories: dict[str, Any] = {
         "annotation": None,
+        "class": sqlmodel.Session,
         "unbound": sessionmaker(class_=sqlmodel.Session),
         "scoped": scoped_session(sessionmaker(engine, class_=sqlmodel.Session)),
         "function": lambda: sqlmodel.Session(engine),
@@ -107,6 +108,22 @@ def test_application_session_class_is_used(engine: Engine, kind: str) -> None:
         testing.run_job(session, queue, job := task.job(-3))
         assert isinstance(session, sqlmodel.Session)
         assert job.result == 3
+
+
+def test_session_classes_get_the_engine(engine: Engine) -> None:
+    with brooq.Queue(engine, session_factory=Session).begin() as session:
+        assert session.bind is engine
+    with pytest.raises(TypeError, match="must create Session for this engine, got AsyncSession"):
+        brooq.Queue(engine, session_factory=AsyncSession)
+    with pytest.raises(TypeError, match="must create AsyncSession"):
+        brooq.Queue(create_async_engine(engine.url), session_factory=sessionmaker())
+
+
+def test_copy_never_uses_the_sessions_of_another_shard(engine: Engine) -> None:
+    queue = brooq.Queue(session_factory=sessionmaker(create_engine("sqlite://")))
+
+    with queue.copy(engine).begin() as session:
+        assert session.bind is engine
 
 
 def test_session_class_is_found_in_a_fastapi_dependency_alias(engine: Engine) -> None:

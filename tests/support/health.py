@@ -10,6 +10,7 @@ from typing import NamedTuple
 import pytest
 from prometheus_client import CollectorRegistry
 
+from sqlalchemy_brooq import Queue
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthServer
@@ -21,7 +22,7 @@ HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, 
 
 
 @dataclass
-class FakeQueue:
+class FakeQueue(Queue):
     """A fake queue whose `health` returns or raises `result`."""
 
     config: Config = field(default_factory=Config)

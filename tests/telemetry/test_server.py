@@ -11,10 +11,10 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
 
+from sqlalchemy_brooq import service_app
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.telemetry import server as module
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
-from sqlalchemy_brooq.worker.health import service_app
 from tests.support.health import FakeQueue, get
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from sqlalchemy_brooq import service_app
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.telemetry.server import HealthServer
-from sqlalchemy_brooq.worker.health import service_app
 from tests.support.health import FakeQueue, get
 
 TOKEN = "s3cret"  # noqa: S105 - to be guessed

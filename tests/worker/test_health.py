@@ -16,17 +16,17 @@ from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import create_engine
 from sqlalchemy.exc import IntegrityError
 
+from sqlalchemy_brooq import service_app
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleKind
-from sqlalchemy_brooq.worker.health import MonitoredQueue, service_app
 from sqlalchemy_brooq.worker.service import ServiceHealth
 from tests.support.health import HEALTHY, HEALTHY_SERVICE, FakeQueue, Response
 
 TOKEN = "s3cr3t-tökén"  # noqa: S105 - a secret to look for
 
 
-def call_app(fake_queue: MonitoredQueue, path: str = "/healthz", method: str = "GET", **environ: str) -> Response:
+def call_app(fake_queue: Queue, path: str = "/healthz", method: str = "GET", **environ: str) -> Response:
     """Call the application through the standard library's WSGI validator."""
     setup: WSGIEnvironment = {
         "PATH_INFO": path,

@@ -16,10 +16,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy_brooq.cli.errors import ApplicationError
-from sqlalchemy_brooq.cli.group import QueueGroup
 from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
+from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
@@ -85,9 +85,8 @@ class SupervisedWorker:
         )
         threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
-        options = replace(
-            options, schedules=self._is_first or not options.burst, request_stop=self._retire, request_kill=self._kill
-        )
+        schedules = self._is_first or not options.burst
+        options = replace(options, schedules=schedules, on_drained=self._channel.send, request_kill=self._kill)
 
         def report_ready() -> None:
             self._channel.send("ready", topics=sorted(group.topics - options.excluded_topics), slots=group.slots)
@@ -106,10 +105,6 @@ class SupervisedWorker:
                 with suppress(OSError):
                     sys.stdout.flush()
                 os.killpg(os.getpid(), signal.SIGKILL)
-
-    def _retire(self, reason: str) -> None:
-        self._channel.send("retiring", reason=reason)
-        self._signals.stop()
 
     def _kill(self, deadline: float) -> None:
         self._must_die = True

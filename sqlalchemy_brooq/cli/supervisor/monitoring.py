@@ -6,11 +6,10 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
 from typing import Any, Final
 from wsgiref.types import WSGIApplication
 
-from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
+from prometheus_client import CollectorRegistry, Metric
 
 from sqlalchemy_brooq.cli.supervisor.process import Replica
 from sqlalchemy_brooq.telemetry.metrics import Metrics
@@ -28,10 +27,7 @@ Families = list[Any]
 
 def create_health_app(replicas: Sequence[Replica], aggregator: MetricsAggregator, token: str | None) -> WSGIApplication:
     """Return the WSGI application that serves the combined health and metrics of *replicas*."""
-    metrics = Metrics(CollectorRegistry())
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_WorkerCollector(replicas, aggregator, metrics))
-    return HealthApp(lambda: _check_health(replicas), make_wsgi_app(registry), token, metrics.requests)
+    return HealthApp(lambda: _check_health(replicas), _SupervisorMetrics(replicas, aggregator), token)
 
 
 def _check_health(replicas: Sequence[Replica]) -> dict[str, Any]:
@@ -63,13 +59,18 @@ def _wait_for(future: Future[Any], deadline: float) -> Any:
         return None
 
 
-@dataclass(eq=False)
-class _WorkerCollector:
-    """A Prometheus collector that queries the workers on every scrape."""
+class _SupervisorMetrics(Metrics):
+    """The supervisor's own metrics, together with those of the workers, which it queries on every scrape."""
 
-    replicas: Sequence[Replica]
-    aggregator: MetricsAggregator
-    supervisor_metrics: Metrics
+    def __init__(self, replicas: Sequence[Replica], aggregator: MetricsAggregator) -> None:
+        super().__init__(CollectorRegistry())
+        self.replicas = replicas
+        self.aggregator = aggregator
+
+    def exposed(self) -> CollectorRegistry:
+        registry = CollectorRegistry()
+        registry.register(self)
+        return registry
 
     def collect(self) -> Iterator[Metric]:
         processes = [process for replica in self.replicas if (process := replica.process) and process.ready]
@@ -78,7 +79,7 @@ class _WorkerCollector:
         deadline = time.monotonic() + RESPONSE_TIMEOUT
         for future in [process.request("metrics") for process in processes]:
             _wait_for(future, deadline)
-        self.aggregator.update(pid=0, index=0, families=serialize_metrics(self.supervisor_metrics.collect_local()))
+        self.aggregator.update(pid=0, index=0, families=serialize_metrics(self.requests.collect()))
         yield from self.aggregator.collect()
 
         # Table-wide gauges come from a single worker. Try unresponsive ones last, as they would use up the timeout.
@@ -112,7 +113,7 @@ class MetricsAggregator:
         with self._lock:
             self._running[pid] = families
 
-    def retire(self, pid: int) -> None:
+    def mark_exited(self, pid: int) -> None:
         """Keep the counters of an exited process, and drop its gauges."""
         with self._lock:
             metrics = _sum_metrics(self._exited, self._running.pop(pid, []))

@@ -116,7 +116,7 @@ class Supervisor:
                 process.kill()
             elif process.silence > process.max_silence:
                 log.error("%r has been silent for a whole lease; killing it", process)
-                process.retiring = "killed"
+                process.exit_reason = "kill"
                 process.kill()
         for replica in self._vacant_replicas():
             if replica.start_at <= now:
@@ -230,16 +230,14 @@ class Supervisor:
     def _on_notice(self, process: WorkerProcess, message: Message) -> None:
         """Record why a worker is about to exit."""
         match message["type"]:
-            case "fatal":
-                process.fatal = True
-            case "broken":
-                process.broken = True
-            case "retiring" if not process.retiring and not process.stopping:
-                process.retiring = message["reason"]
+            case "fatal" | "broken":
+                process.exit_reason = message["type"]
+            case "recycled" | "finished" if not process.exit_reason and not process.stopping:
+                process.exit_reason = message["type"]
                 process.kill_at = time.monotonic() + process.shutdown_grace + EXIT_TIMEOUT
                 self._replicas[process.index].recycling_until = time.monotonic() + RECYCLE_TIMEOUT
             case "kill":
-                process.retiring = "killed"
+                process.exit_reason = "kill"
                 process.kill_at = min(process.kill_at, message["at"])
 
     def _on_settings(self, process: WorkerProcess, message: Message) -> None:
@@ -261,7 +259,7 @@ class Supervisor:
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
         process.slots = message["slots"]
-        if not process.retiring:
+        if not process.exit_reason:
             self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
@@ -293,7 +291,7 @@ class Supervisor:
         if not process.channel.at_eof:  # a child of the worker still holds the socket
             self._selector.unregister(process.channel.socket)
         process.close()
-        self._metrics.retire(process.pid)
+        self._metrics.mark_exited(process.pid)
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
         replica = self._replicas[process.index]
@@ -312,15 +310,15 @@ class Supervisor:
             replica.process, self._replacement = self._replacement, None
             replica.restarts += 1
             log.error("%r %s; its replacement takes over", process, _describe_exit(code))
-        elif process.retiring:
-            self._on_retired(process, replica, code)
+        elif process.exit_reason in ("recycled", "finished", "kill"):
+            self._on_planned_exit(process, replica, code)
         else:
             self._on_crash(process, replica, code)
 
-    def _on_retired(self, process: WorkerProcess, replica: Replica, code: int) -> None:
+    def _on_planned_exit(self, process: WorkerProcess, replica: Replica, code: int) -> None:
         """Replace the process without a delay, unless its burst has ended."""
         replica.process, replica.failures, replica.start_at = None, 0, 0.0
-        if process.retiring == "finished":
+        if process.exit_reason == "finished":
             replica.finished = True
             self._exit_code = _EXIT_FAILURE if code else self._exit_code
             if all(other.finished for other in self._replicas):
@@ -335,11 +333,11 @@ class Supervisor:
         A fatal error never stops running workers: after a broken deployment, they still run the previous code.
         """
         replica.process, replica.recycling_until = None, 0.0
-        if self._watcher and code == _EXIT_USAGE and (process.broken or self._started):
+        if self._watcher and code == _EXIT_USAGE and (process.exit_reason == "broken" or self._started):
             log.error("%r could not start; waiting for the code to change", process)
             replica.start_at = math.inf
             return
-        fatal = code == _EXIT_USAGE or process.fatal or (code == _EXIT_FAILURE and not self._started)
+        fatal = code == _EXIT_USAGE or process.exit_reason == "fatal" or (code == _EXIT_FAILURE and not self._started)
         if fatal and all(other.stopping for other in self._ready_processes()):
             if self._started:  # otherwise the worker's own error message is enough
                 log.error("%r %s and a restart would fail too; shutting down", process, _describe_exit(code))

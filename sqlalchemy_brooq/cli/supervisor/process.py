@@ -7,7 +7,8 @@ The channel is a socket pair that carries one JSON message per line::
                    lease}
       broken      {}                       the application raised an exception while loading
       alive       {}                       sent several times per lease
-      retiring    {reason}                 exiting on purpose: "recycled", or "finished" after a burst
+      recycled    {}                       exiting at the limit on jobs or memory
+      finished    {}                       exiting at the end of a burst
       kill        {at}                     a handler does not stop: kill the process by this monotonic time
       ready       {topics, slots}          the worker is running
       response    {name, value}            reply to a request
@@ -65,10 +66,9 @@ class WorkerProcess:
         self.shutdown_grace = 0.0
         self.slots = 0
         self.ready = False
-        self.fatal = False
-        self.broken = False
         self.stopping = False
-        self.retiring: str | None = None
+        self.exit_reason: str | None = None
+        """The type of the message that announced the exit; also ``"kill"`` if the process fell silent."""
         self.kill_at = math.inf
         self.silence = 0.0
         """Seconds since the last message."""

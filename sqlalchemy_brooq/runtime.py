@@ -1,0 +1,191 @@
+"""Running one or more queues in the foreground, and reporting their health and metrics."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future, wait
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+from wsgiref.types import WSGIApplication
+
+from sqlalchemy.exc import OperationalError
+
+from sqlalchemy_brooq.admin.checks import check_startup
+from sqlalchemy_brooq.db.connection import wait_for_database
+from sqlalchemy_brooq.states import LogEvent
+from sqlalchemy_brooq.telemetry import server
+from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.platforms import require_native_threads
+from sqlalchemy_brooq.worker.autostop import RunOptions, StopReason
+from sqlalchemy_brooq.worker.eventloop import HandlerLoop, ThreadFuture, running_loop
+from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT, Health, StopReport, Worker
+
+if TYPE_CHECKING:
+    from sqlalchemy_brooq.queue import Queue
+
+HEALTH_CHECK_INTERVAL: Final = 1.0
+"""Seconds between checks for hung handlers in all slots, and for databases that have become available."""
+SIGNAL_POLL_INTERVAL: Final = 0.1
+"""Seconds between checks for a signal during startup and shutdown."""
+STARTUP_TIMEOUT: Final = 2.0
+"""Seconds for which queues wait for each other's startup checks, so that a bad deployment fails before it is ready."""
+
+redact_tracebacks(server.log)  # the server cannot do this itself, because the supervisor must not import SQLAlchemy
+
+
+class QueueGroup:
+    """The queues that a process serves. Each starts once its database is available, and they stop together.
+
+    Args:
+        queues: At least one queue, each with its name. The first one provides the settings of the health server.
+    """
+
+    def __init__(self, queues: Mapping[Queue, str]) -> None:
+        self.queues = queues
+        self.topics = frozenset(topic for queue in queues for topic in queue.topics)
+        self.slots = sum(queue.config.workers for queue in queues)
+        self.workers: dict[Queue, Worker] = {}
+        self._drained: set[Queue] = set()
+        self._stopping = threading.Event()
+        first, *others = queues
+        self.config, self.metrics = first.config, first.metrics
+        self._has_several = bool(others)
+        if self._has_several:
+            for queue, name in queues.items():
+                queue.metrics = self.metrics.add_queue(name)
+
+    def health_report(self) -> dict[str, Any]:
+        """Return the JSON body of ``/healthz``."""
+        reports = {name: _health_report(queue.health()) for queue, name in self.queues.items()}
+        if self._has_several:
+            return {**server.combine_health(reports.values()), "queues": reports}
+        return reports.popitem()[1]
+
+    def run(self, options: RunOptions, ready: Callable[[], None] | None, signals: StopSignals) -> StopReport:
+        """Run the queues as `Queue.run` describes, or until all of them have drained. Call this only once."""
+        require_native_threads()
+        loop, hung = HandlerLoop(running_loop()), 0
+        with signals:
+            try:
+                if self._has_several:
+                    loop.start()  # the queues may share an async pool or client, which works in only one event loop
+                checks = {queue: ThreadFuture(partial(self._check, queue, options), "connect") for queue in self.queues}
+                _wait_for_checks(checks.values(), signals)
+                while not signals.count and self._all_running() and not (hung := self._hung_slots()):
+                    for queue in _pop_passed(checks):
+                        own_options = replace(options, on_drained=partial(self._on_drained, queue, options, signals))
+                        self.workers[queue] = queue.start_worker(loop.loop, own_options, checked=True)
+                    if ready is not None:
+                        ready()
+                        ready = None
+                    signals.wait(HEALTH_CHECK_INTERVAL)
+            finally:
+                reports = self._stop(signals)
+                loop.close(JOIN_TIMEOUT)
+        return StopReport(sum(each.abandoned for each in reports), sum(each.unwritten for each in reports), hung)
+
+    def _check(self, queue: Queue, options: RunOptions) -> None:
+        """Wait until the database of *queue* passes the startup check."""
+
+        def should_retry(error: Exception) -> bool:
+            if self.workers and not options.burst:
+                return True  # a shard that comes back without its table must not stop those that are running
+            return self._has_several and isinstance(error, OperationalError)
+
+        name = f"the database of {self.queues[queue]}" if self._has_several else "the database"
+        with queue.database.explain_connect_errors():
+            wait_for_database(queue.worker_engine(), check_startup, self._stopping, name, should_retry)
+
+    def _all_running(self) -> bool:
+        """Return false if the application has stopped a queue."""
+        return all(queue.health() for queue in self.workers)
+
+    def _hung_slots(self) -> int:
+        """Return the number of slots of a queue in which all are hung, otherwise 0."""
+        for queue in self.workers:
+            if (health := queue.health()) and health.hung >= health.slots:
+                extra = {"event": LogEvent.SLOTS_HUNG.value}
+                log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
+                return health.slots
+        return 0
+
+    def _on_drained(self, queue: Queue, options: RunOptions, signals: StopSignals, reason: StopReason) -> None:
+        self._drained.add(queue)
+        # A burst waits for a database that is down. Recycling must not, because no queue takes jobs meanwhile.
+        if all(other in self._drained or (reason == "recycled" and _is_down(other)) for other in self.queues):
+            options.on_drained("recycled" if options.recycling.is_set() else reason)
+            signals.stop()
+
+    def _stop(self, signals: StopSignals) -> list[StopReport]:
+        """Stop the workers concurrently, and watch for a further signal."""
+        self._stopping.set()
+        handled = min(signals.count, 1)  # 0 if they are stopping for another reason
+        stops = {queue: ThreadFuture(queue.stop, "stop") for queue in self.workers}
+        while wait(stops.values(), SIGNAL_POLL_INTERVAL).not_done:
+            if signals.count > handled:
+                for worker in self.workers.values():
+                    worker.force_stop()
+        for queue in self.queues:
+            queue.database.close()  # those that did not start still have the connection of their check
+        return [stop.result() or queue.last_report for queue, stop in stops.items()]
+
+
+def _wait_for_checks(checks: Collection[Future[None]], signals: StopSignals) -> None:
+    """Wait for a signal or for all *checks*, but no longer than `STARTUP_TIMEOUT` after the first has ended."""
+    deadline = None
+    while not signals.count and wait(checks, SIGNAL_POLL_INTERVAL).not_done:
+        if any(check.done() for check in checks):
+            deadline = deadline or time.monotonic() + STARTUP_TIMEOUT
+            if time.monotonic() > deadline:
+                return
+
+
+def _pop_passed(checks: dict[Queue, ThreadFuture[None]]) -> list[Queue]:
+    """Remove and return the queues whose check has ended, or raise the error of one that has failed."""
+    ended = [queue for queue, check in checks.items() if check.done()]
+    for queue in ended:
+        checks.pop(queue).result()
+    return ended
+
+
+def _is_down(queue: Queue) -> bool:
+    return (health := queue.health()) is None or not (health.healthy or health.busy)
+
+
+def service_app(queue: Queue) -> WSGIApplication:
+    """Return a WSGI application that serves ``/healthz`` and ``/metrics`` for *queue*, which can be mounted anywhere.
+
+    Args:
+        queue: A `Queue`, started or not. If it has an ``api_token``, all other paths require that token.
+    """
+    return server.HealthApp(lambda: _health_report(queue.health()), queue.metrics, queue.config.api_token)
+
+
+def _health_report(health: Health | None) -> dict[str, Any]:
+    """Return the JSON body of ``/healthz``."""
+    if health is None:
+        return {"healthy": False, "reason": "no worker runs in this process"}
+    return {
+        "healthy": health.healthy,
+        # Only database errors make an iteration of a service fail.
+        "database": all(service.healthy or not service.failures for service in health.loops),
+        "worker": health.worker,
+        "leases": health.leases,
+        "slots": health.slots,
+        "busy": health.busy,
+        "hung": health.hung,
+        "loops": {
+            service.name: {
+                "healthy": service.healthy,
+                "alive": service.alive,
+                "failures": service.failures,
+                "age_seconds": round(service.age, 3),
+            }
+            for service in health.loops
+        },
+    }
