@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import platform
 import signal
-from collections.abc import Sequence
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,12 +18,12 @@ from typing import Any, Final
 
 import click
 
-from tests.benchmark import charts
+from tests.benchmark import charts, goals, soak
 from tests.benchmark.contestants import load_contestant
 from tests.benchmark.environments import InstallError
-from tests.benchmark.page import PAGE_PATH, RESULTS_PATH, render_page
-from tests.benchmark.report import format_report
-from tests.benchmark.runner import OURS, PEERS, PUBLISHED_PLANS, Plan, Result
+from tests.benchmark.page import PAGE_PATH, RESULTS_PATH, SOAK_PATH, render_page
+from tests.benchmark.report import format_report, load_results
+from tests.benchmark.runner import OURS, PEERS, PUBLISHED_PLANS, Plan, Result, run_plans
 from tests.benchmark.scenarios import SCENARIOS
 from tests.benchmark.server import Server
 
@@ -27,7 +31,6 @@ DEFAULT_CONTESTANTS: Final = (*OURS, "ours:command", "bare")
 QUICK_SCALE: Final = 0.1
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
-_only_option = click.option("--only", multiple=True, type=click.Choice(list(SCENARIOS)), help="Run only this scenario.")
 _scale_option = click.option("--scale", type=click.FloatRange(0, min_open=True), help="Multiply all sizes by this.")
 _url_option = click.option("--url", help="Superuser URL of a server to use instead of an embedded one.")
 
@@ -44,7 +47,7 @@ def main() -> None:
 
 
 @main.command()
-@_only_option
+@click.option("--only", multiple=True, type=click.Choice(list(SCENARIOS)), help="Run only this scenario.")
 @click.option("--case", "cases", multiple=True, metavar="TEXT", help="Run only cases whose name contains TEXT.")
 @click.option(
     "--contestant", "specs", multiple=True, default=DEFAULT_CONTESTANTS, show_default=True, help="Queue to run."
@@ -71,7 +74,7 @@ def measure(
     """Run scenarios and print their results."""
     if saved:
         for path in saved:
-            click.echo(format_report(json.loads(path.read_text())))
+            _print_report(json.loads(path.read_text()))
         return
     if peers:
         specs += PEERS
@@ -82,53 +85,118 @@ def measure(
 
 @main.command()
 @_url_option
-@_only_option
+@click.option(
+    "--only", multiple=True, type=click.Choice(list(PUBLISHED_PLANS)), help="Replace only this scenario in the file."
+)
 @_scale_option
-@click.option("--repeat", type=click.IntRange(1), help="Maximum number of repetitions.")
+@click.option("--repeat", type=click.IntRange(1), help="Number of repetitions (default: 1 or 3, by scenario).")
+@click.option("--minutes", default=11.0, show_default=True, help="Skip repetitions that would end after this time.")
 @click.option("--json", "output", type=_FILE, default=RESULTS_PATH, help="Write the results to this file.")
-def publish(url: str | None, only: tuple[str, ...], scale: float | None, repeat: int | None, output: Path) -> None:
-    """Measure the results for the documentation. This takes 15 minutes and needs an idle machine."""
+def publish(
+    url: str | None, only: tuple[str, ...], scale: float | None, repeat: int | None, minutes: float, output: Path
+) -> None:
+    """Measure the results for the documentation. This needs an idle machine."""
     plans = []
     for name in only or PUBLISHED_PLANS:
         plan = PUBLISHED_PLANS[name]
-        plans.append(replace(plan, scale=plan.scale * (scale or 1), repeat=min(plan.repeat, repeat or plan.repeat)))
-    _run(plans, url, output)
+        plans.append(replace(plan, scale=plan.scale * (scale or 1), repeat=repeat or plan.repeat))
+    _run(plans, url, output, _load(output) if only else None, time.monotonic() + minutes * 60)
+
+
+@main.command("soak")
+@_url_option
+@click.option("--minutes", type=click.FloatRange(0, min_open=True), default=20, show_default=True, help="Duration.")
+@click.option("--rate", type=click.IntRange(1), default=2_000, show_default=True, help="Jobs per second.")
+@click.option("--ttl", default="1m", show_default=True, help="How long finished jobs are kept.")
+@click.option("--json", "output", type=_FILE, default=SOAK_PATH, help="Write the samples to this file.")
+def run_soak(url: str | None, minutes: float, rate: int, ttl: str, output: Path) -> None:
+    """Check that table size, latency and memory level off under constant load."""
+    samples: list[soak.Sample] = []
+    with Server(url) as server, server.database(load_contestant("ours:command")) as database:
+        about = _describe_run(["ours:command"], server)
+        document = {"about": about, "rate": rate, "ttl": ttl, "columns": soak.Sample._fields, "samples": samples}
+        with suppress(KeyboardInterrupt), closing(soak.run(database, minutes * 60, rate, ttl)) as run:
+            for sample in run:
+                samples.append(sample)
+                _save(document, output)
+                click.echo(", ".join(f"{value} {name}" for name, value in sample._asdict().items()), err=True)
+    click.echo("\n".join(soak.format_summary(samples)))
 
 
 @main.command()
 @click.option("--check", is_flag=True, help="Write nothing, and exit with code 1 if the page is out of date.")
-def page(check: bool) -> None:
+@click.option("--file", "path", type=_FILE, default=PAGE_PATH, help="The page, with its results in performance/.")
+def page(check: bool, path: Path) -> None:
     """Update the tables and charts in docs/performance.md from the published results."""
-    document = json.loads(RESULTS_PATH.read_text())
-    text = PAGE_PATH.read_text()
-    rendered = render_page(text, document)
+    directory = path.parent / RESULTS_PATH.parent.name
+    document = _load(directory / RESULTS_PATH.name) or {"about": {}, "results": []}
+    soak_document = _load(directory / SOAK_PATH.name)
+    text = path.read_text()
+    rendered = render_page(text, document, soak_document)
     if check:
-        raise SystemExit(text != rendered)
-    PAGE_PATH.write_text(rendered)
-    for path in charts.draw(document, RESULTS_PATH.parent):
-        click.echo(path)
+        raise SystemExit(int(text != rendered))
+    path.write_text(rendered)
+    charts.draw(document, soak_document, directory)
 
 
-def _run(plans: Sequence[Plan], url: str | None, output: Path | None) -> None:
+def _run(
+    plans: Sequence[Plan],
+    url: str | None,
+    output: Path | None,
+    previous: Mapping[str, Any] | None = None,
+    deadline: float = math.inf,
+) -> None:
+    """Measure, saving after each result. A scenario of *previous* is kept until it has a new result."""
+    kept = load_results(previous) if previous else []
+    measured: list[Result] = []
     with Server(url) as server:
-        document: dict[str, Any] = {"about": _describe_run(plans, server), "results": []}
+        about = _describe_run((spec for plan in plans for spec in plan.contestants), server)
+        if previous:
+            about = previous["about"] | about
         try:
-            for plan in plans:
-                for result in plan.run(server):
-                    _print_progress(result)
-                    document["results"].append(asdict(result))
+            for result in run_plans(plans, server, deadline):
+                measured.append(result)
+                kept = [old for old in kept if old.scenario != result.scenario]
+                if output:
+                    _save(_document(about, kept + measured), output)
+                _print_progress(result)
         except KeyboardInterrupt:
             click.echo("Interrupted. The results are incomplete.", err=True)
-        finally:
-            if output and document["results"]:
-                output.parent.mkdir(parents=True, exist_ok=True)
-                output.write_text(json.dumps(document, indent=1) + "\n")
+    _print_report(_document(about, measured))
+
+
+def _document(about: Mapping[str, str], results: Sequence[Result]) -> dict[str, Any]:
+    counts = Counter((result.scenario, result.case, result.contestant) for result in results)
+    repetitions = _format_range([*counts.values()] or [0])
+    return {"about": {**about, "repetitions": repetitions}, "results": [asdict(result) for result in results]}
+
+
+def _load(path: Path) -> dict[str, Any] | None:
+    return json.loads(path.read_text()) if path.exists() else None
+
+
+def _save(document: Mapping[str, Any], path: Path) -> None:
+    """Replace the file atomically, with one result or sample per line."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_suffix(".new")
+    fields = []
+    for key, value in document.items():
+        text = "[\n" + ",\n".join(map(json.dumps, value)) + "\n]" if isinstance(value, list) else json.dumps(value)
+        fields.append(f'"{key}": {text}')
+    temporary.write_text("{" + ",\n".join(fields) + "}\n")
+    temporary.replace(path)
+
+
+def _print_report(document: Mapping[str, Any]) -> None:
     click.echo(format_report(document))
+    results = load_results(document)
+    if measured := [goal for goal in goals.GOALS if goal.values(results)]:
+        click.echo("\n".join(["", "### Goals", "", *goals.format_goals(measured, results)]))
 
 
-def _describe_run(plans: Sequence[Plan], server: Server) -> dict[str, str]:
+def _describe_run(specs: Iterable[str], server: Server) -> dict[str, str]:
     versions: dict[str, str] = {}
-    for contestant in map(load_contestant, dict.fromkeys(spec for plan in plans for spec in plan.contestants)):
+    for contestant in map(load_contestant, dict.fromkeys(specs)):
         try:
             versions |= contestant.versions()
         except InstallError as error:
@@ -139,8 +207,6 @@ def _describe_run(plans: Sequence[Plan], server: Server) -> dict[str, str]:
         "Python": platform.python_version(),
         **versions,
         **{"PostgreSQL" if name == "server_version" else name: value for name, value in server.settings().items()},
-        "repetitions": _format_range([plan.repeat for plan in plans]),
-        "scale": _format_range([plan.scale for plan in plans]),
         "load at the start": f"{os.getloadavg()[0]:.1f}",
     }
 

@@ -6,17 +6,19 @@ The charts are transparent and readable on light and dark backgrounds. The SVG o
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final
 
 from tests.benchmark import goals
-from tests.benchmark.report import by_repetition, load_results, ratios
+from tests.benchmark.report import by_repetition, load_results, values_of
 from tests.benchmark.runner import Result
+from tests.benchmark.soak import Sample, load_samples
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 TEXT_COLOR: Final = "#7a808a"
 OUR_COLORS: Final = ("#2f81f7", "#8ab8f5")
@@ -37,163 +39,81 @@ STYLE: Final[Any] = {
     "axes.titlecolor": TEXT_COLOR,
     "legend.frameon": False,
 }
+BAR_HEIGHT: Final = 0.4
+SOAK_PANELS: Final = {
+    "Jobs per second": {"started_per_s": "started", "enqueued_per_s": "enqueued"},
+    "Rows": {"rows": ""},
+    "Size, MB": {"table_mb": "table", "index_mb": "indexes"},
+    "Pickup latency, ms": {"p50_ms": "p50", "p99_ms": "p99"},
+    "Worker memory, MB": {"worker_mb": ""},
+}
 
 
-@dataclass(frozen=True)
-class Bar:
-    """A median and its range."""
-
-    label: str
-    value: float
-    low: float
-    high: float
-
-    @classmethod
-    def from_values(cls, label: str, values: Sequence[float]) -> Bar:
-        return cls(label, median(values), min(values), max(values))
+def draw(document: Mapping[str, Any], soak_document: Mapping[str, Any] | None, directory: Path) -> None:
+    """Draw the charts that have results into *directory*."""
+    with _chart(directory / "drains", height=4.8) as figure:
+        _plot_drains(figure.subplots(), load_results(document))
+    if soak_document:
+        with _chart(directory / "soak", height=8) as figure:
+            _plot_soak(figure, load_samples(soak_document))
 
 
-def draw(document: Mapping[str, Any], directory: Path) -> Iterator[Path]:
-    """Draw all charts into *directory* and yield their paths."""
+@contextmanager
+def _chart(path: Path, height: float) -> Iterator[Figure]:
     import matplotlib as mpl
+    from matplotlib.figure import Figure
 
-    mpl.use("agg")
-    from matplotlib import pyplot as plt
-
-    results = load_results(document)
-    for name, (height, plot) in CHARTS.items():
-        with mpl.rc_context(STYLE):
-            figure, axes = plt.subplots(figsize=(9, height), layout="constrained")
-            plot(axes, results)
-            for suffix, extra in ((".svg", {"metadata": {"Date": None}}), (".png", {"dpi": 130})):
-                path = directory / f"{name}{suffix}"
-                figure.savefig(path, transparent=True, **extra)
-                yield path
-            plt.close(figure)
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(9, height), layout="constrained")
+        yield figure
+        figure.savefig(path.with_suffix(".svg"), transparent=True, metadata={"Date": None})
+        figure.savefig(path.with_suffix(".png"), transparent=True, dpi=130)
 
 
-def _drain_rates(results: Sequence[Result]) -> Mapping[str, Sequence[Bar]]:
-    """Return the bars for each process count, ordered by the single-process rate."""
-    selected = [result for result in results if result.scenario == "queues"]
-    names = dict.fromkeys(result.contestant for result in selected)
-    by_case = {case: [*_bars(selected, case, names)] for case in ("1 process", "2 processes")}
-    order = [bar.label for bar in sorted(by_case["1 process"], key=lambda bar: bar.value, reverse=True)]
-    return {case: sorted(bars, key=lambda bar: (*order, bar.label).index(bar.label)) for case, bars in by_case.items()}
-
-
-def _bars(selected: Sequence[Result], case: str, names: Mapping[str, None]) -> Iterator[Bar]:
-    for name in names:
-        if values := [metrics["jobs/s"] for metrics in by_repetition(selected, "queues", case, name).values()]:
-            yield Bar.from_values(name, values)
-
-
-def _latencies(results: Sequence[Result]) -> Mapping[str, Sequence[tuple[str, float, float]]]:
-    """Return ``(queue, p50, p99)`` in milliseconds for each arrival rate, fastest first."""
-    by_case: dict[str, list[tuple[str, float, float]]] = {}
-    for scenario, case in (("pickup", "10 jobs/s"), ("flow", "1,000 jobs/s")):
-        selected = [result for result in results if result.scenario == scenario and result.figures]
-        rows: list[tuple[str, float, float]] = []
-        for name in dict.fromkeys(result.contestant for result in selected):
-            if measured := by_repetition(selected, scenario, case, name).values():
-                p50, p99 = (median(metrics[percentile] for metrics in measured) for percentile in ("p50 ms", "p99 ms"))
-                rows.append((name, p50, p99))
-        by_case[case] = sorted(rows, key=lambda row: row[1])
-    return by_case
-
-
-def _relative_rates(results: Sequence[Result]) -> Sequence[Bar]:
-    bars = []
-    for label, scenario, case, base in (
-        ("a million terminal rows", "history", "1,000,000 terminal rows", "an empty table"),
-        ("a million rows of other topics", "backlog", "1,000,000 older rows of 50 other topics", "an empty table"),
-        ("a million future rows", "backlog", "1,000,000 future rows", "an empty table"),
-        ("a held snapshot, 300,000 jobs", "snapshot", "a held snapshot", "no snapshot"),
-    ):
-        measured, baseline = (by_repetition(results, scenario, name, goals.ASYNC) for name in (case, base))
-        if values := ratios(measured, baseline, "jobs/s", "jobs/s"):
-            bars.append(Bar.from_values(label, values))
-    return bars
+def _drain_rates(results: Sequence[Result], scenario: str) -> dict[str, list[float]]:
+    return {
+        name: rates
+        for name in dict.fromkeys(result.contestant for result in results)
+        if (rates := values_of(by_repetition(results, scenario, "1 process", name), "jobs/s"))
+    }
 
 
 def _plot_drains(axes: Axes, results: Sequence[Result]) -> None:
-    width = 0.38
-    for index, (case, bars) in enumerate(_drain_rates(results).items()):
-        positions = [position + (index - 0.5) * width for position in range(len(bars))]
-        errors = [[bar.value - bar.low for bar in bars], [bar.high - bar.value for bar in bars]]
-        axes.barh(
-            positions,
-            [bar.value for bar in bars],
-            height=width,
-            color=[_colors(bar.label)[index] for bar in bars],
-            xerr=errors,
-            error_kw={"ecolor": TEXT_COLOR, "capsize": 2, "lw": 1},
-            label=case,
-        )
-        for position, bar in zip(positions, bars, strict=True):
-            axes.annotate(f" {bar.value:,.0f}", (bar.high, position), va="center", fontsize=9)
-        if index == 0:
-            axes.set_yticks(range(len(bars)), [bar.label for bar in bars])
+    tuned, defaults = _drain_rates(results, "queues"), _drain_rates(results, "defaults")
+    names = sorted(tuned, key=lambda name: median(tuned[name]), reverse=True)
+    for row, name in enumerate(names):
+        bars = [(tuned[name], ""), *([(defaults[name], " with default settings")] if name in defaults else [])]
+        for index, (rates, note) in enumerate(bars):
+            position = row + (index - (len(bars) - 1) / 2) * BAR_HEIGHT
+            axes.barh(position, median(rates), height=BAR_HEIGHT, color=_colors(name)[index])
+            axes.hlines(position, min(rates), max(rates), color=TEXT_COLOR, lw=1)
+            label = f"{median(rates):,.0f}{note}"
+            axes.annotate(label, (max(rates), position), (4, 0), textcoords="offset points", va="center", fontsize=9)
+    axes.set_yticks(range(len(names)), names)
     axes.invert_yaxis()
     axes.margins(x=0.12)
     axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.set_title("Drain rate of no-op jobs, jobs/s: one process (top), two (bottom)", loc="left", fontsize=12)
+    axes.set_title("Empty jobs per second in one process, tuned (median and range)", loc="left", fontsize=12)
 
 
-def _plot_latencies(axes: Axes, results: Sequence[Result]) -> None:
-    position, ticks = 0, []
-    for case, rows in _latencies(results).items():
-        axes.annotate(f"At {case}", (0, position), xycoords=("axes fraction", "data"), va="center", weight="bold")
-        position += 1
-        for name, p50, p99 in rows:
-            colors = _colors(name)
-            axes.plot([p50, p99], [position, position], color=colors[1], lw=3, zorder=1)
-            axes.scatter([p50], [position], color=colors[0], s=45, zorder=2)
-            axes.scatter([p99], [position], color=colors[0], marker="|", s=110, zorder=2)
-            axes.annotate(
-                f"{p50:.1f} / {p99:.1f}", (p99, position), (8, 0), textcoords="offset points", va="center", fontsize=9
-            )
-            ticks.append((position, name))
-            position += 1
-    axes.set_xscale("log")
-    axes.margins(x=0.15)
-    axes.xaxis.set_major_formatter("{x:,g}")
-    axes.set_yticks([position for position, _ in ticks], [name for _, name in ticks])
-    axes.set_ylim(position, -1)  # downwards, with room for the first heading
-    axes.set_title(
-        "From the producer's commit to the handler's start, ms: p50 (dot) and p99 (bar)", loc="left", fontsize=12
-    )
-
-
-def _plot_relative_rates(axes: Axes, results: Sequence[Result]) -> None:
-    bars = _relative_rates(results)
-    positions = range(len(bars))
-    errors = [[bar.value - bar.low for bar in bars], [bar.high - bar.value for bar in bars]]
-    axes.barh(
-        positions,
-        [bar.value for bar in bars],
-        color=OUR_COLORS[0],
-        height=0.5,
-        xerr=errors,
-        error_kw={"ecolor": TEXT_COLOR},
-    )
-    axes.axvline(1, color=TEXT_COLOR, lw=1, ls="--")
-    for position, bar in zip(positions, bars, strict=True):
-        axes.annotate(f"{bar.value:.2f}", (0.01, position), va="center", fontsize=10, color="white", weight="bold")
-    axes.set_yticks(positions, [bar.label for bar in bars])
-    axes.set_xlim(0, max([1.15, *(bar.high + 0.1 for bar in bars)]))
-    axes.invert_yaxis()
-    axes.set_title("Drain rate relative to an empty table", loc="left", fontsize=12)
+def _plot_soak(figure: Figure, samples: Sequence[Sample]) -> None:
+    minutes = [sample.seconds / 60 for sample in samples]
+    panels = figure.subplots(len(SOAK_PANELS), sharex=True)
+    for axes, (title, lines) in zip(panels, SOAK_PANELS.items(), strict=True):
+        for (field, label), color in zip(lines.items(), (OUR_COLORS[0], PEER_COLORS[0]), strict=False):
+            axes.plot(minutes, [getattr(sample, field) for sample in samples], color=color, label=label)
+        if "p99_ms" in lines:
+            axes.set_yscale("symlog", linthresh=1)
+        axes.set_ylim(0, axes.get_ylim()[1] * 1.1)
+        axes.yaxis.set_major_formatter("{x:,.10g}")
+        axes.set_title(title, loc="left", fontsize=11)
+        if len(lines) > 1:
+            axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
+    panels[-1].set_xlim(left=0)
+    panels[-1].set_xlabel("minutes")
 
 
 def _colors(contestant: str) -> tuple[str, str]:
     if contestant.startswith("ours"):
         return OUR_COLORS
     return BASELINE_COLORS if contestant.startswith(goals.BARE) else PEER_COLORS
-
-
-CHARTS: Final = {
-    "drains": (5.5, _plot_drains),
-    "latencies": (6.0, _plot_latencies),
-    "flat": (2.4, _plot_relative_rates),
-}
-"""The height and plot function of each chart, by file name."""

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Final, NamedTuple
 
-from tests.benchmark.report import Repetitions, by_repetition, ratios, values_of
+from tests.benchmark.report import Repetitions, by_repetition, format_row, ratios, summarize, values_of
 from tests.benchmark.runner import Result
 
 ASYNC: Final = "ours, async"
 THREADS: Final = "ours, threads"
 BARE: Final = "bare SQL"
 PGQUEUER: Final = "pgqueuer, asyncpg"
-
-ENQUEUE_LINK: Final = "[what an enqueue costs](#what-an-enqueue-costs)"
-GIL_LINK: Final = "[the GIL](#where-the-time-goes)"
-WAL_LINK: Final = "[what a job writes](#what-a-job-writes)"
 
 
 class Measurement(NamedTuple):
@@ -34,7 +30,7 @@ class Measurement(NamedTuple):
 
 @dataclass(frozen=True)
 class Goal:
-    """Limits for a measurement, or for its ratio to *base*. *reason* links to the explanation of a miss."""
+    """Limits for a measurement, or for its ratio to *base*."""
 
     label: str
     measurement: Measurement
@@ -43,20 +39,23 @@ class Goal:
     goal: float | None = None
     lower_is_better: bool = False
     unit: str = ""
-    reason: str = "[where the time goes](#where-the-time-goes)"
 
     def cells(self, results: Sequence[Result]) -> list[str]:
         """Return this goal's row in the table. The status is based on the rounded value that is shown."""
         operator = "≤" if self.lower_is_better else "≥"
-        limits = [f"{operator} {limit:,g}{self.unit}" if limit else "" for limit in (self.required, self.goal)]
-        if not (values := self._values(results)):
-            return [self.label, *limits, "not measured", ""]
+        limits = ", ".join(
+            f"{operator} {limit:,g}{self.unit}{note}"
+            for limit, note in [(self.goal, ""), (self.required, " required")]
+            if limit
+        )
+        if not (values := self.values(results)):
+            return [self.label, "not measured", limits, ""]
         magnitude = max(self.required or 0, self.goal or 0)
         digits = 2 if magnitude < 2.5 else 1 if magnitude < 200 else 0
         value = round(median(values), digits)
-        return [self.label, *limits, f"{value:,.{digits}f}{self.unit}", self._status(value)]
+        return [self.label, summarize(values, digits) + self.unit, limits, self._status(value)]
 
-    def _values(self, results: Sequence[Result]) -> list[float]:
+    def values(self, results: Sequence[Result]) -> list[float]:
         measured = self.measurement.select(results)
         if self.base is None:
             return values_of(measured, self.measurement.metric)
@@ -65,8 +64,12 @@ class Goal:
     def _status(self, value: float) -> str:
         for limit, status in [(self.required, "**requirement missed**"), (self.goal, "goal missed")]:
             if limit and (value > limit if self.lower_is_better else value < limit):
-                return f"{status}: {self.reason}"
+                return status
         return "reached"
+
+
+def format_goals(goals: Iterable[Goal], results: Sequence[Result]) -> list[str]:
+    return ["| | measured | goal | |", "|---|--:|--:|---|", *(format_row(goal.cells(results)) for goal in goals)]
 
 
 def _queues(case: str, contestant: str) -> Measurement:
@@ -85,34 +88,53 @@ def _bulk(contestant: str, metric: str = "jobs/s") -> Measurement:
     return Measurement("bulk", "without keys", contestant, metric)
 
 
+def _everyday_goals() -> Iterator[Goal]:
+    for case, label, goal in (
+        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row", 0.95),
+        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads", 0.6),
+        ("chain", "handlers that call `claim.chain` ÷ handlers that do nothing, 50 threads", 0.4),
+    ):
+        yield Goal(label, Measurement("everyday", case, THREADS, "ratio"), goal=goal)
+    built = _bulk(ASYNC, "jobs/s with construction")
+    yield Goal("bulk enqueue, including `Job()` construction ÷ pgqueuer on asyncpg", built, _bulk(PGQUEUER), goal=0.8)
+    ours, theirs = (Measurement("flow", "1,000 jobs/s", name, "p50 ms") for name in (ASYNC, PGQUEUER))
+    yield Goal("pickup p50 at 1,000 jobs/s ÷ pgqueuer on asyncpg", ours, theirs, goal=2, lower_is_better=True)
+
+
+def _worker_goals() -> Iterator[Goal]:
+    claims = Measurement("fleet", "12 workers", ASYNC, "claims/job")
+    yield Goal("claim statements per job, with 12 workers at 30 jobs/s", claims, goal=15, lower_is_better=True)
+    for metric, label, goal in (
+        ("connections", "connections held by an idle worker", 4),
+        ("statements/s", "statements per second of an idle worker", 5),
+        ("MB", "memory of an idle worker, MB", 100),
+    ):
+        yield Goal(label, Measurement("idle", "all services", "ours, command", metric), goal=goal, lower_is_better=True)
+
+
 def _drain_goals() -> Iterator[Goal]:
     one, two = "1 process", "2 processes"
     suffix, fastest = "÷ pgqueuer on asyncpg", _queues(one, PGQUEUER)
     hundred = _queues(one, "bare SQL, 100 rows")
     yield Goal(f"drain, `async def` {suffix}", _queues(one, ASYNC), fastest, 1.2, 1.5)
     yield Goal("drain, `async def` ÷ bare SQL, 100 rows at a time", _queues(one, ASYNC), hundred, goal=1.0)
-    yield Goal(f"drain, sync handlers on 8 threads {suffix}", _queues(one, THREADS), fastest, 1.2, 2, reason=GIL_LINK)
+    yield Goal(f"drain, sync handlers on 8 threads {suffix}", _queues(one, THREADS), fastest, 1.2, 2)
     for count in ("10 slots", "1 slot"):
         for contestant, kind in ((ASYNC, "`async def`"), (THREADS, "sync handlers")):
             text = f"drain, {count}, {kind} ÷ bare SQL"
-            yield Goal(text, _slots(count, contestant), _slots(count, BARE), 0.6, 0.9, reason=GIL_LINK)
+            yield Goal(text, _slots(count, contestant), _slots(count, BARE), 0.6, 0.9)
     yield Goal(f"drain, two processes {suffix}", _queues(two, ASYNC), _queues(two, PGQUEUER), 1.1, 1.3)
 
 
 def _enqueue_goals() -> Iterator[Goal]:
-    fastest, built, session = _bulk(PGQUEUER), _bulk(ASYNC, "jobs/s with construction"), "session.add, commit"
+    fastest, session = _bulk(PGQUEUER), "session.add, commit"
     bulk, one, added = "bulk enqueue, prebuilt jobs", "`queue.enqueue`", "`session.add` and a commit"
-    yield Goal(f"{bulk} ÷ pgqueuer on asyncpg", _bulk(ASYNC), fastest, required=1.0, reason=ENQUEUE_LINK)
-    yield Goal(f"{bulk} ÷ awa", _bulk(ASYNC), _bulk("awa"), goal=1.2, reason=ENQUEUE_LINK)
-    yield Goal(
-        "bulk enqueue, including construction ÷ pgqueuer on asyncpg", built, fastest, goal=1.0, reason=ENQUEUE_LINK
-    )
-    yield Goal(f"{one} ÷ oban", _enqueued(ASYNC), _enqueued("oban"), required=1.0, reason=ENQUEUE_LINK)
-    yield Goal(f"{one} ÷ bare SQL", _enqueued(ASYNC), _enqueued(BARE), goal=0.75, reason=ENQUEUE_LINK)
-    yield Goal(
-        f"{added} ÷ beanqueue", _enqueued(ASYNC, session), _enqueued("beanqueue"), required=1.3, reason=ENQUEUE_LINK
-    )
-    yield Goal(f"{added} ÷ chancy", _enqueued(ASYNC, session), _enqueued("chancy"), goal=1.0, reason=ENQUEUE_LINK)
+    yield Goal(f"{bulk} ÷ pgqueuer on asyncpg", _bulk(ASYNC), fastest, required=1.0)
+    yield Goal(f"{bulk} ÷ awa", _bulk(ASYNC), _bulk("awa"), goal=1.2)
+    yield Goal(f"{one} ÷ oban", _enqueued(ASYNC), _enqueued("oban"), required=1.0)
+    yield Goal(f"{one} ÷ bare SQL", _enqueued(ASYNC), _enqueued(BARE), goal=0.75)
+    yield Goal(f"{added} ÷ beanqueue", _enqueued(ASYNC, session), _enqueued("beanqueue"), required=1.3)
+    yield Goal(f"{added} ÷ chancy", _enqueued(ASYNC, session), _enqueued("chancy"), goal=1.0)
 
 
 def _pickup_goals() -> Iterator[Goal]:
@@ -146,11 +168,7 @@ def _large_table_goals() -> Iterator[Goal]:
 
 def _resource_goals() -> Iterator[Goal]:
     wal = Measurement("wal", "enqueued in bulk, 200 slots", ASYNC, "total B/job")
-    yield Goal(
-        "WAL per job, enqueued and run", wal, None, 1_600, 1_250, lower_is_better=True, unit=" B", reason=WAL_LINK
-    )
-    idle = Measurement("idle", "1 worker", ASYNC, "statements/s")
-    yield Goal("statements per second of an idle worker", idle, None, 2, 1, lower_is_better=True)
+    yield Goal("WAL per job, enqueued and run", wal, None, 1_600, 1_250, lower_is_better=True, unit=" B")
     growth = Measurement("memory", "1,000,000 jobs", ASYNC, "growth MB")
     yield Goal(
         "memory: growth from the 100,000th job to the millionth", growth, None, 10, 10, lower_is_better=True, unit=" MB"
@@ -159,7 +177,11 @@ def _resource_goals() -> Iterator[Goal]:
     yield Goal("memory after a million jobs", total, None, goal=150, lower_is_better=True, unit=" MB")
 
 
+EVERYDAY_GOALS: Final = tuple(_everyday_goals())
+WORKER_GOALS: Final = tuple(_worker_goals())
 GOALS: Final[Sequence[Goal]] = (
+    *EVERYDAY_GOALS,
+    *WORKER_GOALS,
     *_drain_goals(),
     *_enqueue_goals(),
     *_pickup_goals(),

@@ -5,23 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from statistics import median
 from typing import Any, Final, NamedTuple
 
-from tests.benchmark import goals
+from tests.benchmark import goals, soak
 from tests.benchmark.contestants.peers import PEERS
 from tests.benchmark.report import (
     by_repetition,
     format_errors,
     format_row,
-    format_table,
     load_results,
-    summarize,
     values_of,
 )
-from tests.benchmark.runner import PUBLISHED_PLANS, Result
+from tests.benchmark.runner import Result
 
 PAGE_PATH: Final = Path(__file__).parents[2] / "docs/performance.md"
 RESULTS_PATH: Final = PAGE_PATH.parent / "performance/figures.json"
+SOAK_PATH: Final = RESULTS_PATH.with_name("soak.json")
 
 _SECTION: Final = re.compile(r"(<!-- figures: (\w+) -->).*?(<!-- end of figures -->)", re.DOTALL)
 
@@ -31,77 +31,77 @@ class Column(NamedTuple):
 
     scenario: str
     case: str
-    metrics: Sequence[str] = ("jobs/s",)
+    metric: str = "jobs/s"
     digits: int = 0
 
     def cell(self, results: Sequence[Result], contestant: str) -> str:
-        if not (measured := by_repetition(results, self.scenario, self.case, contestant)):
-            return ""
-        return " / ".join(summarize(values_of(measured, metric), self.digits) for metric in self.metrics)
+        values = values_of(by_repetition(results, self.scenario, self.case, contestant), self.metric)
+        return f"{median(values):,.{self.digits}f}" if values else ""
 
 
-OVERVIEW_SCENARIOS: Final = ("queues", "bulk", "single", "pickup")
 OVERVIEW_COLUMNS: Final = {
-    "bulk enqueue, jobs/s": Column("bulk", "without keys"),
+    "drain, tuned, jobs/s": Column("queues", "1 process"),
+    "drain, defaults, jobs/s": Column("defaults", "1 process"),
+    "bulk enqueue, jobs/s": Column("bulk", "without keys", "jobs/s with construction"),
     "single enqueue, jobs/s": Column("single", "queue.enqueue"),
-    "drain, 1 process, jobs/s": Column("queues", "1 process"),
-    "drain, 2 processes, jobs/s": Column("queues", "2 processes"),
-    "pickup at 10 jobs/s, p50 / p99 ms": Column("pickup", "10 jobs/s", ["p50 ms", "p99 ms"], 1),
-    "WAL of a drain, B/job": Column("queues", "1 process", ["WAL B/job"]),
+    "pickup p50, ms": Column("pickup", "10 jobs/s", "p50 ms", 1),
 }
-#: The first cells of an extra row for this library.
-ORM_COLUMNS: Final = (
-    Column("bulk", "without keys", ["jobs/s with construction"]),
-    Column("single", "session.add, commit"),
-)
+FLOW_COLUMNS: Final = {
+    "pickup p50, ms": Column("flow", "1,000 jobs/s", "p50 ms", 1),
+    "pickup p99, ms": Column("flow", "1,000 jobs/s", "p99 ms", 1),
+    "rate reached, jobs/s": Column("flow", "1,000 jobs/s", "enqueued/s"),
+}
 
 
-def render_page(text: str, document: Mapping[str, Any]) -> str:
-    """Return *text* with its generated sections updated from *document*."""
+def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[str, Any] | None) -> str:
+    """Return *text* with its generated sections updated. Results may be missing."""
     results = load_results(document)
+    sections: dict[str, Iterable[str]] = {
+        "overview": _comparison_table(OVERVIEW_COLUMNS, results),
+        "about": [_format_about(document["about"])],
+        "peers": _peers_table(document["about"]),
+        "everyday": goals.format_goals(goals.EVERYDAY_GOALS, results),
+        "flow": _comparison_table(FLOW_COLUMNS, results),
+        "workers": goals.format_goals(goals.WORKER_GOALS, results),
+        "soak": _soak_section(soak_document) if soak_document else ["Not measured."],
+    }
 
     def replace(match: re.Match[str]) -> str:
         start, name, end = match.groups()
-        return "\n".join([start, "", *_section(name, document["about"], results), "", end])
+        return "\n".join([start, "", *sections[name], "", end])
 
     return _SECTION.sub(replace, text)
 
 
-def _section(name: str, about: Mapping[str, str], results: Sequence[Result]) -> Iterable[str]:
-    match name:
-        case "about":
-            return ["; ".join(f"{key} {value}" for key, value in about.items() if not key.startswith("used by ")) + "."]
-        case "peers":
-            return _peers_table(about)
-        case "overview":
-            return _overview_table(results)
-        case "goals":
-            rows = [format_row(goal.cells(results)) for goal in goals.GOALS]
-            return ["| | required | goal | measured | |", "|---|--:|--:|--:|---|", *rows]
-    return [*format_table(name, results), *_command_block(PUBLISHED_PLANS[name].command())]
+def _format_about(about: Mapping[str, str]) -> str:
+    peers = {peer.packages[0] for peer in PEERS.values()}
+    facts = [f"{key} {value}" for key, value in about.items() if key not in peers and not key.startswith("used by ")]
+    return f"Environment: {'; '.join(facts)}."
 
 
 def _peers_table(about: Mapping[str, str]) -> Iterator[str]:
-    yield "| queue | version | dependencies | drain settings |"
+    yield "| queue | version | dependencies | tuned settings |"
     yield "|---|---|---|---|"
     for peer in PEERS.values():
         version = about.get(peer.packages[0], about.get(peer.label, "-"))
         yield format_row([peer.label, version, about.get(f"used by {peer.label}", "-"), peer.settings])
 
 
-def _overview_table(results: Sequence[Result]) -> Iterator[str]:
-    results = [result for result in results if result.scenario in OVERVIEW_SCENARIOS]
-    yield format_row(["queue", *OVERVIEW_COLUMNS])
-    yield "|---|" + "--:|" * len(OVERVIEW_COLUMNS)
-    for contestant in dict.fromkeys(result.contestant for result in results):
-        yield format_row([contestant, *(column.cell(results, contestant) for column in OVERVIEW_COLUMNS.values())])
-        if contestant == goals.ASYNC:
-            cells = [column.cell(results, contestant) for column in ORM_COLUMNS]
-            yield format_row([f"{contestant}, with ORM overhead", *cells, *[""] * (len(OVERVIEW_COLUMNS) - len(cells))])
-    yield from format_errors(results)
-    only = " ".join(f"--only {name}" for name in OVERVIEW_SCENARIOS)
-    yield from _command_block(f"python -m tests.benchmark publish {only} --json figures.json")
+def _comparison_table(columns: Mapping[str, Column], results: Sequence[Result]) -> Iterator[str]:
+    selected = [result for column in columns.values() for result in results if result.scenario == column.scenario]
+    yield format_row(["queue", *columns])
+    yield "|---|" + "--:|" * len(columns)
+    for contestant in dict.fromkeys(result.contestant for result in selected):
+        yield format_row([contestant, *(column.cell(results, contestant) for column in columns.values())])
+    yield from format_errors(selected)
 
 
-def _command_block(command: str) -> list[str]:
-    return ["", "<!-- not run: benchmark -->", "```shell", command, "```"]
+def _soak_section(document: Mapping[str, Any]) -> list[str]:
+    about = document["about"]
+    settings = (
+        f"Measured on {about['date']} ({about['machine']}), with a target of {document['rate']:,} jobs per second in"
+        f" transactions of {soak.JOBS_PER_TRANSACTION}, `workers={soak.WORKERS}` and"
+        f' `retention_ttl="{document["ttl"]}"`.'
+    )
+    chart = "![Rate, rows, table size, pickup latency and worker memory over time.](performance/soak.svg)"
+    return [settings, "", chart, "", *soak.format_summary(soak.load_samples(document))]

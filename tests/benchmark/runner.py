@@ -7,7 +7,6 @@ therefore comparable within a run, but not between runs.
 from __future__ import annotations
 
 import math
-import shlex
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -54,22 +53,11 @@ class Plan:
     cases: Sequence[str] = ()
     scale: float = 1.0
 
-    def command(self) -> str:
-        """Return the equivalent command line."""
-        words = ["python", "-m", "tests.benchmark", "--only", self.scenario, "--repeat", str(self.repeat)]
-        for case in self.cases:
-            words += ["--case", case]
-        if self.scale != 1:
-            words += ["--scale", f"{self.scale:g}"]
-        for spec in self.contestants:
-            words += ["--contestant", spec]
-        return shlex.join(words)
-
-    def run(self, server: Server) -> Iterator[Result]:
-        """Take all measurements, continuing after failures."""
+    def run(self, server: Server, repetition: int) -> Iterator[Result]:
+        """Take the measurements of one repetition, continuing after failures."""
         scenario = SCENARIOS[self.scenario]
         cases = [case for case in scenario.cases if not self.cases or any(part in case.name for part in self.cases)]
-        for repetition, case, contestant in product(range(self.repeat), cases, map(load_contestant, self.contestants)):
+        for case, contestant in product(cases, map(load_contestant, self.contestants)):
             if contestant.kind in scenario.kinds and (case.peers or contestant.kind not in {"peer", "producer"}):
                 yield self._measure(Trial(server, contestant, self.scale), case, repetition)
 
@@ -87,25 +75,29 @@ class Plan:
         return Result(self.scenario, case.name, trial.contestant.name, repetition, metrics, seconds, error)
 
 
+def run_plans(plans: Sequence[Plan], server: Server, deadline: float = math.inf) -> Iterator[Result]:
+    """Run every plan once, then repeat them in rounds, skipping repetitions that would end after *deadline*."""
+    durations: dict[str, float] = {}
+    for repetition, plan in product(range(max(plan.repeat for plan in plans)), plans):
+        started = time.monotonic()
+        if repetition == 0 or (repetition < plan.repeat and started + durations[plan.scenario] < deadline):
+            yield from plan.run(server, repetition)
+            durations[plan.scenario] = time.monotonic() - started
+
+
+#: The plans that need repetitions most come first.
 PUBLISHED_PLANS: Final = {
     plan.scenario: plan
     for plan in (
-        Plan("queues", (*OURS, "bare:100", "bare", *PEERS), 3),
-        Plan("bulk", ("ours:async", "bare", *PEERS, "peers:awa"), 3, ["without keys"]),
-        Plan("single", ("ours:async", "bare", *PEERS), 3),
-        Plan("pickup", ("ours:async", "bare", *PEERS), 1, ["10 jobs/s"], 0.6),
-        Plan("flow", (*OURS, "bare", FASTEST_PEER, "peers:chancy", "peers:oban"), 1),
-        Plan("drain", (*OURS, "bare"), 7, ["10 slots, 1 process", "1 slot, 1 process"], 0.5),
-        Plan("handlers", (*OURS, FASTEST_PEER), 1),
-        Plan("retries", OURS, 1),
-        Plan("commits", ("ours:async", "bare", FASTEST_PEER, "peers:oban"), 1),
-        Plan("chains", ("ours:async",), 1),
-        Plan("command", ("ours:command",), 2),
-        Plan("history", ("ours:async",), 2),
-        Plan("backlog", ("ours:async",), 1),
-        Plan("snapshot", ("ours:async",), 1),
-        Plan("wal", ("ours:async",), 1),
-        Plan("idle", ("ours:async",), 1, ["1 worker"], 0.5),
-        Plan("memory", ("ours:async",), 1),
+        Plan("queues", (*OURS, "bare", *PEERS), 3, ["1 process"]),
+        Plan("everyday", ("ours:threads",), 3),
+        # The adapters of chancy and oban always set a concurrency.
+        Plan("defaults", (*OURS, FASTEST_PEER, "peers:beanqueue", "peers:procrastinate"), 3),
+        Plan("flow", ("ours:async", FASTEST_PEER), 3),
+        Plan("bulk", ("ours:async", "bare", *PEERS, "peers:awa"), 3, ["without keys"], 0.5),
+        Plan("single", ("ours:async", "bare", *PEERS), 3, ["queue.enqueue"], 0.4),
+        Plan("pickup", ("ours:async", "bare", *PEERS), 1, ["10 jobs/s"], 0.25),
+        Plan("fleet", ("ours:async",), 1),
+        Plan("idle", ("ours:command",), 1, ["all services"]),
     )
 }

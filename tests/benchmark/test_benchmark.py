@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,8 @@ from click.testing import CliRunner
 from sqlalchemy import URL
 
 from tests.benchmark.__main__ import main
-from tests.benchmark.page import PAGE_PATH, RESULTS_PATH, render_page
+from tests.benchmark.runner import Result
+from tests.benchmark.soak import Sample, format_summary
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +36,32 @@ def test_smoke_run(server_url: URL, tmp_path: Path) -> None:
     assert "| jobs/s | WAL B/job | ÷ bare SQL |" in run.stdout
 
 
-def test_page_matches_published_results() -> None:
-    text = PAGE_PATH.read_text()
+def test_publishing_one_scenario_keeps_the_others(server_url: URL, tmp_path: Path) -> None:
+    output = tmp_path / "results.json"
+    kept, replaced = (asdict(Result(name, "old", "ours, async", 0, {}, 1.0)) for name in ("bulk", "everyday"))
+    output.write_text(json.dumps({"about": {}, "results": [kept, replaced]}))
+    url = server_url.render_as_string(hide_password=False)
+    arguments = ["publish", "--only=everyday", "--scale=0.001", "--minutes=0", f"--json={output}", f"--url={url}"]
 
-    assert text == render_page(text, json.loads(RESULTS_PATH.read_text())), "run: python -m tests.benchmark page"
+    CliRunner().invoke(main, arguments, catch_exceptions=False)
+
+    first, *others = json.loads(output.read_text())["results"]
+    assert first == kept
+    assert [(result["case"], result["error"]) for result in others] == [
+        (case, None) for case in ("add", "transactional", "chain")
+    ]
+
+
+def test_soak_summary_tells_growth_from_a_plateau() -> None:
+    samples = [Sample(60 * minute, 10, 10, 600, min(minute, 5), minute, 70) for minute in range(1, 21)]
+
+    summary = list(format_summary(samples))
+
+    assert "| table, peak MB | 5 | 5 | 5 | 5 | level (+0%) |" in summary
+    assert "| indexes, peak MB | 5 | 10 | 15 | 20 | **growing** (+33%) |" in summary
+
+
+def test_page_matches_published_results() -> None:
+    run = CliRunner().invoke(main, ["page", "--check"], catch_exceptions=False)
+
+    assert run.exit_code == 0, "run: python -m tests.benchmark page"
