@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
-from functools import partial
+from functools import partial, update_wrapper, wraps
 from inspect import iscoroutinefunction
 from typing import Any, ClassVar, Final, TypeVar, cast
 from uuid import UUID
@@ -76,6 +76,7 @@ _TIMED_CHILD_MESSAGE: Final = (
 _MAX_SCHEMA_BYTES: Final = 63
 _MAX_HEADER_CHARS: Final = 8192
 
+_Init = TypeVar("_Init", bound=Callable[..., None])
 _Hook = TypeVar("_Hook", bound=Callable[["Job"], object])
 _enqueue_hooks: Final[list[Callable[[Job], object]]] = []
 _hooks_enabled: Final = ContextVar("brooq_enqueue_hooks", default=True)
@@ -117,20 +118,16 @@ class _MovableTable(Table):
     """
 
     inherit_cache = True
+    _shared: Mapping[str, str | None] = {"schema": None}
 
     @property
     def schema(self) -> str | None:
         """The name of the schema, or ``None`` for the default one."""
-        return self._shared.get("schema")
+        return self._shared["schema"]
 
     @schema.setter
     def schema(self, name: str | None) -> None:
-        self._shared["schema"] = name
-
-    @property
-    def _shared(self) -> dict[str, str | None]:
-        shared: dict[str, str | None] = vars(self).setdefault("shared", {})
-        return shared
+        vars(self).setdefault("_shared", {})["schema"] = name
 
 
 @compiles(_MovableTable)
@@ -178,6 +175,11 @@ class Base(DeclarativeBase):
 def _state_in(states: frozenset[JobState]) -> str:
     literals = ", ".join(f"'{state}'" for state in JobState if state in states)
     return f"state IN ({literals})"
+
+
+def _hide_keywords(init: _Init) -> _Init:
+    """Keep the ORM from passing each default of *init* through its instrumentation, which is slow with so many."""
+    return cast("_Init", wraps(init)(lambda self, *args, **kwargs: init(self, *args, **kwargs)))  # noqa: PLW0108
 
 
 class Job(Base):
@@ -266,6 +268,7 @@ class Job(Base):
     created: bool | None = None
     """False if a job with this topic and key already existed, True if not; ``None`` before the job is written."""
 
+    @_hide_keywords
     def __init__(
         self,
         topic: str,
@@ -285,13 +288,12 @@ class Job(Base):
     ) -> None:
         # First, so that parents from a generator get their ids before their child.
         parents = None if depends_on is None and after is None else _validate_parents(depends_on, after)
-        values = {
-            "id": new_id(),
-            "topic": validate_topic(topic),
-            "payload": {} if payload is payloads.EMPTY else payloads.copy_payload(payload),
-            "priority": validate_priority(priority),
-            "idempotency_key": _validate_key(idempotency_key),
-        }
+        values = self.__dict__  # bypasses the instrumentation, which has nothing to track yet and would validate again
+        values["id"] = new_id()
+        values["topic"] = validate_topic(topic)
+        values["payload"] = {} if payload is payloads.EMPTY else payloads.copy_payload(payload)
+        values["priority"] = validate_priority(priority)
+        values["idempotency_key"] = _validate_key(idempotency_key)
         if parents or available_at is not None or delay is not None:
             values["available_at"] = _validate_start(available_at, delay, parents)
         if expires is not None:
@@ -302,8 +304,6 @@ class Job(Base):
             values["debounce_key"] = _validate_key(debounce_key, "debounce_key")
             values["max_delay"] = None if max_delay is None else _validate_delay(max_delay, "max_delay")
             validate_debounce(values)
-        # Bypass the instrumentation, which has nothing to track yet and would validate again.
-        self.__dict__.update(values)
         if headers is not None:
             self.headers = headers
         if _enqueue_hooks and _hooks_enabled.get():
@@ -373,6 +373,7 @@ JOB: Final = cast(Table, Job.__table__)
 MAPPER: Final[Mapper[Job]] = sa.inspect(Job)
 BIND_ARGUMENTS: Final[dict[str, Any]] = {"mapper": MAPPER, "clause": sa.update(JOB)}
 """The arguments for ``Session.get_bind()``. The UPDATE makes a session with read replicas choose the primary."""
+update_wrapper(Job.__init__, cast(Any, MAPPER.class_manager.original_init))  # for help() and inspect.signature()
 
 _READY: Final = _state_in(CLAIMABLE)
 # Every job meets the priority condition. Single-topic queries omit it, so the planner cannot choose `job_ready` for

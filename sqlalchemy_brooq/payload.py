@@ -27,6 +27,7 @@ from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
+from sqlalchemy_brooq.util.compat import dump_json
 
 MAX_DEPTH: Final = 500
 """The maximum nesting depth. Python's JSON decoder, which workers use, fails just below 1,000 levels."""
@@ -51,8 +52,7 @@ _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
 Serializer = Callable[[Any], str | bytes]
 Loader = Callable[[Any], Any]
 
-# json.dumps() with these options would create an encoder for each job.
-_dumps: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
+_raw_decode: Final = json.JSONDecoder().raw_decode  # json.loads() would also search for surrounding whitespace
 
 
 # Encoding
@@ -68,7 +68,7 @@ def copy_payload(payload: Any) -> Any:
         PayloadError: ``jsonb`` cannot store the payload, whichever serializer is used.
     """
     try:
-        return json.loads(_encode(payload, None, "the payload"))
+        return _raw_decode(_encode(payload, None, "the payload"))[0]
     except TypeError:
         leaves = list(_iter_leaves(payload, "the payload"))
     if any(map(_is_convertible, leaves)):
@@ -98,7 +98,7 @@ def encode_payload(payload: Any, serializer: Serializer | None = None, what: str
     except TypeError as error:
         if any(map(_is_convertible, _iter_leaves(payload, what))):
             return encode_payload(_convert(payload, what), serializer, what)
-        path = ".".join(_find_unserializable(payload, serializer or _dumps))
+        path = ".".join(_find_unserializable(payload, serializer or dump_json))
         culprit = f"the value at {path!r}" if path else "it"
         raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
 
@@ -106,7 +106,7 @@ def encode_payload(payload: Any, serializer: Serializer | None = None, what: str
 def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:
     """Serialize and check *payload*. An unsupported type raises ``TypeError``, anything else `PayloadError`."""
     try:
-        text = _check_serializer_output(serializer(payload)) if serializer else _dumps(payload)
+        text = _check_serializer_output(serializer(payload)) if serializer else dump_json(payload)
     except TypeError:
         raise
     except RecursionError as error:
@@ -130,7 +130,7 @@ def _check_finite(number: str) -> None:
 
 
 def _check_jsonb(text: str, what: str) -> str:
-    if text.count("[") + text.count("{") > MAX_DEPTH:
+    if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH:
         depth = 0
         for bracket in filter(None, _STRING_OR_BRACKET.findall(text)):
             depth += 1 if bracket in "[{" else -1
@@ -140,7 +140,7 @@ def _check_jsonb(text: str, what: str) -> str:
         if _NUL_ESCAPE.search(text):
             raise PayloadError(rf"{what} contains a NUL character (\u0000), which jsonb cannot store")
         if _SURROGATE_ESCAPE.search(text):
-            text = _dumps(json.loads(text))  # joins the valid pairs, so that only lone surrogates fail below
+            text = dump_json(json.loads(text))  # joins the valid pairs, so that only lone surrogates fail below
     try:
         size = len(text) if text.isascii() else len(text.encode())
     except UnicodeEncodeError as error:

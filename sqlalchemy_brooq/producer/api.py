@@ -31,8 +31,6 @@ from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncSessionLike: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
-_Batch: TypeAlias = list[tuple[Job, insert.InsertParams | None]]
-"""Jobs with their insert parameters, which are ``None`` if a job has a row already or belongs to a session."""
 _T = TypeVar("_T")
 
 MAX_BATCH_JOBS: Final = 10_000
@@ -80,7 +78,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     session. If a job is invalid or the generator raises, the jobs that this call has written are deleted again; updates
     of debounced jobs remain until you roll back. The objects stay transient, and their ``id`` is that of their row.
 
-    With psycopg, jobs without a key, start time or expiry are written with COPY, which does not trigger
+    With psycopg, jobs without a key, start time or expiry are usually written with COPY, which does not trigger
     SQLAlchemy's ``before_cursor_execute`` event. Within a batch, keys are written in sorted order, so concurrent
     producers cannot deadlock on them. Sort the jobs by key if they span several batches.
 
@@ -101,10 +99,11 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)
     results: list[Enqueued] = []
 
-    def write(batch: _Batch) -> list[Enqueued]:
-        by_index = _enqueue_attached(target, batch)
+    def write(batch: list[Job], rows: orm.IndexedRows) -> list[Enqueued]:
+        by_index = _enqueue_attached(target, batch, rows)
         orm.autoflush(target)
-        rows = {index: row for index, (_, row) in enumerate(batch) if row and index not in by_index}
+        for index in by_index:
+            rows.pop(index, None)
         for connection, group in orm.group_by_connection(target, rows).items():
             written = insert.insert_transient(connection, list(group.values()), changes[connection])
             inserted[connection] += written
@@ -113,7 +112,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
 
     try:
         for batch in _read_batches(target, jobs):
-            results += write(batch)
+            results += write(*batch)
             del batch  # free the jobs before the next batch is read
     except Exception:
         # A savepoint cannot be used instead: the iterable may flush the session, which would not notice the rollback.
@@ -323,21 +322,22 @@ def _enqueue_on_connection(connection: Connection, job: Job, changes: PendingCha
     return insert.insert_transient(connection, [insert.prepare(job, orm.get_serializer(connection))], changes)[0]
 
 
-def _read_batches(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[_Batch]:
-    """Validate *jobs* and yield them in batches. A session validates its own jobs when it inserts them."""
+def _read_batches(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], orm.IndexedRows]]:
+    """Yield *jobs* in batches, each with the validated rows of the transient ones. A session validates its own jobs."""
     prepare = orm.get_preparer(target)
-    batch: _Batch = []
-    chars = 0
+    batch: list[Job] = []
+    rows, chars = {}, 0
     for job in jobs:
         _require_job("enqueue_many", job)
-        row = None if _is_attached(target, job) else prepare(job)
-        batch.append((job, row))
-        chars += len(row.payload) if row else 0
+        if not _is_attached(target, job):
+            row = rows[len(batch)] = prepare(job)
+            chars += len(row.payload)
+        batch.append(job)
         if len(batch) >= MAX_BATCH_JOBS or chars >= MAX_BATCH_CHARS:
-            yield batch
-            batch, chars = [], 0
+            yield batch, rows
+            batch, rows, chars = [], {}, 0
     if batch:
-        yield batch
+        yield batch, rows
 
 
 def _is_attached(target: Session | Connection, job: Job) -> bool:
@@ -345,10 +345,10 @@ def _is_attached(target: Session | Connection, job: Job) -> bool:
     return state.key is not None or (state.session_id is not None and isinstance(target, Session))
 
 
-def _enqueue_attached(target: Session | Connection, batch: _Batch) -> dict[int, Enqueued]:
+def _enqueue_attached(target: Session | Connection, batch: list[Job], rows: orm.IndexedRows) -> dict[int, Enqueued]:
     """Enqueue the jobs that have a row or belong to a session. Return their results by index in *batch*."""
     # Checked again, because the iterable may add a job to the session after yielding it.
-    attached = {index: job for index, (job, row) in enumerate(batch) if row is None or _is_attached(target, job)}
+    attached = {index: job for index, job in enumerate(batch) if index not in rows or _is_attached(target, job)}
     created = orm.insert_pending(target, attached.values()) if attached and isinstance(target, Session) else set()
     results = {}
     for index, job in attached.items():

@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import Column, Connection, Insert
+from sqlalchemy import Column, Connection
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
@@ -47,7 +47,8 @@ COPY_THRESHOLD: Final = 100
 _COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
-_EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()) - sql.PARAMETER_TYPES.keys()
+_FIELDS: Final = ("id", "topic", "priority", "payload", "idempotency_key", "meta")
+_EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(_FIELDS)
 CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
 
 
@@ -59,12 +60,10 @@ class InsertParams(NamedTuple):
     topic: str
     priority: int
     payload: str
-    available_at: datetime | None
-    delay: timedelta | None
     idempotency_key: str | None
     meta: str | None
     extra: Mapping[str, Any]
-    """The values that most jobs lack, such as ``concurrency_key``, and other columns that were set on the object."""
+    """The values that most jobs lack, such as ``delay``, and other columns that were set on the object."""
     parents: Mapping[UUID, bool] | None = None
     """The final ids of the job's parents, and whether each is required. `insert_graph` fills them in."""
 
@@ -107,22 +106,17 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         job_id = values["id"] = new_id()
     elif not isinstance(job_id, UUID):
         raise InvalidJob(f"id must be a UUID, got {job_id!r}")
-    available_at, meta = values.get("available_at"), values.get("meta")
-    delay = available_at.delay if isinstance(available_at, NowPlus) else None
-    extra = {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values, delay)
+    meta = values.get("meta")
+    extra = {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values)
     if "debounce_key" in extra and job.created is False and instance_state(job).key is None:
         # It has the id of the job that it updated, and would be skipped if it is enqueued again after a rollback.
         job_id = values["id"] = new_id()
-    if isinstance(available_at, AfterParents):
-        available_at, extra["waits_for"] = BLOCKED_UNTIL, UNRESOLVED
     return InsertParams(
         job,
         job_id,
         values.get("topic") or validate_topic(""),
         values.get("priority", 0),
         encode_payload(values.get("payload", {}), serializer),
-        None if delay is not None else available_at,
-        delay,
         values.get("idempotency_key"),
         None if meta is None else encode_payload(meta, what="the meta"),
         extra,
@@ -158,12 +152,7 @@ def insert_graph(
 
 
 def insert_rows(
-    connection: Connection,
-    rows: Sequence[InsertParams],
-    *,
-    timestamps: bool = False,
-    load_existing: bool = False,
-    allow_copy: bool = False,
+    connection: Connection, rows: Sequence[InsertParams], *, timestamps: bool = False, load_existing: bool = False
 ) -> list[InsertResult]:
     """Insert the *rows* that do not exist yet, and return one result for each, in the same order.
 
@@ -175,26 +164,29 @@ def insert_rows(
         rows: The values returned by `prepare`.
         timestamps: Whether to return the timestamps of new rows.
         load_existing: Whether to return all columns of existing rows.
-        allow_copy: Whether COPY may be used. It returns no timestamps.
     """
     if len(rows) == 1:
         return [_insert_or_find(connection, rows, timestamps, load_existing)[rows[0].id]]
     by_id: dict[UUID, InsertParams] = {}
     unique = _assign_fifo_order(connection, [row for row in rows if by_id.setdefault(row.id, row) is row])
     keyed = sorted((row for row in unique if row.unique_key), key=lambda row: (row.topic, row.unique_key))
-    unkeyed = [row for row in unique if not row.unique_key] if keyed else unique
-    results = _try_copy(connection, unkeyed) if allow_copy else {}
-    for chunk in _split_statements([*(row for row in unkeyed if row.id not in results), *keyed]):
+    results: dict[UUID, InsertResult] = {}
+    for chunk in _split_statements([*(row for row in unique if not row.unique_key), *keyed]):
         results.update(_insert_or_find(connection, chunk, timestamps, load_existing))
     return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
 
 def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: PendingChanges) -> list[Enqueued]:
-    """Call `insert_graph` for jobs whose objects stay transient, and set their ``id`` and ``created``."""
-    inserted = insert_graph(connection, rows, changes, allow_copy=True)
+    """Like `insert_graph`, for jobs whose objects stay transient. It uses COPY, and sets ``id`` and ``created``."""
+    copied = _try_copy(connection, rows)
+    inserted = insert_graph(connection, [row for row in rows if row.job not in copied], changes)
+    for row in copied.values():
+        row.job.__dict__["created"] = True  # a transient object needs no change tracking
+        changes.counts[row.topic, True] += 1
     for row, result in reversed(inserted):  # backwards, so that an object that occurs twice keeps its first result
-        row.job.__dict__.update(id=result.id, created=result.created)  # a transient object needs no change tracking
-    return [Enqueued(result.id, result.created) for _, result in inserted]
+        row.job.__dict__.update(id=result.id, created=result.created)
+    others = (Enqueued(result.id, result.created) for _, result in inserted)
+    return [Enqueued(row.id, True) if row.job in copied else next(others) for row in rows] + list(others)
 
 
 def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
@@ -215,15 +207,18 @@ def _subclass_columns(mapper: Mapper[Job]) -> dict[str, Column[Any]]:
     return {name: column for name, column in mapper.columns.items() if isinstance(column, Column) and column not in own}
 
 
-def _extra_values(values: Mapping[str, Any], delay: timedelta | None) -> dict[str, Any]:
+def _extra_values(values: Mapping[str, Any]) -> dict[str, Any]:
     extra = {name: values[name] for name in _EXTRA_COLUMNS.intersection(values) if values[name] is not None}
-    if isinstance(extra.get("expires_at"), NowPlus):
-        extra["expires_in"] = extra.pop("expires_at").delay
+    for name, duration in sql.DURATION_PARAMETERS.items():
+        if isinstance(extra.get(name), NowPlus):
+            extra[duration] = extra.pop(name).delay
+    if isinstance(extra.get("available_at"), AfterParents):
+        extra.update(available_at=BLOCKED_UNTIL, waits_for=UNRESOLVED)
     if "debounce_key" in extra:
         validate_debounce(values)
         extra["max_delay"] = values.get("max_delay")
-        if extra["max_delay"] is None and not isinstance(values.get("available_at"), datetime):
-            extra["max_delay"] = DEFAULT_MAX_DELAY_FACTOR * (delay or timedelta(0))
+        if extra["max_delay"] is None and "available_at" not in extra:
+            extra["max_delay"] = DEFAULT_MAX_DELAY_FACTOR * extra.get("delay", timedelta(0))
     return extra
 
 
@@ -276,7 +271,7 @@ def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertP
     singles = []
     chars = 0
     for row in rows:
-        if row.extra and row.extra.keys() - sql.OPTIONAL_TYPES.keys():
+        if row.extra and row.extra.keys() - sql.PARAMETER_TYPES.keys():
             singles.append([row])
             continue
         chars += len(row.payload)
@@ -312,32 +307,26 @@ def _insert_or_find(
 
 def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
     """Return ``(id,)`` for each inserted row, or ``(id, available_at, created_at, expires_at)`` with *timestamps*."""
+    edges = [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]
     if len(rows) > 1:
-        payloads = f"[{','.join(row.payload for row in rows)}]"
-        arrays = _to_arrays(rows, sql.PARAMETER_TYPES.keys() - {"payload"})
-        optional = sorted({name for row in rows for name in row.extra})
-        arrays.update({name: [row.extra.get(name) for row in rows] for name in optional})
-        statement = sql.insert_jobs(*optional, timestamps=timestamps)
-        return _execute_with_edges(connection, statement, {**arrays, "payloads": payloads}, rows)
-    row = rows[0]
-    if row.parents:
-        statement = sql.insert_job(*sorted(row.extra), timestamps=True)
-        return _execute_with_edges(connection, statement, _to_parameters(row), rows)
-    result = connection.execute(sql.insert_job(*sorted(row.extra), timestamps=timestamps), _to_parameters(row))
-    return result.all() if timestamps else [(row.id,)] * result.rowcount
-
-
-def _execute_with_edges(
-    connection: Connection, statement: Insert, parameters: dict[str, Any], rows: Sequence[InsertParams]
-) -> Sequence[Sequence[Any]]:
-    if edges := [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]:
+        parameters = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
+        for name in {name for row in rows for name in row.extra}:
+            parameters[name] = [row.extra.get(name) for row in rows]
+        statement = sql.insert_jobs(*sorted(parameters), timestamps=timestamps)
+        parameters["payloads"] = f"[{','.join(row.payload for row in rows)}]"
+    else:
+        parameters = _to_parameters(rows[0])
+        statement = sql.insert_job(*sorted(parameters), timestamps=timestamps or bool(edges))
+    if edges:
         parameters["edge_job_id"], parameters["edge_parent_id"], parameters["edge_required"] = zip(*edges, strict=True)
-    return connection.execute(with_new_edges(statement) if edges else statement, parameters).all()
+    result = connection.execute(with_new_edges(statement) if edges else statement, parameters)
+    return result.all() if result.returns_rows else [(rows[0].id,)] * result.rowcount
 
 
 def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:
     """Insert *row*, or update the waiting job with its debounce key. There is no result if its id exists."""
-    job = connection.execute(sql.debounce_job(*sorted(row.extra)), _to_parameters(row)).one_or_none()
+    parameters = _to_parameters(row)
+    job = connection.execute(sql.debounce_job(*sorted(parameters)), parameters).one_or_none()
     if job is None:
         return {}
     timestamps = job.available_at, job.created_at, job.expires_at
@@ -345,10 +334,11 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
 
 
 def _to_parameters(row: InsertParams) -> dict[str, Any]:
-    return {**{name: getattr(row, name) for name in sql.PARAMETER_TYPES}, **row.extra}
+    """Return the parameters of a single job. Defaults are omitted, since each parameter slows down the statement."""
+    return {**{name: value for name in _FIELDS if (value := getattr(row, name))}, **row.extra}
 
 
-def _to_arrays(rows: Sequence[InsertParams], names: Iterable[str]) -> dict[str, list[Any]]:
+def _to_arrays(rows: Sequence[InsertParams], names: Iterable[str]) -> dict[str, Any]:
     return {name: [getattr(row, name) for row in rows] for name in names}
 
 
@@ -356,23 +346,26 @@ class _IncompleteCopyError(Exception):
     """A trigger skipped some of the copied rows."""
 
 
-def _try_copy(connection: Connection, unkeyed: Sequence[InsertParams]) -> dict[UUID, InsertResult]:
-    """Write the rows that COPY can handle, if there are enough of them. Return their results by id.
+def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job, InsertParams]:
+    """Write the rows that COPY can handle, if there are enough of them. Return them by job.
 
     COPY fails if an id exists, since it cannot skip conflicts, and if the table has row-level security. Nothing is
     written then, and the caller falls back to INSERT, which succeeds or raises a regular SQLAlchemy error.
     """
-    rows = [row for row in unkeyed if not (row.available_at or row.delay or row.extra)]
-    if len(rows) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
+    plain = {row.job: row for row in rows if not (row.idempotency_key or row.extra)}
+    if len(plain) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
+        return {}
+    # A graph is validated before anything is written, and of several rows with one id, the first has to be inserted.
+    if any("waits_for" in row.extra for row in rows) or len({row.id.int for row in rows}) < len(rows):
         return {}
     import psycopg
 
     try:
         with _savepoint(connection):
-            _copy(connection, rows)
+            _copy(connection, list(plain.values()))
     except (psycopg.Error, UnicodeError, _IncompleteCopyError):
         return {}
-    return {row.id: InsertResult(row.id, True) for row in rows}
+    return plain
 
 
 def _copy(connection: Connection, rows: Sequence[InsertParams]) -> None:

@@ -14,7 +14,7 @@ from sqlalchemy_brooq.db.sql.enqueue import LOOKUP_COLUMNS
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, JOB, LAST_TOPIC, MAPPER, UNRESOLVED, Job, NowPlus, parents_of
 from sqlalchemy_brooq.producer.insert import InsertResult
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly
+from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly, register_persistent
 
 _COLUMNS: Final = frozenset(JOB.c.keys())
 _NON_KEY_COLUMNS: Final = list(_COLUMNS.difference(LOOKUP_COLUMNS))
@@ -41,7 +41,7 @@ def mark_inserted(session: Session, job: Job, result: InsertResult) -> None:
     for name in ("available_at", "expires_at"):
         if isinstance(values.get(name), NowPlus):
             del values[name]
-    job.created = True
+    values["created"] = True
     _make_persistent(session, job)
 
 
@@ -114,14 +114,14 @@ def flag_references(parent: object, jobs: set[Job]) -> None:
 
 
 def _make_persistent(session: Session, job: Job) -> None:
-    """Make a pending or transient *job* persistent. SQLAlchemy's public API only allows this via the detached state."""
     state = instance_state(job)
-    if job in session:
-        session.expunge(job)
     relationship_changes = {name: old for name, old in state.committed_state.items() if name not in _COLUMNS}
     job.__dict__[LAST_TOPIC] = job.__dict__.get("topic", "?")
-    make_transient_to_detached(job)
-    add_quietly(session, job)
+    if job in session:
+        register_persistent(session, state, job.id)
+    else:
+        make_transient_to_detached(job)
+        add_quietly(session, job)
     if relationship_changes:  # the flush still has to write these
         state.committed_state.update(relationship_changes)
         flag_dirty(job)

@@ -29,7 +29,7 @@ from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
 
-_IndexedRows: TypeAlias = dict[int, insert.InsertParams]
+IndexedRows: TypeAlias = dict[int, insert.InsertParams]
 
 _STATE_ATTRIBUTE: Final = "_brooq_state"
 
@@ -77,7 +77,7 @@ class SessionState:
 
     def notify(self, session: Session) -> None:
         """Send the outstanding notifications, unless they are still deferred."""
-        if not self.notify_immediately or session.in_nested_transaction():
+        if not (self.notify_immediately and self.changes) or session.in_nested_transaction():
             return
         wakeups: dict[Connection, set[str]] = {}
         for (_, connection), changes in self.changes.items():
@@ -182,11 +182,11 @@ def get_connection(target: Session | Connection, job: Job | None = None) -> Conn
     return target.connection(bind_arguments={"bind": target.connection_callable(MAPPER, job)})
 
 
-def group_by_connection(target: Session | Connection, rows: _IndexedRows) -> dict[Connection, _IndexedRows]:
+def group_by_connection(target: Session | Connection, rows: IndexedRows) -> dict[Connection, IndexedRows]:
     """Split *rows* by the connection on which they are inserted."""
     if not _is_sharded(target):
         return {get_connection(target): rows}
-    groups: defaultdict[Connection, _IndexedRows] = defaultdict(dict)
+    groups: defaultdict[Connection, IndexedRows] = defaultdict(dict)
     for index, row in rows.items():
         groups[get_connection(target, row.job)][index] = row
     return groups
@@ -292,7 +292,8 @@ def _resolve_duplicates(session: Session, duplicates: dict[Job, insert.InsertRes
                 synchronize(session, result.id, instance_state(job).identity_token, **values)
     instances.replace_references(session, replacements)
     for job in replacements:
-        _expunge(session, job)
+        if job in session:
+            session.expunge(job)
         job.__dict__.update(id=duplicates[job].id, created=False)
     if is_flushing(session):
         get_state(session).replacements.update(replacements)
@@ -328,11 +329,6 @@ def _flush_can_insert(job: Job) -> bool:
     return not has_key and not is_relative and job.created is None
 
 
-def _expunge(session: Session, job: Job) -> None:
-    if job in session:
-        session.expunge(job)
-
-
 def _is_pending(session: Session, job: Job) -> bool:
     return instance_state(job).key is None and job in session
 
@@ -352,9 +348,9 @@ def _on_add(session: Session, instance: object) -> None:
     if not isinstance(instance, Job):
         return
     state = get_state(session)
-    if not state.has_flush_listener and not is_flushing(session):
+    if len(session.dispatch.before_flush) > 1 and not state.has_flush_listener and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
-        # `session.new`, and can change them or add more.
+        # `session.new`, and can change them or add more. Registering is slow, so it is skipped if there are none.
         event.listen(session, "before_flush", _insert_added)
         state.has_flush_listener = True
     if not (is_flushing(session) and state.past_insert):

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import atexit
 import inspect
+import json
+from _json import encode_basestring, make_encoder
 from _queue import SimpleQueue
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, Engine, MetaData, Pool, Table
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import concurrency
 
 INSTANCE_STATE: Final = "_sa_instance_state"
@@ -30,6 +32,13 @@ in_greenlet: Final = concurrency.in_greenlet
 NativeQueue = SimpleQueue
 """The original ``queue.SimpleQueue``. Even with ``thread=False``, gevent replaces it with one that hangs in threads."""
 
+_reject_type: Final = json.JSONEncoder().default
+
+
+def dump_json(value: Any) -> str:
+    """Return compact JSON, without ASCII escapes or NaN. For small values, ``json.dumps()`` takes twice as long."""
+    return "".join(make_encoder({}, _reject_type, encode_basestring, None, ":", ",", False, False, False)(value, 0))
+
 
 def is_flushing(session: Session) -> bool:
     """Return whether *session* is flushing, in which case it cannot start another flush."""
@@ -39,6 +48,17 @@ def is_flushing(session: Session) -> bool:
 def add_quietly(session: Session, instance: object) -> None:
     """Add *instance* to *session*, without SQLAlchemy's warning about objects that are added while a flush executes."""
     session.add(instance, _warn=False)
+
+
+def register_persistent(session: Session, state: InstanceState[Any], primary_key: Any) -> None:
+    """Make a pending object persistent: a faster ``expunge()``, ``make_transient_to_detached()`` and ``add()``."""
+    values = state.dict
+    del session._new[state]  # noqa: SLF001
+    state.key = state.mapper.identity_key_from_primary_key((primary_key,), state.identity_token)
+    state._commit_all(values)  # noqa: SLF001
+    state.expired_attributes.update(state.mapper.column_attrs.keys() - values.keys())
+    session.identity_map.add(state)
+    session.dispatch.detached_to_persistent(session, state)
 
 
 def add_table(metadata: MetaData, table: Table) -> None:

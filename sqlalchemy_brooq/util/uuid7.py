@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import secrets
 import threading
 import time
 from collections.abc import Callable
 from typing import Final
-from uuid import UUID
+from uuid import UUID, SafeUUID
 
 from sqlalchemy_brooq.util.forks import register_after_fork
 
@@ -17,6 +16,7 @@ _VARIANT: Final = 0b10 << 62
 _RANDOM_BITS: Final = 74
 _RAND_A_MASK: Final = (1 << 12) - 1
 _RAND_B_MASK: Final = (1 << 62) - 1
+_UNKNOWN_SAFETY: Final = SafeUUID.unknown
 
 
 class UUID7Generator:
@@ -33,14 +33,18 @@ class UUID7Generator:
     def __call__(self) -> UUID:
         """Return a new id."""
         now = (self._clock_ns() // 1_000_000) << _RANDOM_BITS
+        random = int.from_bytes(os.urandom(10))  # outside the lock, because it releases the GIL
         with self._lock:
             if now > self._last:
-                self._last = now | secrets.randbits(_RANDOM_BITS - 1)  # the top bit is room for increments
+                self._last = now | random >> 7  # 73 bits, which leaves room for increments
             else:
-                self._last += 1 + int.from_bytes(os.urandom(4))
+                self._last += 1 + (random >> 48)
             bits = self._last
         timestamp, rand_a, rand_b = bits >> _RANDOM_BITS, bits >> 62 & _RAND_A_MASK, bits & _RAND_B_MASK
-        return UUID(int=timestamp << 80 | _VERSION | rand_a << 64 | _VARIANT | rand_b)
+        result = object.__new__(UUID)  # skips the slow argument checks, as Python 3.14's uuid7() does
+        object.__setattr__(result, "int", timestamp << 80 | _VERSION | rand_a << 64 | _VARIANT | rand_b)
+        object.__setattr__(result, "is_safe", _UNKNOWN_SAFETY)
+        return result
 
     def renew_lock(self) -> None:
         """Replace the lock in a forked child process, since another thread may have held it at the fork."""

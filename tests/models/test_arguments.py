@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, date, datetime
 from enum import IntEnum, StrEnum
+from inspect import signature
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -154,3 +155,7 @@ def test_unknown_argument_raises_type_error() -> None:
         Job("t", retries=5)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="positional"):
         Job("t", {}, "key")  # type: ignore[call-arg]
+
+
+def test_signature_lists_arguments() -> None:
+    assert list(signature(Job).parameters)[:3] == ["topic", "payload", "idempotency_key"]

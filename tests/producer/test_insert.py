@@ -255,3 +255,15 @@ def test_created_at_follows_enqueue_order_of_keyed_jobs(session: Session) -> Non
 
     order = session.scalars(text("SELECT payload FROM job WHERE topic = 't' ORDER BY created_at, id"))
     assert list(order) == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_insert_is_compiled_once(engine: Engine, session: Session, count: int) -> None:
+    contexts = []
+    event.listen(engine, "after_cursor_execute", lambda context, **_: contexts.append(context), named=True)
+
+    for _ in range(2):
+        brooq.enqueue_many(session, [Job("t") for _ in range(count)])
+
+    first, second = contexts
+    assert first.compiled is second.compiled

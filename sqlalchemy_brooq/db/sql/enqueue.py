@@ -22,45 +22,41 @@ from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
 from sqlalchemy_brooq.states import CHANNEL, Event
 
-#: The parameters of an insert. ``payload`` and ``meta`` are JSON text.
+#: The parameters of an insert. ``payload`` and ``meta`` are JSON text. All but the first three are optional.
 PARAMETER_TYPES: Final[dict[str, Any]] = {
     "id": Uuid(),
     "topic": Text(),
-    "priority": sa.SmallInteger(),
     "payload": Text(),
+    "priority": sa.SmallInteger(),
     "available_at": TIMESTAMP,
     "delay": sa.Interval(),
     "idempotency_key": Text(),
     "meta": Text(),
-}
-#: Further parameters, which a statement only has if one of its jobs needs them.
-OPTIONAL_TYPES: Final[dict[str, Any]] = {
     "expires_at": TIMESTAMP,
     "expires_in": sa.Interval(),
     "concurrency_key": Text(),
     "created_at": TIMESTAMP,
     "waits_for": Uuid(),
 }
+DURATION_PARAMETERS: Final = {"available_at": "delay", "expires_at": "expires_in"}
+"""The parameter that sets each of these columns relative to ``now()``."""
 DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at")
 """The columns that `debounce_job` replaces."""
-_TYPES: Final = PARAMETER_TYPES | OPTIONAL_TYPES | {"max_delay": sa.Interval()}
 _ID_AND_TIMESTAMPS: Final = (JOB.c.id, JOB.c.available_at, JOB.c.created_at, JOB.c.expires_at)
 LOOKUP_COLUMNS: Final = ("id", "topic", "idempotency_key")
 """The parameters of `find_jobs`."""
 
 
 @cache
-def insert_job(*extra: str, timestamps: bool) -> Insert:
+def insert_job(*names: str, timestamps: bool) -> Insert:
     """Insert one job. This takes the server a third less time than `insert_jobs` with a single job.
 
-    Parameters: those of `PARAMETER_TYPES`, and one for each column in *extra*.
-
     Args:
-        extra: The names of further columns to write, or of `OPTIONAL_TYPES`.
+        names: The parameters: entries of `PARAMETER_TYPES`, or other columns.
         timestamps: Whether to return the same columns as `insert_jobs`. Without them only the row count is available,
             which is faster.
     """
-    values = _single_job_values(extra)
+    values = _single_job_values(names)
     statement = _insert(values, select(*values.values()))
     return (
         statement.returning(*_ID_AND_TIMESTAMPS) if timestamps else statement.execution_options(preserve_rowcount=True)
@@ -68,16 +64,16 @@ def insert_job(*extra: str, timestamps: bool) -> Insert:
 
 
 @cache
-def debounce_job(*extra: str) -> Executable:
+def debounce_job(*names: str) -> Executable:
     """Insert one job, or update the never-claimed job with its debounce key; returns the row.
 
     The update locks the row, so workers skip it until the commit. If a worker has claimed it first, a new job is
     inserted. Nothing is written or returned if the id exists. Parameters: those of `insert_job`, and ``max_delay``.
     """
-    values = _single_job_values(extra)
+    values = _single_job_values(names)
     # A literal, because Citus does not pass on parameters in ON CONFLICT.
     max_delay = cast(bind("max_delay", type_=sa.Interval, literal_execute=True), sa.Interval)
-    values["available_at"] = func.least(values["available_at"], _add(func.now(), max_delay))
+    values["available_at"] = func.least(values.get("available_at", func.now()), _add(func.now(), max_delay))
     row = select(*values.values()).where(~sa.exists().where(JOB.c.id == values["id"]))
     statement = insert(JOB).from_select(list(values), materialized(row), include_defaults=False)
     changes: dict[str, Any] = {name: statement.excluded[name] for name in DEBOUNCED_COLUMNS}
@@ -87,22 +83,20 @@ def debounce_job(*extra: str) -> Executable:
 
 
 @cache
-def insert_jobs(*optional: str, timestamps: bool) -> Insert:
+def insert_jobs(*names: str, timestamps: bool) -> Insert:
     """Insert the jobs whose id and key don't exist yet; returns the ids of the inserted rows, in any order.
 
     If another transaction has inserted the same key and not committed yet, the statement waits for it.
     ``ON CONFLICT`` names no index, so it skips existing keys as well as existing ids. Jobs are inserted in the given
     order.
 
-    Parameters: one array per entry of `PARAMETER_TYPES`, except that the JSON array ``payloads`` replaces ``payload``.
-
     Args:
-        optional: The entries of `OPTIONAL_TYPES` that are passed too.
+        names: The entries of `PARAMETER_TYPES` that are passed as arrays, besides the JSON array ``payloads``.
         timestamps: Whether to return ``available_at``, ``created_at`` and ``expires_at`` as well.
     """
-    given = _unnest([name for name in (*PARAMETER_TYPES, *optional) if name != "payload"], numbered=True)
+    given = _unnest(names, numbered=True)
     documents = _unnest_payloads()
-    values = _column_values({**given.c, "payload": documents.c.payload}, optional)
+    values = _column_values({**given.c, "payload": documents.c.payload})
     rows = select(*values.values()).where(given.c.n == documents.c.n).order_by(given.c.n)
     return _insert(values, rows).returning(*(_ID_AND_TIMESTAMPS if timestamps else _ID_AND_TIMESTAMPS[:1]))
 
@@ -194,7 +188,7 @@ def statement_time() -> Executable:
 
 
 def _parameter(name: str) -> ColumnElement[Any]:
-    type_ = _TYPES[name] if name in _TYPES else JOB.c[name].type
+    type_ = PARAMETER_TYPES[name] if name in PARAMETER_TYPES else JOB.c[name].type
     return cast(bind(name, type_=type_), type_)
 
 
@@ -203,8 +197,8 @@ def _unnest(names: Collection[str], *, numbered: bool = False) -> TableValuedAli
 
     The casts are needed for drivers that write parameters into the SQL text, where an array of NULLs has no type.
     """
-    arrays = [cast(bind(name, type_=ARRAY(_TYPES[name])), ARRAY(_TYPES[name])) for name in names]
-    typed: list[Any] = [column(name, _TYPES[name]) for name in names]
+    typed: list[Any] = [column(name, PARAMETER_TYPES[name]) for name in names]
+    arrays = [cast(bind(each.name, type_=ARRAY(each.type)), ARRAY(each.type)) for each in typed]
     number = {"with_ordinality": "n"} if numbered else {}
     return func.unnest(*arrays).table_valued(*typed, name="given", **number).render_derived()
 
@@ -218,26 +212,21 @@ def _unnest_payloads() -> TableValuedAlias:
     return documents.table_valued(column("payload", JSONB), with_ordinality="n", name="document").render_derived()
 
 
-def _single_job_values(extra: Collection[str]) -> dict[str, ColumnElement[Any]]:
-    given = {name: _parameter(name) for name in (*PARAMETER_TYPES, *extra)}
-    return _column_values({**given, "payload": cast(given["payload"], JSONB)}, extra)
+def _single_job_values(names: Collection[str]) -> dict[str, ColumnElement[Any]]:
+    return _column_values({name: _parameter(name) for name in names if name != "max_delay"})
 
 
-def _column_values(given: Mapping[str, ColumnElement[Any]], extra: Collection[str]) -> dict[str, ColumnElement[Any]]:
+def _column_values(given: Mapping[str, ColumnElement[Any]]) -> dict[str, ColumnElement[Any]]:
     """Return the columns to insert, with their values. The columns that are missing get their defaults."""
-    values = {
-        **{name: given[name] for name in ("id", "topic", "priority", "payload", "idempotency_key")},
-        "meta": cast(given["meta"], JSONB),
-        "available_at": func.coalesce(given["available_at"], _add(func.now(), given["delay"]), func.now()),
-        **{name: given[name] for name in extra if name in JOB.c},
-    }
-    if "expires_in" in extra:
-        values["expires_at"] = func.coalesce(given.get("expires_at"), _add(func.now(), given["expires_in"]))
-    if "created_at" in extra:
-        values["created_at"] = func.coalesce(given["created_at"], func.now())
-    elif "concurrency_key" in extra:
-        values["created_at"] = func.statement_timestamp()  # defines the FIFO order
-    if "concurrency_key" in extra:
+    values = {name: value for name, value in given.items() if name in JOB.c}
+    values.update({name: cast(given[name], JSONB) for name in ("payload", "meta") if name in given})
+    for name, duration in DURATION_PARAMETERS.items():
+        if duration in given:
+            values[name] = func.coalesce(given.get(name), _add(func.now(), given[duration]))
+    for name in values.keys() & {"available_at", "created_at"}:
+        values[name] = func.coalesce(values[name], func.now())
+    if "concurrency_key" in given:
+        values.setdefault("created_at", func.statement_timestamp())  # defines the FIFO order
         values.setdefault("updated_at", values["created_at"].label("updated_at"))
     return values
 
@@ -249,4 +238,5 @@ def _add(timestamp: ColumnElement[Any], duration: ColumnElement[Any]) -> ColumnE
 
 def _insert(columns: Iterable[str], rows: AnySelect) -> Insert:
     """Insert *rows*, skipping those whose id or key exists."""
-    return insert(JOB).from_select(list(columns), rows, include_defaults=False).on_conflict_do_nothing()
+    # With on_conflict_do_nothing(), SQLAlchemy 2.0 would compile the statement for every execution.
+    return sa.insert(JOB).from_select(list(columns), rows.suffix_with("ON CONFLICT DO NOTHING"), include_defaults=False)
