@@ -619,7 +619,7 @@ class Queue:
         if worker is None:
             return
         schema = translated_schema(sync_engine(self.database.engine))
-        if schema and changes.schemas and changes.schemas.isdisjoint({schema, None}):
+        if changes.schemas and schema not in changes.schemas:
             return
         if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
             worker.check_for_jobs(changes.topics)

@@ -140,6 +140,7 @@ def check_startup(connection: Connection) -> None:
 
     These are not errors, because the worker recovers without a restart: after a ``GRANT``, or a standby's promotion.
     """
+    connection.detach()  # otherwise it would stay open in a pool that the worker may never use
     check_schema(connection)
     findings = [*_check_writable(connection), *_check_version(connection), *_check_privileges(connection)]
     findings += _check_citus(connection)

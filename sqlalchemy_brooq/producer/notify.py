@@ -117,12 +117,11 @@ def send_unthrottled(connection: Connection, changes: PendingChanges, wakeups: s
     changes.schemas.add(schema := translated_schema(connection))
     if wakeups:
         now = time.monotonic()
-        # If an engine switches its search_path, the throttle cannot tell its schemas apart, so it has to wake them all.
         channels = set() if schema else _search_path_channels.setdefault(connection.dialect, set())
-        parameters = {"wakeups": sorted(wakeups), "schema": "public" if len(channels) > 1 else schema}
-        channels.update(connection.execute(notify(), parameters).scalars("channel"))
-        topics = frozenset(wakeup for wakeup in wakeups if not wakeup.startswith(CANCEL_PREFIX))
-        changes.sent.append(SentNotifications(connection.dialect, topics, now, schema))
+        channels.update(connection.execute(notify(), {"wakeups": sorted(wakeups), "schema": schema}).scalars("channel"))
+        if len(channels) == 1:  # if an engine switches its search_path, the throttle cannot tell its schemas apart
+            topics = frozenset(wakeup for wakeup in wakeups if not wakeup.startswith(CANCEL_PREFIX))
+            changes.sent.append(SentNotifications(connection.dialect, topics, now, schema))
 
 
 def send_overdue(connection: Connection, changes: PendingChanges) -> None:

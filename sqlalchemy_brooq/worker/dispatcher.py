@@ -25,6 +25,8 @@ from sqlalchemy_brooq.worker.store import LOCKED_RETRY_DELAY, BatchRejected, Dis
 
 ORPHAN_SEARCH_WINDOW: Final = 20.0
 """Seconds to keep searching for orphans once the server responds again. A slow server may commit a claim late."""
+IDLE_TIMEOUT: Final = 2.0
+"""Seconds without work after which the second dispatcher closes its connection."""
 MAX_REJECTIONS: Final = 6
 """How often a rejected outcome is retried before its lease is left to expire."""
 
@@ -47,6 +49,7 @@ class Dispatcher(Service):
         self._planner = group.planner
         self._tracker = group.tracker
         self._orphans = group.orphans
+        self._active_at = 0.0
         group.members.append(self)
 
     def run_once(self) -> float:
@@ -55,7 +58,10 @@ class Dispatcher(Service):
         if self._orphans.is_due(now):
             self._release_orphans(now)
         if not self._group.enter(self):
-            return self._planner.poll_interval  # the other dispatcher handles everything
+            if now > self._active_at + IDLE_TIMEOUT:
+                self._disconnect()
+            return min(self._planner.poll_interval, IDLE_TIMEOUT)  # the other dispatcher handles everything
+        self._active_at = now
         try:
             batch = self._tracker.outcomes.take(now)
             # An orphan search waits for claims in progress, so start no new one while it is due.
@@ -236,10 +242,11 @@ class DispatcherGroup:
                     return
 
     def enter(self, dispatcher: Dispatcher) -> bool:
-        """Mark *dispatcher* active. Return False if another one is active and there is too little work for two."""
+        """Mark *dispatcher* active. Return False if there is little work, which the active or first one does."""
         with self._lock:
             few_outcomes = len(self.tracker.outcomes) < self.planner.min_batch_size
-            if self._active and few_outcomes and not self.planner.has_backlog():
+            if (self._active or dispatcher is not self.members[0]) and few_outcomes and not self.planner.has_backlog():
+                self.wake()
                 return False
             self._active.add(dispatcher)
             return True

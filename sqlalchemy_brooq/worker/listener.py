@@ -12,7 +12,7 @@ from sqlalchemy import select
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql.enqueue import notify, schema_channel
-from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL, RESOLVE_WAKEUP
+from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
 from sqlalchemy_brooq.worker.service import SHARED, Service, WorkerConnections
@@ -81,9 +81,7 @@ class Listener(Service):
             channel = sender.scalars(select(schema_channel()), {"schema": translated_schema(sender)}).one()
         with self._connection.driver(timeout=SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT) as driver:
             driver.autocommit = True
-            driver.execute(f"LISTEN {CHANNEL}")  # Core has no construct for it
-            if channel != CHANNEL:
-                driver.execute(SQL("LISTEN {}").format(Identifier(channel)))
+            driver.execute(SQL("LISTEN {}").format(Identifier(channel)))  # Core has no construct for it
             self._listening = self._self_test(driver)
         if self._listening:
             # There is no pooler, so session settings are safe.

@@ -1,6 +1,6 @@
 """Maintenance services: retention deletes old jobs, and the sampler counts jobs for the metrics.
 
-No job waits for either of them, so they share one connection.
+No job waits for either of them, so they share one connection, which is open only while they work.
 """
 
 from __future__ import annotations
@@ -109,6 +109,7 @@ class Retention(Service):
                     self._log_deleted(totals.total(), "in progress")
         if totals:
             self._log_deleted(totals.total(), ", ".join(f"{topic}: {count}" for topic, count in sorted(totals.items())))
+        self._disconnect()
         return self._catch_up_delay if self._cursors else self._interval
 
     def _sweep(self) -> None:
@@ -217,7 +218,8 @@ class Sampler(Service):
             return min(SAMPLE_INTERVALS.values())
         for kind in SampleKind:
             if now >= self._due_at[kind]:
-                self._refresh(kind)
+                self._refresh(kind, now)
+        self._disconnect()
         return max(min(self._due_at.values()) - self._clock(), 0.0)
 
     def sample(self, kind: SampleKind, timeout: float = SAMPLE_TIMEOUT) -> Sample | None:
@@ -242,8 +244,7 @@ class Sampler(Service):
         self._scraped_at = self._clock()
         self.wake()
 
-    def _refresh(self, kind: SampleKind) -> None:
-        started_at = self._clock()
+    def _refresh(self, kind: SampleKind, now: float) -> None:
         sample = self.sample(kind)
         if sample is not None:
             self._intervals[kind] = SAMPLE_INTERVALS[kind]
@@ -253,7 +254,7 @@ class Sampler(Service):
             self._intervals[kind] = min(self._intervals[kind] * 2, MAX_SAMPLE_INTERVAL)
             message = "sampler: the %s timed out after %g s and are omitted from the metrics; retrying in %g s"
             log.log(level, message, kind.value, SAMPLE_TIMEOUT, self._intervals[kind])
-        self._due_at[kind] = started_at + self._intervals[kind]
+        self._due_at[kind] = now + self._intervals[kind]
 
 
 def states_by_ttl(config: Config) -> dict[timedelta, set[JobState]]:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
 from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.worker.limits import LimitedTopic
 
@@ -29,9 +30,11 @@ MAX_BATCH_SIZE: Final = 500
 POLL_JITTER: Final = 1.5
 """The poll interval is multiplied by a random factor between 1 and this."""
 FAST_POLL_INTERVAL: Final = 0.005
-"""Seconds between claims after a wake-up, or while there is a backlog but few slots are free."""
+"""Seconds between claims while there is a backlog but few slots are free."""
 FAST_POLL_WINDOW: Final = 0.030
 """Seconds of fast polling after a wake-up. Producers do not notify again for commits that follow closely."""
+RECHECK_DELAY: Final = 0.060
+"""Seconds until a worker that was woken in vain claims once more, in case the one that got the job is now full."""
 RESCAN_INTERVAL: Final = 1.0
 """The longest time between two scans from the start of the index, in seconds."""
 MAX_RESCAN_SHARE: Final = 0.1
@@ -103,6 +106,8 @@ class ClaimPlanner:
         self._last_claim_full = False
         self._next_claim_at = 0.0
         self._fast_poll_until = 0.0
+        self._found_at = 0.0
+        self._arrival_interval = 0.0  # between the last two claims that found jobs
         # The latest scan from the start of the index:
         self._scanned_at = 0.0
         self._scan_duration = 0.0
@@ -146,10 +151,10 @@ class ClaimPlanner:
             self._round_robin.record(request, claims)
             if not self._last_claim_full:
                 self._round_robin.reset_cursors()
-            if self._last_claim_full or started < self._fast_poll_until:
-                self._next_claim_at = started + FAST_POLL_INTERVAL
-            else:
-                self._next_claim_at = started + self.poll_interval * random.uniform(1.0, POLL_JITTER)  # noqa: S311
+            if claims:
+                self._arrival_interval = min(started - self._found_at, FAST_POLL_WINDOW)
+                self._found_at = started
+            self._next_claim_at = started + self._claim_interval(started)
 
     def next_delay(self, now: float) -> float:
         """Return the seconds until the next claim."""
@@ -198,6 +203,18 @@ class ClaimPlanner:
 
     def _available_slots(self) -> int:
         return self._free() - self._reserved_slots
+
+    def _claim_interval(self, now: float) -> float:
+        """Return the seconds between a claim that started at *now* and the next one.
+
+        After a wake-up, only a worker that finds jobs keeps polling, about twice as often as it finds them.
+        """
+        if self._last_claim_full:
+            return FAST_POLL_INTERVAL
+        if now >= self._fast_poll_until:
+            return self.poll_interval * random.uniform(1.0, POLL_JITTER)  # noqa: S311
+        idle_time = now - self._found_at
+        return max(self._arrival_interval, idle_time) / 2 if idle_time < THROTTLE_INTERVAL else RECHECK_DELAY
 
     def _should_rescan(self, now: float) -> bool:
         if not (self._last_claim_full and self._scan_is_slow) or now >= self._scanned_at + RESCAN_INTERVAL:
@@ -275,7 +292,7 @@ class LimitPlanner(ClaimPlanner):
             if now < self._next_poll_at or not self._claiming:
                 return
             jitter = random.uniform(1.0, POLL_JITTER)  # noqa: S311
-            self._next_poll_at = now + (FAST_POLL_WINDOW if self._poll_hinted else self.poll_interval * jitter)
+            self._next_poll_at = now + (RECHECK_DELAY if self._poll_hinted else self.poll_interval * jitter)
             self._poll_hinted = False
         for name, running in store.ready_topics(self._limited):
             if running < (self._limited[name].options.global_concurrency or math.inf):

@@ -45,6 +45,8 @@ class Service(ABC):
     """Whether the worker runs the service."""
     essential = True
     """Whether the service is part of the worker's health."""
+    temporary_connection: PrivateConnection | None = None
+    """A connection that is closed while the service has nothing to do."""
 
     def __init__(self) -> None:
         self._woken = threading.Event()
@@ -92,6 +94,10 @@ class Service(ABC):
         alive = self._thread.is_alive()
         healthy = alive and self._failures < FAILURE_THRESHOLD and age < self.period + MAX_LATENESS
         return ServiceHealth(self.name, alive, self._failures, age, healthy)
+
+    def _disconnect(self) -> None:
+        if self.temporary_connection is not None:
+            self.temporary_connection.drop()
 
     def _run(self) -> None:
         while not self._stopping.is_set():

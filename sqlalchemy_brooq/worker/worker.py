@@ -135,6 +135,13 @@ class Worker:
         """Return the background services in the order in which they start."""
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
+        retention = Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count))
+        sampler = Sampler(maintenance, self._metrics.samples)
+        retention.temporary_connection = sampler.temporary_connection = connections.get("maintenance")
+        names = map(dispatcher_name, range(self._dispatcher_count))
+        dispatchers = [Dispatcher(number, self._store(name), self._dispatchers) for number, name in enumerate(names)]
+        for dispatcher in dispatchers[1:]:
+            dispatcher.temporary_connection = connections.get(dispatcher.name)
         return [
             Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._autostop),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
@@ -142,13 +149,12 @@ class Worker:
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
             Resolver(self._shared, config, tracker.reporter, self.check_for_jobs),
-            Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count)),
-            Sampler(maintenance, self._metrics.samples),
+            retention,
+            sampler,
             self._registration,
             Listener(connections, config, self._dispatchers, self.check_leases),
             self._autostop,
-            # Last, so that no job has been claimed if another service fails to start.
-            *(Dispatcher(n, self._store(dispatcher_name(n)), self._dispatchers) for n in range(self._dispatcher_count)),
+            *dispatchers,  # last, so that no job has been claimed if another service fails to start
         ]
 
     def _store(self, name: str, max_timeout: float = MAX_STATEMENT_TIMEOUT) -> JobStore:

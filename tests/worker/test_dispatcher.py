@@ -19,7 +19,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.events import EventReporter
@@ -284,6 +284,24 @@ def test_idle_worker_sends_under_five_statements_per_second(engine: Engine, make
         eventually(lambda: len(times) - before >= 15)
 
         assert times[-1] - times[before] > (len(times) - before - 1) / 5
+
+
+@pytest.mark.parametrize("workers", [10, pytest.param(300, marks=pytest.mark.slow)])
+def test_idle_worker_holds_four_connections(engine: Engine, make_queue: MakeQueue, workers: int) -> None:
+    def count_connections() -> Any:
+        query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'idle'"
+        with engine.connect() as connection:
+            return connection.scalar(text(query))
+
+    insert_jobs(engine, workers * 10)
+    named = create_engine(engine.url, connect_args={"application_name": "idle"})
+    queue = make_queue(named, workers=workers, retention_period="1h")
+    queue.register("t", lambda claim: None)
+    queue.start()
+    eventually(all_settled(engine))
+    eventually(lambda: queue.metrics.samples.get(SampleKind.SCHEDULE_DELAYS))
+
+    eventually(lambda: count_connections() == 4)
 
 
 def test_wakeup_costs_at_most_ten_statements(engine: Engine, make_queue: MakeQueue) -> None:

@@ -53,19 +53,20 @@ def test_only_own_schema_is_woken(
     eventually(lambda: woken)
 
     add_jobs(producer(engine, "books"), brooq.Job("own"), brooq.Job("other"))
+    add_jobs(engine, brooq.Job("other"))
     add_jobs(producer(engine, SCHEMA), brooq.Job("own"))
     with engine.begin() as connection:
-        connection.execute(text("NOTIFY brooq, 'plain'"))
+        connection.execute(text(f"NOTIFY \"brooq.{SCHEMA}\", 'plain'"))
 
     eventually(lambda: "plain" in woken)
     assert woken == ["listening", *["own"] * (1 + in_process), "plain"]
 
 
-def test_engine_that_switches_search_path_wakes_all_schemas(engine: Engine) -> None:
+def test_engine_that_switches_search_path_is_not_throttled(engine: Engine) -> None:
     with capture_notifications(engine.url) as notifications:
-        for schema, topic in [("books", "first"), (SCHEMA, "second"), ("books", "third")]:
+        for schema, topic in [("books", "first"), (SCHEMA, "second"), ("public", "second")]:
             with engine.begin() as connection:
                 connection.execute(text(f'SET LOCAL search_path = "{schema}"'))
                 brooq.enqueue(connection, brooq.Job(topic))
 
-        assert notifications() == ["third"]
+        assert notifications() == ["second"]

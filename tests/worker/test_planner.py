@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
+import statistics
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -13,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -249,3 +252,52 @@ def test_suspension_and_claims_are_mutually_exclusive(suspend_first: bool) -> No
         planner.claim_now()
         # A failed suspend() must not block claims, because it may never be retried.
         assert planner.take(9.0) is not None
+
+
+def simulate_workers(workers: int, commits: list[float]) -> tuple[int, list[float]]:
+    """Return the number of claims and the latencies for jobs of one producer. A claim takes half a millisecond."""
+    planners = [ClaimPlanner(RoundRobin(["t"]), 10, lambda: 10, 600.0) for _ in range(workers)]
+    future, shuffle = deque(commits), random.Random(0).shuffle
+    ready: list[float] = []
+    latencies: list[float] = []
+    claims, notified_at = -workers, 0.0  # each worker claims once when it starts
+    for step in range(round((commits[-1] + 0.1) * 2_000)):
+        now = step / 2_000
+        shuffle(planners)
+        while future and future[0] <= now:
+            ready.append(future.popleft())
+            if now >= notified_at + THROTTLE_INTERVAL:
+                notified_at = now
+                for planner in planners:
+                    planner.hint()
+        for planner in planners:
+            if request := planner.take(now):
+                taken, ready = ready[: request.want], ready[request.want :]
+                planner.done(request, [make_claim(0, "t")] * len(taken), now, now)
+                latencies += [now - commit for commit in taken]
+                claims += 1
+    assert len(latencies) == len(commits)
+    return claims, latencies
+
+
+def test_twelve_workers_need_at_most_fifteen_claims_per_job() -> None:
+    claims, latencies = simulate_workers(12, [0.1 + n / 30 for n in range(30)])
+
+    assert claims <= 15 * 30
+    assert max(latencies) < 0.001
+
+
+def test_polling_follows_the_arrival_rate() -> None:
+    _, latencies = simulate_workers(1, [0.1 + n / 1_000 for n in range(300)])
+
+    assert statistics.median(latencies) < 0.001
+
+
+def test_worker_that_found_nothing_claims_once_more() -> None:
+    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 600.0)
+    planner.hint()
+    planner.done(take(planner, 1.0), [], 1.0, 1.0)
+
+    assert planner.take(1.0 + THROTTLE_INTERVAL) is None
+    planner.done(take(planner, 1.1), [], 1.1, 1.1)
+    assert planner.take(600.0) is None

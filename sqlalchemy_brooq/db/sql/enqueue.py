@@ -156,7 +156,7 @@ def find_job() -> Executable:
 
 
 def schema_channel() -> ColumnElement[str]:
-    """Return the channel of the job table: ``brooq.SCHEMA``, or ``brooq`` in ``public``, on which all workers listen.
+    """Return the channel of the job table: ``brooq.SCHEMA``, or ``brooq`` in ``public``.
 
     Parameter: ``schema``; by default the one in which the ``search_path`` finds the table.
     """
