@@ -34,6 +34,21 @@ def test_banner_when_all_workers_are_ready(tmp_path: Path) -> None:
         assert all_exited(*pids)
 
 
+def test_banner_when_workers_are_never_ready_together(tmp_path: Path) -> None:
+    code = """
+    if settings()["first"]:
+        ready()
+        os._exit(9)
+    while "restarting" not in open("stderr.txt").read():
+        time.sleep(0.01)
+    ready()
+    serve()
+    """
+    with RunningSupervisor(tmp_path, code, setup="parent._restart_delay = lambda _: 3600") as supervisor:
+        assert supervisor.announcement() == "2 processes serve t in 2 slots; health server disabled"
+        assert supervisor.end() == 0
+
+
 def test_first_worker_starts_alone(tmp_path: Path) -> None:
     with RunningSupervisor(tmp_path, DELAYED_WORKER, 3) as supervisor:
         supervisor.pids("started", 1)

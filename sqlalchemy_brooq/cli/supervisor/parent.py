@@ -70,7 +70,7 @@ class Supervisor:
         self._replacement: WorkerProcess | None = None
 
         self._started = False  # at least one worker has been ready
-        self._announced = False
+        self._slots: dict[int, int] = {}  # of each replica that has been ready
         self._stopping = False
         self._signaled = False
         self._exit_code = 0
@@ -165,7 +165,7 @@ class Supervisor:
     def _reload(self, path: str) -> None:
         """Restart all workers. Unlike in a rolling restart, the old code takes no more jobs, even if the new fails."""
         log.info("%s has changed; reloading", path)
-        self._announced = False
+        self._slots.clear()
         for replica in self._replicas:
             replica.failures, replica.start_at = 0, 0.0
         for process in self._processes.values():
@@ -258,16 +258,16 @@ class Supervisor:
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
-        process.slots = message["slots"]
         if not process.exit_reason:
             self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
-        ready = self._ready_processes()
-        if len(ready) == len(self._replicas) and not self._announced:
-            self._announced = True
-            subject = "1 process serves" if len(ready) == 1 else f"{len(ready)} processes serve"
-            slots = pluralize(sum(worker.slots for worker in ready), "slot")
+        # Processes that are recycled quickly may never be ready at the same time.
+        is_new, count = process.index not in self._slots, len(self._replicas)
+        self._slots[process.index] = message["slots"]
+        if is_new and len(self._slots) == count:
+            subject = "1 process serves" if count == 1 else f"{count} processes serve"
+            slots = pluralize(sum(self._slots.values()), "slot")
             print_banner(f"{subject} {', '.join(message['topics'])} in {slots}", self._server)
 
     # Exited workers

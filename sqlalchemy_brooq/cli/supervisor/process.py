@@ -64,7 +64,6 @@ class WorkerProcess:
         self.index = index
         self.started_at = time.monotonic()
         self.shutdown_grace = 0.0
-        self.slots = 0
         self.ready = False
         self.stopping = False
         self.exit_reason: str | None = None
