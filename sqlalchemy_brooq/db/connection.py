@@ -42,6 +42,8 @@ _PERMANENT_FAILURE: Final = re.compile(
     "|requirepeer|require_auth|is too long|must be an integer"
 )
 """Matches other rejections, and the client's complaints about its credentials, TLS and options."""
+_GENERIC_PLAN_SETTINGS: Final = {"plan_cache_mode": "force_generic_plan", "enable_seqscan": "off", "jit": "off"}
+"""A plan that is made while the table is empty must not scan it, because the plan is still used when it has grown."""
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
 _limited_options: Final[ContextVar[list[dict[str, Any]]]] = ContextVar("limited_options")
 
@@ -259,7 +261,7 @@ class PrivateConnection:
 
     def _set_generic_plans(self, connection: Connection) -> None:
         # Citus needs the parameter values to plan a statement that it splits up.
-        setting = select(func.set_config("plan_cache_mode", "force_generic_plan", False)).where(~HAS_CITUS)
+        setting = select(*(func.set_config(*pair, False) for pair in _GENERIC_PLAN_SETTINGS.items())).where(~HAS_CITUS)
         with contextlib.nullcontext() if self._autocommit else connection.begin():
             connection.execute(setting)
         self._generic_plans_set_on = self._connection

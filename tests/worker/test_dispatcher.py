@@ -8,7 +8,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from datetime import timedelta
 from itertools import pairwise
 from typing import Any, cast
 from uuid import UUID
@@ -19,12 +20,13 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.planner import RESCAN_INTERVAL, ClaimPlanner, ClaimRequest, RoundRobin
-from sqlalchemy_brooq.worker.store import ClaimStatus, DispatchResult, JobStore, ReapedJob
+from sqlalchemy_brooq.worker.store import CLAIM, ClaimStatus, DispatchResult, JobStore, ReapedJob, request_parameters
 from tests.support.queues import MakeQueue, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -196,6 +198,20 @@ def test_dispatcher_uses_generic_plans_without_pooler(
     eventually(lambda: "force_generic_plan" in modes)
     queue.close()
     engine.dispose()
+
+
+def test_plan_for_empty_table_does_not_scan_it(engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("ANALYZE job"))
+    scans = text("SELECT pg_stat_get_xact_numscans('job'::regclass)")
+    parameters = {"worker": "w", "lease": timedelta(1), "want": 1, **request_parameters(RoundRobin("t").request(1))}
+    insert_jobs(engine, 1)
+
+    with closing(PrivateConnection(engine)) as private:
+        private.use_generic_plans()
+        with private.transaction(timeout=WAIT_TIMEOUT) as connection:
+            assert connection.execute(CLAIM, parameters).one()
+            assert connection.scalar(scans) == 0
 
 
 # -- cursors
