@@ -13,6 +13,7 @@ VERSIONS: Final = Path(sqlalchemy_brooq.migrations.__file__).parent / "versions"
 #: The SHA-256 digest of each released revision. Add new entries, but never change one.
 RELEASED: Final = {
     "brooq0001_job.py": "0d3df20a456cbaedbfc831cb4fce31f2d104655b67568af31886e334579d6bdf",
+    "brooq0002_features.py": "1bb1087508cc3e76acf1fd4cde34417014bc27359d485eb5bf7f481883bd55e8",
 }
 
 
@@ -23,5 +24,4 @@ def test_released_revisions_are_unchanged() -> None:
         if path.name != "__init__.py"
     }
 
-    del found["brooq0002_features.py"]  # not released yet
     assert found == RELEASED
