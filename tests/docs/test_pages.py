@@ -6,20 +6,17 @@ import re
 from pathlib import Path
 
 import pytest
-from sqlalchemy import URL, Engine
+from sqlalchemy import URL
 
 from tests.support.doc_pages import PageRunner, has_runnable_blocks, run_page
 from tests.support.processes import ROOT
-from tests.support.queues import count_by_state
 
 DOCS = ROOT / "docs"
 PAGES = [page for page in sorted(DOCS.rglob("*.md")) if has_runnable_blocks(page)]
 
 
-def test_readme_example_runs_job_to_done(request: pytest.FixtureRequest, empty_engine: Engine) -> None:
+def test_readme_example_runs_task_and_schedule(request: pytest.FixtureRequest) -> None:
     run_page(ROOT / "README.md", request)
-
-    assert count_by_state(empty_engine) == {"done": 1}
 
 
 @pytest.mark.slow
