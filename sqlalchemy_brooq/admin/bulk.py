@@ -75,11 +75,11 @@ class BulkResult:
     changed: int = 0
     already: int = 0
     """Jobs that had already finished (cancel) or been replayed (replay)."""
-    unfit: int = 0
+    ineligible: int = 0
     """Jobs skipped because of their state, or that of a parent."""
     cleared: int = 0
     """Jobs that cannot be replayed because their payload was cleared."""
-    held: int = 0
+    locked: int = 0
     """Jobs skipped because another transaction kept them locked."""
     missing: list[UUID] = field(default_factory=list)
     """IDs of jobs that do not exist."""
@@ -87,7 +87,7 @@ class BulkResult:
     @property
     def total(self) -> int:
         """The number of jobs processed so far."""
-        return self.changed + self.already + self.unfit + self.cleared + self.held + len(self.missing)
+        return self.changed + self.already + self.ineligible + self.cleared + self.locked + len(self.missing)
 
 
 def select_jobs(transactions: Transactions, query: JobQuery, *, for_replay: bool = False) -> Selection:
@@ -138,7 +138,7 @@ def cancel_jobs(
         if job.state in TERMINAL:
             counts.already += 1
         elif job.state not in states:
-            counts.unfit += 1
+            counts.ineligible += 1
         else:
             return False
         return True
@@ -169,7 +169,7 @@ def replay_jobs(
 
     def skip(job: Any) -> bool:
         if job.state not in TERMINAL:
-            counts.unfit += 1
+            counts.ineligible += 1
         elif job.is_cleared:
             counts.cleared += 1
         elif job.replay_id is not None:
@@ -177,7 +177,7 @@ def replay_jobs(
             if replays is not None:
                 replays[job.id] = Enqueued(job.replay_id, created=False)
         elif job.failure:
-            counts.unfit += 1
+            counts.ineligible += 1
         else:
             return False
         return True
@@ -225,7 +225,7 @@ class _BulkAction:
             if not ids:
                 break
         if ids:
-            self.counts.held += len(ids)
+            self.counts.locked += len(ids)
             progress()
         if rejection is not None:
             raise rejection

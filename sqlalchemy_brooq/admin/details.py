@@ -209,12 +209,12 @@ def _explain(fetch: _Fetch, job: Any, parents: Relatives) -> Reason | None:
     """Return why *job*, a row of ``job_details``, is not running, or ``None`` if it is running or finished."""
     if job.state not in CLAIMABLE:
         return None
-    if job.expires_at is not None and job.expires_at <= job.asked_at:
+    if job.expires_at is not None and job.expires_at <= job.as_of:
         return Reason("expired", "expired; any worker will cancel it")
     try:
         if job.waits_for is not None:
             return _explain_blocked(fetch, job, parents)
-        return _explain_delayed(job) if job.available_at > job.asked_at else _explain_ready(fetch, job)
+        return _explain_delayed(job) if job.available_at > job.as_of else _explain_ready(fetch, job)
     except QueryTimeout as error:
         return Reason("unknown", f"unknown, because {error}")
 
@@ -228,7 +228,7 @@ def _explain_blocked(fetch: _Fetch, job: Any, parents: Relatives) -> Reason:
 
 
 def _explain_delayed(job: Any) -> Reason:
-    delay = " ".join(largest_units(job.available_at - job.asked_at)) or "less than 1s"
+    delay = " ".join(largest_units(job.available_at - job.as_of)) or "less than 1s"
     if job.state == JobState.FAILED:
         return Reason("retry", f"waiting for a retry in {delay}")
     return Reason("scheduled", f"scheduled to {'run' if job.claimed_at is None else 'continue'} in {delay}")

@@ -150,12 +150,12 @@ class JobView:
     last_error: str | None = OMITTED
     payload: Any = OMITTED
     result: Any = OMITTED
-    asked_at: datetime = field(metadata=NOT_IN_JSON)
+    as_of: datetime = field(metadata=NOT_IN_JSON)
     """The time of the snapshot, on the database clock."""
 
     def __post_init__(self) -> None:
         self.state = JobState(self.state)
-        self.is_ready = self.state in CLAIMABLE and self.available_at <= self.asked_at
+        self.is_ready = self.state in CLAIMABLE and self.available_at <= self.as_of
         self.waited_seconds = None if self.waited is None else self.waited.total_seconds()
         self.ran_seconds = None if self.ran is None else self.ran.total_seconds()
 
@@ -187,7 +187,7 @@ class JobView:
     def waited(self) -> timedelta | None:
         """How long the job has been ready, or was before its latest attempt; ``None`` if unknown or not yet ready."""
         if self.state in CLAIMABLE:
-            return self.asked_at - self.available_at if self.is_ready else None
+            return self.as_of - self.available_at if self.is_ready else None
         # A failure or requeue overwrites available_at with the time of the next attempt.
         if self.claimed_at is None or self.lease is None or self.available_at > self.claimed_at:
             return None
@@ -199,7 +199,7 @@ class JobView:
         if self.claimed_at is None:
             return None
         if self.state in HELD:
-            return max(self.asked_at - self.claimed_at, timedelta(0))
+            return max(self.as_of - self.claimed_at, timedelta(0))
         # A job that was canceled while waiting has no lease, and plain SQL may finish a job without setting updated_at.
         settled = self.state == JobState.FAILED or (self.state in TERMINAL and self.lease is not None)
         return self.updated_at - self.claimed_at if settled and self.updated_at >= self.claimed_at else None
@@ -265,7 +265,7 @@ def get_page(
     cursor = None
     if len(rows) > limit:
         last = rows[limit - 1]
-        cursor = _encode_cursor(query, now or last.asked_at, last.id, last.ended if by_end else None)
+        cursor = _encode_cursor(query, now or last.as_of, last.id, last.ended if by_end else None)
     jobs = [JobView.from_row(row) for row in rows[:limit]]
     return JobPage(jobs, cursor, query.ended_since if exhaustive else query.period)
 

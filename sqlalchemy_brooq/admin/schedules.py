@@ -34,7 +34,7 @@ class ScheduleNotFoundError(BrooqError, LookupError):
 
 @dataclass(slots=True)
 class ScheduleView:
-    """A schedule at the database time `asked_at`. The payload is only present on request; masked values are •••.
+    """A schedule at the database time `as_of`. The payload is only present on request; masked values are •••.
 
     A `declared` schedule comes from code. `next_at` is the next tick of an active schedule.
     """
@@ -55,7 +55,7 @@ class ScheduleView:
     last_job_id: UUID | None
     last_job_state: JobState | None
     last_error: str | None
-    asked_at: datetime
+    as_of: datetime
     payload: Any = OMITTED
 
     @property
@@ -111,7 +111,7 @@ def run_now(transactions: Transactions, name: str) -> UUID:
     """
     changes = notify.PendingChanges()
     with _locked(transactions, name) as (connection, row):
-        [job] = insert_transient(connection, [prepare_job(row, row.asked_at)], changes)
+        [job] = insert_transient(connection, [prepare_job(row, row.as_of)], changes)
         connection.execute(sql.set_columns(name, last_job_id=job.id))
         notify.send_unthrottled(connection, changes, changes.wakeups())
     notify.publish(changes)

@@ -100,10 +100,10 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """Finished jobs over time, by topic. `moments` holds the start of each bucket; the last is the current one."""
+    """Finished jobs over time, by topic. The last bucket is the current one."""
 
     width_seconds: float
-    moments: list[datetime]
+    bucket_starts: list[datetime]
     topics: dict[str, Series]
 
 
@@ -118,7 +118,7 @@ class LeaseHolder:
     until: datetime
     """The earliest expiry of its leases."""
     expired: int
-    asked_at: datetime
+    as_of: datetime
     """The time of the query, on the database clock."""
 
 
@@ -135,7 +135,7 @@ class LiveWorker:
     busy: int
     started_at: datetime
     seen_at: datetime
-    asked_at: datetime
+    as_of: datetime
 
     def describe_limits(self, topic: str) -> str:
         """Return the limits of *topic*, such as ``fifo=True, rate_limit=5/s``."""
@@ -151,7 +151,7 @@ class FailureGroup:
     failed: int
     dead: int
     latest: datetime
-    asked_at: datetime
+    as_of: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Retention:
     """The planner's row estimates; ``None`` if the table was never analyzed."""
     oldest_end: datetime | None
     """The earliest finish time of any job."""
-    asked_at: datetime = field(metadata=NOT_IN_JSON)
+    as_of: datetime = field(metadata=NOT_IN_JSON)
     due: Mapping[JobState, int | None] | None
     """Jobs due for deletion, counted up to `MAX_DUE_COUNT` + 1."""
     held_by: Sequence[Reference]

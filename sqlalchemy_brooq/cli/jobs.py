@@ -202,7 +202,7 @@ def _job_row(job: JobView) -> list[str]:
 
 def _time_in_state(job: JobView) -> timedelta:
     """Return how long the job has been ready, running or finished; negative if it is scheduled for later."""
-    age = job.asked_at - job.since
+    age = job.as_of - job.since
     # A job that was claimed or finished during the query has a later timestamp than the query.
     return age if job.state in CLAIMABLE else max(age, timedelta(0))
 
@@ -308,7 +308,7 @@ def _describe_age(job: JobView) -> str:
 def _describe_lease(job: JobView) -> str | None:
     if job.lease is None or job.state not in HELD:
         return None
-    remaining = job.lease.until - job.asked_at
+    remaining = job.lease.until - job.as_of
     until, duration = output.format_value(job.lease.until), output.format_value(abs(remaining))
     return f"{until} (expired {duration} ago)" if remaining < timedelta(0) else f"{until} (in {duration})"
 
@@ -374,7 +374,7 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
 
 
 def _worker_row(worker: LiveWorker) -> list[str]:
-    ages = (max(worker.asked_at - timestamp, timedelta(0)) for timestamp in (worker.started_at, worker.seen_at))
+    ages = (max(worker.as_of - timestamp, timedelta(0)) for timestamp in (worker.started_at, worker.seen_at))
     topics = (f"{name} ({worker.describe_limits(name)})" if name in worker.limits else name for name in worker.topics)
     cells = (worker.name, worker.version, worker.busy, worker.slots, *map(output.format_age, ages), ", ".join(topics))
     return list(map(str, cells))
@@ -543,25 +543,25 @@ def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[t
         raise
     click.echo(_summarize(action, result))
     problems = [str(JobNotFound(job_id)) for job_id in result.missing] if by_id else []
-    if by_id and result.unfit and action == "replay":
+    if by_id and result.ineligible and action == "replay":
         problems.append("only done, dead and canceled jobs can be replayed, unless a required parent has failed")
     if by_id and result.cleared:
         problems.append("a job whose payload was cleared (keep_payload=False) cannot be replayed")
-    if result.held:
-        problems.append(f"skipped {pluralize(result.held, 'job')} locked by other transactions: try again later")
+    if result.locked:
+        problems.append(f"skipped {pluralize(result.locked, 'job')} locked by other transactions: try again later")
     if problems:
         raise CommandError(*problems)
 
 
 def _summarize(action: _Action, result: BulkResult) -> str:
     if action == "cancel":
-        skipped = {"already finished": result.already, "changed state": result.unfit}
+        skipped = {"already finished": result.already, "changed state": result.ineligible}
     else:
         skipped = {
             "already replayed": result.already,
-            "not replayable": result.unfit,
+            "not replayable": result.ineligible,
             "payload cleared": result.cleared,
         }
-    skipped |= {"locked": result.held, "not found": len(result.missing)}
+    skipped |= {"locked": result.locked, "not found": len(result.missing)}
     details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)
     return f"{action}ed {pluralize(result.changed, 'job')}{details}"

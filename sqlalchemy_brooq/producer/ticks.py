@@ -99,7 +99,7 @@ def _plan(row: Any, unfinished: Collection[UUID], limit: int | None, ahead: time
     ticks, catch_up = _read_timing(row)
     if catch_up == _DEFAULT_CATCH_UP:  # or a test that skips a week would get a weekly tick only on some days
         catch_up += ahead
-    now = max(row.asked_at.astimezone(UTC), row.since.astimezone(UTC)) + ahead
+    now = max(row.as_of.astimezone(UTC), row.since.astimezone(UTC)) + ahead
     start = max(row.since.astimezone(UTC), now - max(catch_up, MIN_CATCH_UP))
     if row.paused or row.last_job_id in unfinished:
         due = []
@@ -127,7 +127,7 @@ def _plan_retry(row: Any, error: Exception) -> Plan:
     if message != row.last_error:
         extra = {"event": LogEvent.SCHEDULE_FAILED.value, "topic": row.topic}
         log.error("schedule %r cannot fire: %s", row.name, message, extra=extra)
-    return Plan(row, (), row.since, row.asked_at.astimezone(UTC) + ERROR_RETRY_DELAY, message)
+    return Plan(row, (), row.since, row.as_of.astimezone(UTC) + ERROR_RETRY_DELAY, message)
 
 
 def _is_rejected(error: Exception) -> bool:

@@ -51,7 +51,7 @@ def create_app(
     masks: Iterable[str] = (),
     title: str = "Jobs",
     schema: str | None = None,
-    budget: timedelta = timedelta(seconds=1),
+    statement_timeout: timedelta = timedelta(seconds=1),
 ) -> Flask:
     """Return the dashboard and the API as a WSGI application, which can be mounted under any prefix.
 
@@ -69,7 +69,7 @@ def create_app(
         masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, progress and errors.
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
-        budget: The timeout of each SQL statement. Values whose query times out are shown as unknown.
+        statement_timeout: The timeout of each SQL statement. Values whose query times out are shown as unknown.
     """
     app = Flask("sqlalchemy_brooq.web")
     app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
@@ -83,7 +83,7 @@ def create_app(
         auth.set_tokens(token or (config.api_token if config else None), read_token)
         if engine is not None and is_postgresql(engine.dialect):
             app.extensions["brooq.backend"] = Backend(
-                with_schema(_get_engine(source), schema), budget, redactor, _get_ttls(config)
+                with_schema(_get_engine(source), schema), statement_timeout, redactor, _get_ttls(config)
             )
 
     @app.before_request

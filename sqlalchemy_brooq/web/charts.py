@@ -31,7 +31,7 @@ class Chart:
     """
 
     def __init__(self, title: str, throughput: Throughput) -> None:
-        starts, width = throughput.moments, timedelta(seconds=throughput.width_seconds)
+        starts, width = throughput.bucket_starts, timedelta(seconds=throughput.width_seconds)
         counts = _sum_topics(throughput, list(throughput.topics))
         self.title = title
         self.buckets = [
@@ -54,7 +54,7 @@ class Sparkline:
 
     def __init__(self, title: str, throughput: Throughput, topic: str) -> None:
         counts = _sum_topics(throughput, [topic])
-        pairs = range(0, len(throughput.moments), 2)
+        pairs = range(0, len(throughput.bucket_starts), 2)
         bars = {state: [sum(counts[state][i : i + 2]) for i in pairs] for state in ("dead", "done", "canceled")}
         self.width = len(pairs)
         self.summary = _summarize(title, counts)
@@ -95,7 +95,7 @@ def round_up_axis(value: int) -> int:
 
 def _sum_topics(throughput: Throughput, topics: Sequence[str]) -> _Counts:
     selected = [throughput.topics[topic] for topic in topics if topic in throughput.topics]
-    buckets = range(len(throughput.moments))
+    buckets = range(len(throughput.bucket_starts))
     return {state: [sum(getattr(series, state)[i] for series in selected) for i in buckets] for state in _STATES}
 
 

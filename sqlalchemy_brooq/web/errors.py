@@ -32,8 +32,8 @@ _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
 }
 SKIP_MESSAGES: Final = {
     "cleared": "The job cannot be replayed because its payload was cleared.",
-    "unfit": "Only done, dead or canceled jobs can be replayed, unless a required parent has failed.",
-    "held": "The job is locked by another transaction. Try again.",
+    "ineligible": "Only done, dead or canceled jobs can be replayed, unless a required parent has failed.",
+    "locked": "The job is locked by another transaction. Try again.",
     "not-delayed": "The job is not scheduled or waiting for a retry, or is locked by another transaction.",
 }
 """Why an action on one job was not possible."""
@@ -41,7 +41,7 @@ SKIP_MESSAGES: Final = {
 
 def skip_reason(changes: Changes) -> str | None:
     """Return the key in `SKIP_MESSAGES` that says why a job could not be canceled or replayed, if any."""
-    return next((name for name in ("cleared", "unfit", "held") if getattr(changes, name)), None)
+    return next((name for name in ("cleared", "ineligible", "locked") if getattr(changes, name)), None)
 
 
 def handle_error(error: Exception) -> Response:

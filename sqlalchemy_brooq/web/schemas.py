@@ -306,8 +306,8 @@ class Replay:
 class Changes(BulkResult):
     """The result of canceling or replaying jobs.
 
-    Jobs are skipped if they were `already` finished or replayed, their state is `unfit`, their payload was `cleared`,
-    or another transaction `held` their lock. `replays` has the new jobs, by the IDs of the originals.
+    Jobs are skipped if they were `already` finished or replayed, their state is `ineligible`, their payload was
+    `cleared`, or another transaction had `locked` them. `replays` has the new jobs, by the IDs of the originals.
     """
 
     replays: dict[str, Replay]

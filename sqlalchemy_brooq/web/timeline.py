@@ -56,7 +56,7 @@ def iter_events(job: JobView) -> Iterator[Event]:
         yield Event("Blocked", detail="waiting for its parents", is_upcoming=True)
     elif job.state in CLAIMABLE:
         title = "Scheduled" if job.claimed_at is None else "Next attempt"
-        yield Event(title, job.available_at, f"in {format_duration(job.available_at - job.asked_at)}", is_upcoming=True)
+        yield Event(title, job.available_at, f"in {format_duration(job.available_at - job.as_of)}", is_upcoming=True)
     elif job.state in TERMINAL:
         yield Event(job.state.capitalize(), job.updated_at, _describe_runtime(job), icon=job.state)
 
@@ -90,7 +90,7 @@ def _attempt_events(job: JobView) -> Iterator[Event]:
     if job.state in HELD:
         yield Event("Running", detail=f"for {format_duration(job.ran)}", icon=job.state)
         if job.lease is not None:
-            yield _lease_event(job.lease.until, job.asked_at)
+            yield _lease_event(job.lease.until, job.as_of)
 
 
 def _lease_event(expires_at: datetime, now: datetime) -> Event:
@@ -105,7 +105,7 @@ def _describe_runtime(job: JobView) -> str:
 
 
 def _split_lifetime(job: JobView) -> Iterator[Segment]:
-    end = job.updated_at if job.state in TERMINAL else job.asked_at
+    end = job.updated_at if job.state in TERMINAL else job.as_of
     if job.claimed_at is None:
         ready_at = min(max(job.available_at, job.created_at), end)
         yield Segment("scheduled", "blocked" if job.is_blocked else "scheduled", ready_at - job.created_at)

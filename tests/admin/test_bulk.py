@@ -113,7 +113,7 @@ def test_cancel_skips_jobs_in_other_states(
 
     counts = cancel(engine, [*pending, processing], states={JobState.PENDING})
 
-    assert counts == BulkResult(changed=2, unfit=1)
+    assert counts == BulkResult(changed=2, ineligible=1)
     assert job_row(engine, processing)["state"] == "processing"
 
 
@@ -190,7 +190,7 @@ def test_permanently_locked_jobs_are_counted(engine: Engine, single_retry: None)
         other.execute(text("SELECT id FROM job WHERE id = ANY(:ids) FOR UPDATE"), {"ids": ids[:2]})
         counts = cancel(engine, ids)
 
-    assert counts == BulkResult(changed=3, held=2)
+    assert counts == BulkResult(changed=3, locked=2)
 
 
 def test_cancel_counts_are_exact_while_workers_run(engine: Engine, make_queue: MakeQueue, small_batches: None) -> None:
@@ -203,7 +203,7 @@ def test_cancel_counts_are_exact_while_workers_run(engine: Engine, make_queue: M
         counts = cancel(engine, ids)
         eventually(all_settled(engine))
 
-    assert counts.held == counts.unfit == 0
+    assert counts.locked == counts.ineligible == 0
     assert count_by_state(engine) == {"canceled": counts.changed, "done": counts.already}
     assert counts.changed > 0
 
@@ -262,7 +262,7 @@ def test_replay_copies_each_finished_job(engine: Engine) -> None:
 
     counts = replay(engine, [*finished, *active, missing_id], replays=replays)
 
-    assert counts == BulkResult(changed=5, already=1, unfit=6, missing=[missing_id])
+    assert counts == BulkResult(changed=5, already=1, ineligible=6, missing=[missing_id])
     assert replays.pop(finished[0]) == (first.id, False)
     assert replays.keys() == {*finished[1:]}
     for original, (new, created) in replays.items():
@@ -310,7 +310,7 @@ def test_replay_skips_job_with_uncommitted_replay(engine: Engine, single_retry: 
         brooq.replay(other, ids[4])
         counts = replay(engine, ids)
 
-    assert counts == BulkResult(changed=6, held=1)
+    assert counts == BulkResult(changed=6, locked=1)
     assert replay(engine, ids) == BulkResult(already=7)
 
 

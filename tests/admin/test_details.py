@@ -19,13 +19,13 @@ from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually, job_row
 from tests.support.web import ApiClient
 
-BUDGET = timedelta(seconds=30)
+STATEMENT_TIMEOUT = timedelta(seconds=30)
 LATER = "now() + interval '150 min'"
 
 
 @pytest.fixture
 def api(engine: Engine) -> ApiClient:
-    return ApiClient(engine, budget=BUDGET)
+    return ApiClient(engine, statement_timeout=STATEMENT_TIMEOUT)
 
 
 def reason(api: ApiClient, job_id: UUID) -> Any:
@@ -143,7 +143,11 @@ def test_masks_cover_all_json(engine: Engine) -> None:
     errors, progress = [failed_attempt(1, traceback="hunter2")], {"done": 1, "total": 2, "message": "hunter2"}
     update_job(engine, job_id, meta={"headers": {"Token": "hunter2", "a": "b"}}, errors=errors, progress=progress)
     insert_steps(engine, job_id, {"login": [{"token": "hunter2"}], "token": "hunter2", "card": {"number": "hunter2"}})
-    api = ApiClient(engine, budget=BUDGET, masks=["token", "card.number", "traceback", "progress.message", "total"])
+    api = ApiClient(
+        engine,
+        statement_timeout=STATEMENT_TIMEOUT,
+        masks=["token", "card.number", "traceback", "progress.message", "total"],
+    )
 
     job = api.get(f"jobs/{job_id}")
 

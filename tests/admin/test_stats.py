@@ -146,9 +146,9 @@ def test_lease_holders_report_earliest_claim_and_expiry(engine: Engine) -> None:
     assert (one.worker, one.leases, one.expired) == ("w0", 2, 0)
     assert (two.worker, two.leases, two.expired) == ("w1", 2, 2)
     assert one.oldest is not None
-    assert round((one.asked_at - one.oldest) / timedelta(minutes=1)) == 2
+    assert round((one.as_of - one.oldest) / timedelta(minutes=1)) == 2
     assert one.until is not None
-    assert round((one.until - one.asked_at) / timedelta(minutes=1)) == 1
+    assert round((one.until - one.as_of) / timedelta(minutes=1)) == 1
 
 
 def test_lease_ending_now_is_not_expired(engine: Engine) -> None:

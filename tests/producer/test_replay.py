@@ -102,7 +102,7 @@ def test_bulk_replay_rebuilds_a_canceled_graph(engine: Engine) -> None:
 
     replay_jobs(transactions_on(engine), IdList([*ids, other_child]), counts=counts)
 
-    assert counts == BulkResult(changed=3, unfit=1)
+    assert counts == BulkResult(changed=3, ineligible=1)
     resolve(engine)
     assert statuses(engine, *(copies(engine)[job_id] for job_id in ids)) == ["ready", "blocked", "blocked"]
 

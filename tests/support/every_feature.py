@@ -150,7 +150,7 @@ def check_running_worker() -> None:
 
 def check_dashboard() -> None:
     token = secrets.token_hex()
-    client = create_app(queue, token=token, budget=config.lease).test_client()
+    client = create_app(queue, token=token, statement_timeout=config.lease).test_client()
     client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {token}"
     first, second = add_jobs(engine, ordered.using(delay="1h").job(3), ordered.job(4))
     for path in ("/", "/api/topics", "/api/workers", "/api/failures", "/api/schedules", "/api/retention"):

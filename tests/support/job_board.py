@@ -115,7 +115,7 @@ def check_commands_and_dashboard() -> None:
         result = invoke(*command.split(), url=engine.url)
         assert result.code == 0, result
     assert f"{SCHEMA!r} is at revision" in invoke("check", url=engine.url).out
-    client = create_app(queue, anonymous=next(iter(Role)), budget=queue.config.lease).test_client()
+    client = create_app(queue, anonymous=next(iter(Role)), statement_timeout=queue.config.lease).test_client()
     assert len(client.get("/api/jobs?topic=post").get_json()["jobs"]) == 1
     for path in ("/", "/api/topics", "/api/retention"):
         assert client.get(path).status_code == 200, path

@@ -56,7 +56,7 @@ def test_throughput(engine: Engine, api: ApiClient) -> None:
     insert_jobs(engine, "done", topic="b", updated_at="'infinity'")
 
     hour = api.get("throughput?period=1h&buckets=4")
-    assert (hour["width_seconds"], len(hour["moments"]), list(hour["topics"])) == (900, 4, ["a"])
+    assert (hour["width_seconds"], len(hour["bucket_starts"]), list(hour["topics"])) == (900, 4, ["a"])
     assert hour["topics"]["a"]["done"] in ([0, 0, 0, 2], [0, 0, 2, 0])  # a new bucket may have started
     assert sum(hour["topics"]["a"]["dead"][:3]) == 1
     assert sum(api.get("throughput?period=1d&buckets=24&topic=b")["topics"]["b"]["canceled"]) == 1
@@ -183,7 +183,7 @@ def test_masked_field_cannot_be_searched(api: ApiClient) -> None:
 
 
 def test_query_timeout_returns_503(engine: Engine) -> None:
-    api = ApiClient(engine, budget=timedelta(milliseconds=50))
+    api = ApiClient(engine, statement_timeout=timedelta(milliseconds=50))
     (job_id,) = insert_jobs(engine, "pending")
     with engine.begin() as other:
         other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
@@ -196,7 +196,7 @@ def test_query_timeout_returns_503(engine: Engine) -> None:
 
 def test_slow_payload_search_times_out(engine: Engine) -> None:
     insert_jobs(engine, "pending", count=20_000, payload="jsonb_build_object('text', repeat('x', 1000))")
-    api = ApiClient(engine, budget=timedelta(milliseconds=1))
+    api = ApiClient(engine, statement_timeout=timedelta(milliseconds=1))
 
     assert "the query took longer than 1ms" in api.get_error("jobs?payload.a.b=1", 503)
 
@@ -206,7 +206,7 @@ def test_slow_count_does_not_affect_other_counts(engine: Engine, monkeypatch: py
     insert_jobs(engine, "pending")
     monkeypatch.setattr(stats_sql, "finished", lambda *_: select(func.pg_sleep(60)))
 
-    (topic,) = ApiClient(engine, budget=timedelta(seconds=2)).get("topics")["topics"]
+    (topic,) = ApiClient(engine, statement_timeout=timedelta(seconds=2)).get("topics")["topics"]
 
     assert topic["ready"] == 1
     assert topic["last_hour"] is topic["last_day"] is topic["failure_share_last_day"] is None
@@ -303,7 +303,7 @@ def test_locked_job_is_skipped(engine: Engine, api: ApiClient, monkeypatch: pyte
         other.execute(text("SELECT FROM job FOR UPDATE"))
 
         assert "locked by another transaction" in api.post(f"jobs/{job_id}/cancel", code=409)["detail"]
-        assert api.post("jobs/cancel", {"ids": [str(job_id)]})["held"] == 1
+        assert api.post("jobs/cancel", {"ids": [str(job_id)]})["locked"] == 1
     assert job_row(engine, job_id)["state"] == JobState.PENDING
 
 

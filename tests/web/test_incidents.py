@@ -24,7 +24,7 @@ LATER = "now() + interval '1 h'"
 @pytest.fixture
 def api(engine: Engine, caplog: pytest.LogCaptureFixture) -> ApiClient:
     caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
-    return ApiClient(engine, budget=timedelta(seconds=30))
+    return ApiClient(engine, statement_timeout=timedelta(seconds=30))
 
 
 def audit_lines(caplog: pytest.LogCaptureFixture) -> list[str]:

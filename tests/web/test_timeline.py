@@ -33,7 +33,7 @@ def make_job(state: JobState, lease: Lease | None = None, **fields: Any) -> JobV
         "locked_until": lease and lease.until,
         "created_at": NOON,
         "updated_at": NOON,
-        "asked_at": NOON + seconds(60),
+        "as_of": NOON + seconds(60),
     }
     return JobView(state=state, **{**defaults, **fields})
 
@@ -81,7 +81,7 @@ def test_events(job: JobView, titles: list[str]) -> None:
 def test_segments_cover_lifetime_and_are_visible(job: JobView) -> None:
     segments = timeline.build_segments(job)
 
-    end = job.updated_at if job.state in ("canceled", "dead") else job.asked_at
+    end = job.updated_at if job.state in ("canceled", "dead") else job.as_of
     assert sum((segment.duration for segment in segments), timedelta()) == end - job.created_at
     assert all(segment.width >= timeline.MIN_SEGMENT_WIDTH for segment in segments)
     assert sum(segment.width for segment in segments) <= timeline.BAR_WIDTH

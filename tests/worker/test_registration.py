@@ -43,7 +43,7 @@ def test_worker_is_listed_until_it_stops(
     assert (worker["topics"], worker["busy"], worker["slots"]) == (["api", "plain"], 0, 3)
     assert worker["limits"] == {"api": {"rate_limit": "5/s"}}
     assert "api (rate_limit=5/s), plain" in invoke("workers", url=engine.url).out
-    api = ApiClient(engine, budget=timedelta(seconds=30))
+    api = ApiClient(engine, statement_timeout=timedelta(seconds=30))
     assert api.get("workers")["workers"][0]["name"] == worker["name"]
     assert worker["name"] in api.get_page("/workers")
     queue.stop()

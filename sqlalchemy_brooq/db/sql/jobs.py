@@ -242,7 +242,7 @@ def _select_jobs(
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
         *(clamp_nullable(column).label(column.name) for column in timestamps),
-        func.now().label("asked_at"),
+        func.now().label("as_of"),
         blocked().label("is_blocked"),
     )
     for name in sorted(set(private)):

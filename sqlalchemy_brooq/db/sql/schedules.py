@@ -29,7 +29,7 @@ _IS_EDITED: Final = and_(
 _DEFINITION: Final[tuple[ColumnElement[Any], ...]] = (
     *_C["name", "topic", "cron", "timezone", "priority", "missed", "overlap", "paused", "last_job_id", "last_error"],
     *(cast(func.extract("epoch", _C[name]), Float).label(f"{name}_seconds") for name in ("every", "catch_up")),
-    func.now().label("asked_at"),
+    func.now().label("as_of"),
 )
 
 

@@ -124,7 +124,7 @@ def often_requeued(times: int, limit: int) -> AnySelect:
 def failure_groups(period: timedelta, max_jobs: int, limit: int) -> AnySelect:
     """Group up to *max_jobs* retrying jobs, and as many that died within *period*, largest group first.
 
-    The columns are (topic, error_type, failed, dead, latest, asked_at).
+    The columns are (topic, error_type, failed, dead, latest, as_of).
     """
     jobs = select(*JOB.c["topic", "state", "updated_at"], error_type().label("error_type")).limit(max_jobs)
     died = jobs.where(in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - period)
@@ -158,14 +158,14 @@ def throughput(topics: Collection[str], start: datetime, width: timedelta) -> An
 
 
 def lease_holders() -> AnySelect:
-    """Summarize the leases of each worker: (worker, leases, oldest, until, expired, asked_at)."""
+    """Summarize the leases of each worker: (worker, leases, oldest, until, expired, as_of)."""
     summary = select(
         JOB.c.locked_by.label("worker"),
         func.count().label("leases"),
         clamp_nullable(func.min(JOB.c.claimed_at)).label("oldest"),
         clamp_timestamp(func.min(JOB.c.locked_until)).label("until"),
         func.count().filter(JOB.c.locked_until < func.now()).label("expired"),
-        func.now().label("asked_at"),
+        func.now().label("as_of"),
     )
     return summary.where(leased()).group_by(JOB.c.locked_by).order_by(JOB.c.locked_by)
 

@@ -76,7 +76,9 @@ def test_pages_are_accessible(
     insert_sample_jobs(engine)
     insert_sample_schedules(engine)
     insert_sample_incident(engine)
-    base_url = serve(Queue(engine), anonymous=Role.WRITE, masks=["card.number"], budget=timedelta(seconds=20))
+    base_url = serve(
+        Queue(engine), anonymous=Role.WRITE, masks=["card.number"], statement_timeout=timedelta(seconds=20)
+    )
     page = open_page("about:blank")
     for path in (*MAIN_PAGES, *OTHER_PAGES):
         page.set_viewport_size(DESKTOP)
@@ -147,7 +149,7 @@ def test_empty_states(serve: Serve, open_page: OpenPage) -> None:
 
 def test_query_timeouts_are_explained(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
     insert_rows(engine, {"topic": "t"})
-    base_url = serve(anonymous=Role.WRITE, budget=timedelta(milliseconds=30))
+    base_url = serve(anonymous=Role.WRITE, statement_timeout=timedelta(milliseconds=30))
     with engine.begin() as connection:
         connection.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
         page = open_page(base_url, color_scheme="dark", viewport=PHONE)

@@ -18,7 +18,7 @@ pytestmark = BROWSER_MARKS
 def test_pause_inspect_and_retry(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
     (job_id,) = insert_jobs(engine, "failed", topic="mail", available_at="now() + interval '1 h'")
     update_job(engine, job_id, last_error=SMTP_ERROR, errors=[failed_attempt(1), failed_attempt(2)])
-    page = open_page(serve(anonymous=Role.WRITE, budget=timedelta(seconds=20)))
+    page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)))
 
     page.get_by_role("button", name="Pause mail").click()
     expect(page.locator(".topics .tag")).to_have_text("paused")
