@@ -31,9 +31,7 @@ def mark_inserted(session: Session, job: Job, result: InsertResult) -> None:
     values = job.__dict__
     if parents_of(job):
         values.update(available_at=BLOCKED_UNTIL, waits_for=UNRESOLVED)
-    for name, default in _SERVER_DEFAULTS.items():
-        if values.get(name) is None:
-            values[name] = default
+    values.update(_SERVER_DEFAULTS | {name: value for name, value in values.items() if value is not None})
     if result.created_at is not None:
         if "created_at" not in values:
             values.setdefault("updated_at", result.created_at)

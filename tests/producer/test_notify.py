@@ -221,7 +221,7 @@ def test_cancel_notifies_lease_holder_on_commit(
     session: Session, notifications: Notifications, commits: list[CommittedChanges]
 ) -> None:
     longest, too_long = "x" * 7_992, "x" * 7_993  # with its prefix, a notification has less than 8,000 bytes
-    holders = ["host:1:ab", "host:1:ab", longest, too_long]
+    holders = ['h\\o",st', 'h\\o",st', longest, too_long]
     jobs_held = [brooq.enqueue(session, Job("t")).id for _ in holders]
     session.commit()
     lease = "state = 'processing', locked_until = now() + interval '1 min', claimed_at = now()"
@@ -236,7 +236,7 @@ def test_cancel_notifies_lease_holder_on_commit(
     assert notifications() == []
     session.commit()
 
-    assert notifications() == ["cancel:host:1:ab", f"cancel:{longest}"]
+    assert notifications() == [f"cancel:{holders[0]}", f"cancel:{longest}"]
     assert commits[0].holders == set(holders)
 
 

@@ -27,7 +27,7 @@ class PackedArray(TypeDecorator[Sequence[Any]]):
 
     Args:
         item: The type of the elements.
-        as_text: Formats an element. The result must not contain quotes or backslashes.
+        as_text: Formats an element. It must escape any quotes and backslashes.
     """
 
     impl = Text

@@ -17,7 +17,16 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, UTC_ZONE, AnySelect, cancel_where, leaving, materialized
+from sqlalchemy_brooq.db.sql.common import (
+    JOB_ID,
+    TIMESTAMP,
+    UTC_ZONE,
+    AnySelect,
+    PackedArray,
+    cancel_where,
+    leaving,
+    materialized,
+)
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
 from sqlalchemy_brooq.states import CHANNEL, Event
@@ -161,16 +170,17 @@ def schema_channel() -> ColumnElement[str]:
     Parameter: ``schema``; by default the one in which the ``search_path`` finds the table.
     """
     # Unlike a join of the catalogs, this function needs no planning.
-    address = func.pg_identify_object_as_address(func.to_regclass("pg_class"), func.to_regclass(JOB.name), 0)
-    visible = select(column("object_names", ARRAY(Text))[1]).select_from(address).scalar_subquery()
-    schema = func.coalesce(bind("schema", None, Text), visible)
-    return func.name(func.concat_ws(".", CHANNEL, func.nullif(schema, "public")))  # truncates, as LISTEN does
+    catalog, table = func.to_regclass(_constant("pg_class")), func.to_regclass(_constant(JOB.name))
+    address = func.pg_identify_object_as_address(catalog, table, _constant(0))
+    visible = select(column("object_names", ARRAY(Text))[_constant(1)]).select_from(address).scalar_subquery()
+    schema = func.nullif(func.coalesce(bind("schema", None, Text), visible), _constant("public"))
+    return func.name(func.concat_ws(_constant("."), _constant(CHANNEL), schema))  # truncates, as LISTEN does
 
 
 @cache
 def notify() -> Executable:
     """Notify the workers on commit, and select ``channel``. Parameters: ``schema``; ``wakeups``, the payloads."""
-    wakeups = cast(bind("wakeups", type_=ARRAY(Text)), ARRAY(Text))
+    wakeups = bind("wakeups", type_=PackedArray(Text(), lambda text: text.replace("\\", r"\\").replace('"', r"\"")))
     channel = schema_channel()
     return select(func.pg_notify(channel, func.unnest(wakeups)), channel.label("channel"))
 
@@ -185,6 +195,11 @@ def default_isolation() -> Executable:
 def statement_time() -> Executable:
     """Select the current time, which unlike ``now()`` advances within a transaction."""
     return select(func.statement_timestamp(type_=TIMESTAMP))
+
+
+def _constant(value: str | int) -> ColumnElement[Any]:
+    """Return a literal that needs no escaping. Unlike a parameter, it costs nothing per execution."""
+    return sa.literal_column(repr(value))
 
 
 def _parameter(name: str) -> ColumnElement[Any]:
