@@ -314,10 +314,10 @@ class ClaimState:
         if self.wakeup is not None:
             self.wakeup.set()
 
-    def close_if_empty(self) -> bool:
-        """Close the claim unless it has chained jobs or callbacks. Return whether it was closed."""
+    def try_close(self) -> bool:
+        """Close the claim unless it has callbacks, which may add to it. Return whether it was closed."""
         with _lock:
-            self.closed = not (self.chained or self.callbacks)
+            self.closed = not self.callbacks
             return self.closed
 
     def drain_callbacks(self) -> Iterator[Callable[[Any], Any]]:

@@ -87,7 +87,7 @@ class PrivateConnection:
         self._autocommit = False
         self._closed = False
         self.sent_at: float | None = None
-        """The monotonic time at which `fetch_all` last sent a statement, after any time spent connecting."""
+        """The monotonic time at which the latest statement or transaction began, after any time spent connecting."""
 
     def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], *, timeout: float) -> Rows:
         """Run *statement* in its own transaction and return all rows.
@@ -97,7 +97,6 @@ class PrivateConnection:
                 threads occupied the connection for that long.
         """
         with self._connected(timeout) as connection:
-            self.sent_at = time.monotonic()
             if self._autocommit:
                 return connection.execute(statement, parameters).all()
             with connection.begin():
@@ -211,6 +210,7 @@ class PrivateConnection:
             connection = self._connection or self._connect()
             if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
                 self._set_generic_plans(connection)
+            self.sent_at = time.monotonic()
             yield connection
         except BaseException as error:
             if not is_row_rejected(error):  # a rejected row leaves the connection usable

@@ -16,7 +16,7 @@ from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
 from sqlalchemy_brooq.worker.leases import timeout_error
-from sqlalchemy_brooq.worker.store import SETTLE, SETTLE_DONE
+from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 _active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 
@@ -145,5 +145,5 @@ def _activate(name: str, topic: TopicLike | None, strike: AttemptHook) -> Iterat
 
 def _before_settle(worker: InlineWorker, action: Callable[[], None]) -> AbstractContextManager[None]:
     return before_execute(
-        worker.engine, lambda _connection, _sql, statement: action() if statement in (SETTLE, SETTLE_DONE) else None
+        worker.engine, lambda _connection, _sql, statement: action() if statement in SETTLE_STATEMENTS else None
     )

@@ -33,14 +33,13 @@ from sqlalchemy_brooq.testing.worker import CRASHED, AttemptHook, AttemptRecord,
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.steps import LOAD_STEPS, SAVE_STEP
-from sqlalchemy_brooq.worker.store import SETTLE, SETTLE_DONE
+from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 # A crash before one of these statements would be no different from a crash before the next one.
 _SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout(), transaction_start(), has_written())
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 _LABELS: Final = {
-    SETTLE_DONE: "(writing the outcome)",
-    SETTLE: "(writing the outcome)",
+    **dict.fromkeys(SETTLE_STATEMENTS, "(writing the outcome)"),
     LOAD_STEPS: "(reading the steps)",
     SAVE_STEP: "(storing a step)",
 }

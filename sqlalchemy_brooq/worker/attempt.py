@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
@@ -20,6 +20,7 @@ from typing import Any, Final
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
+from sqlalchemy_brooq.producer.insert import InsertParams
 from sqlalchemy_brooq.states import Event, JobState, Outcome, Progress
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
@@ -78,6 +79,10 @@ class Attempt:
     given_up: bool = False
     """Whether the outcome was decided without waiting for the handler."""
     outcome: Outcome | None = None
+    chained: Sequence[InsertParams] = ()
+    """The jobs that the dispatcher inserts together with the outcome."""
+    commit_alone: Callable[[Attempt], None] | None = None
+    """Starts to commit the outcome and `chained` in a transaction of their own, after their batch has failed."""
     rejections: int = 0
     """How many times the database has rejected the outcome."""
     unconfirmed: dict[JobState, Outcome] | None = None
@@ -274,6 +279,8 @@ class OutcomeBuffer:
         self._lock = threading.Lock()
         self._ready: deque[Attempt] = deque()
         self._delayed: list[tuple[float, Attempt]] = []
+        self.linger: Callable[[], None] = lambda: None
+        """Gives the running handlers a moment to finish before the next batch is taken."""
         self.wake: Callable[[], None] = lambda: None
         """Wakes a dispatcher."""
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.errors import isolate_rejected_rows
+from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
 from sqlalchemy_brooq.states import SUCCESS, LogEvent, Outcome
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import retry
@@ -54,6 +54,8 @@ class Dispatcher(Service):
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
+        if self._planner.last_claim_full:
+            self._tracker.outcomes.linger()
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
@@ -96,9 +98,9 @@ class Dispatcher(Service):
         """Run the statement, process its result and return the new claims."""
         started_at = time.monotonic()
         batch.sort(key=lock_order)
-        batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see prepare_settle()
+        batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see store._prepare_settle()
         try:
-            settlements = [Settlement(attempt.claim, outcome_of(attempt)) for attempt in batch]
+            settlements = [Settlement(attempt.claim, outcome_of(attempt), attempt.chained) for attempt in batch]
             result = self._store.settle_and_claim(settlements, request)
         except Exception as error:
             # The statement may have committed, and only its response was lost or unreadable.
@@ -106,6 +108,9 @@ class Dispatcher(Service):
                 attempt.mark_unconfirmed(outcome_of(attempt))
             if request is not None:
                 self._orphans.start(time.monotonic())
+            if any(attempt.chained for attempt in batch):
+                self._split_off_chains(batch, error)
+                return ()
             if not isinstance(error, BatchRejected):
                 self._tracker.outcomes.put_back(batch)
             raise
@@ -124,6 +129,13 @@ class Dispatcher(Service):
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
         return result.claims
+
+    def _split_off_chains(self, batch: list[Attempt], error: Exception) -> None:
+        """Retry a failed batch without its chains, any of which may have been rejected or blocked."""
+        log.warning("could not commit a batch with chained jobs; committing them separately: %s", format_error(error))
+        self._planner.hint()  # the claim has failed too
+        for attempt in batch:
+            (attempt.commit_alone or self._tracker.outcomes.put)(attempt)
 
     def _submit(self, result: DispatchResult, lease_end: float) -> None:
         """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""

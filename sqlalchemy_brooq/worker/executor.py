@@ -21,6 +21,10 @@ from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.runner import Runner
 
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
+LINGER_STEPS: Final = (0.002, 0.004, 0.008, 0.016)
+"""Seconds between the checks of `Executor.linger`."""
+BUSY_CPU_SHARE: Final = 0.6
+"""The share of one core above which the process counts as busy."""
 
 StartTask = Callable[[asyncio.AbstractEventLoop], asyncio.Task[None]]
 
@@ -56,6 +60,7 @@ class Executor:
         self._running: dict[Attempt, None] = {}
         self._admitting = True
         self._forced = False
+        self._should_linger = False
         self._loop_failed = False
         self.quota = sys.maxsize
         """How many more attempts may be submitted in total."""
@@ -97,6 +102,21 @@ class Executor:
             self._waiting.extend(attempts)
             admitted = self._admit()
         self._launch(admitted)
+
+    def linger(self) -> None:
+        """Wait briefly for the running handlers while they keep the CPU busy, so that the next batch is larger.
+
+        More handlers would only compete for the GIL. Transactional and chaining handlers finish one by one, and would
+        cause a statement for every few jobs.
+        """
+        if not self._should_linger:
+            return
+        started_at, cpu_time = time.monotonic(), time.process_time()
+        with self._condition:
+            for step in LINGER_STEPS:
+                is_idle = self._condition.wait_for(lambda: not self._running, step)
+                if is_idle or time.process_time() - cpu_time < BUSY_CPU_SHARE * (time.monotonic() - started_at):
+                    return
 
     def run_inline(self, attempt: Attempt) -> StartTask | None:
         """Run a started attempt without a slot, for the test helpers.
@@ -208,6 +228,7 @@ class Executor:
             self.after_attempt()
         with self._condition:
             self._running.pop(attempt, None)
+            self._should_linger = attempt.handler.options.transactional or bool(attempt.chained)
             admitted = self._admit() if self._waiting else []
             idle = not self._running
             if idle or not self._admitting:

@@ -181,6 +181,8 @@ class Watchdog(Service):
                 self._tracker.on_lease_lost(attempt)
             elif now >= attempt.start_by and attempt.conclude_if_waiting():
                 self._tracker.settle(attempt, JOB_EXPIRED)
+            elif attempt.abort is not None:  # a chain may be committing without a slot
+                attempt.abort_if_stalled(self._lease)
         running = self._running()
         delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
         for attempt in running:

@@ -103,7 +103,7 @@ class ClaimPlanner:
         self._suspended = False
         self._reserved_slots = 0
         self._hinted = False
-        self._last_claim_full = False
+        self.last_claim_full = False
         self._next_claim_at = 0.0
         self._fast_poll_until = 0.0
         self._found_at = 0.0
@@ -123,7 +123,7 @@ class ClaimPlanner:
             if not self._claiming or self._suspended or self._round_robin is None:
                 return None
             want = min(self._available_slots(), MAX_BATCH_SIZE)
-            is_due = now >= self._next_claim_at or (self._last_claim_full and want >= self.min_batch_size)
+            is_due = now >= self._next_claim_at or (self.last_claim_full and want >= self.min_batch_size)
             if want <= 0 or not is_due:
                 return None
             self._reserved_slots += want
@@ -144,12 +144,12 @@ class ClaimPlanner:
             self._condition.notify_all()
             if claims is None or self._round_robin is None:
                 return
-            self._last_claim_full = len(claims) >= request.want
+            self.last_claim_full = len(claims) >= request.want
             if request.from_start:
                 self._scanned_at, self._scan_duration = started, finished - started
                 self._scan_is_slow = self._scan_duration > SLOW_SCAN_TIME + SLOW_SCAN_TIME_PER_JOB * request.want
             self._round_robin.record(request, claims)
-            if not self._last_claim_full:
+            if not self.last_claim_full:
                 self._round_robin.reset_cursors()
             if claims:
                 self._arrival_interval = min(started - self._found_at, FAST_POLL_WINDOW)
@@ -166,7 +166,7 @@ class ClaimPlanner:
 
     def has_backlog(self) -> bool:
         """Return whether more jobs are probably ready and enough slots are free to claim them."""
-        return self._last_claim_full and self._available_slots() >= self.min_batch_size
+        return self.last_claim_full and self._available_slots() >= self.min_batch_size
 
     def poll(self, store: JobStore, now: float) -> None:
         """Look for jobs that `take` does not poll for."""
@@ -209,7 +209,7 @@ class ClaimPlanner:
 
         After a wake-up, only a worker that finds jobs keeps polling, about twice as often as it finds them.
         """
-        if self._last_claim_full:
+        if self.last_claim_full:
             return FAST_POLL_INTERVAL
         if now >= self._fast_poll_until:
             return self.poll_interval * random.uniform(1.0, POLL_JITTER)  # noqa: S311
@@ -217,7 +217,7 @@ class ClaimPlanner:
         return max(self._arrival_interval, idle_time) / 2 if idle_time < THROTTLE_INTERVAL else RECHECK_DELAY
 
     def _should_rescan(self, now: float) -> bool:
-        if not (self._last_claim_full and self._scan_is_slow) or now >= self._scanned_at + RESCAN_INTERVAL:
+        if not (self.last_claim_full and self._scan_is_slow) or now >= self._scanned_at + RESCAN_INTERVAL:
             return True
         return self._scanned_at + self._scan_duration / MAX_RESCAN_SHARE <= now < self._fast_poll_until
 

@@ -6,13 +6,14 @@ import contextlib
 import ctypes
 import inspect
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, object_session
 
 from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
@@ -25,22 +26,30 @@ from sqlalchemy_brooq.errors import (
     delay_of,
     find_exception,
 )
+from sqlalchemy_brooq.models import Job, parents_of
+from sqlalchemy_brooq.producer import insert
+from sqlalchemy_brooq.producer.session import get_preparer
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, outcome_of
 from sqlalchemy_brooq.worker.eventloop import run_in_thread
 from sqlalchemy_brooq.worker.middleware import MiddlewareCall
 from sqlalchemy_brooq.worker.steps import AttemptSteps, RunBlocking
 from sqlalchemy_brooq.worker.store import JobStore
-from sqlalchemy_brooq.worker.transaction import AttemptTransaction
+from sqlalchemy_brooq.worker.transaction import AttemptTransaction, chained_jobs
 
 if TYPE_CHECKING:  # OpenTelemetry is optional
     from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 _MAX_RESULT_CHARS: Final = 2**23
 """Maximum length of a result as JSON. A larger one would delay the other outcomes in its batch."""
+_MAX_BATCHED_JOBS: Final = 10
+_MAX_BATCHED_CHARS: Final = 2**14
+"""For the same reason, a chain with more jobs, or with longer payloads in total, gets a transaction of its own."""
+_BATCH_RETRY_DELAY: Final = 10.0
+"""Seconds for which chains are not batched after a batch has failed."""
 
 
 class Runner:
@@ -70,6 +79,8 @@ class Runner:
         self._serializer = serializer
         self._store = store
         self._run_blocking = run_blocking
+        self.batch_chains_after = 0.0
+        """The monotonic time until which every chain commits in a transaction of its own."""
 
     def run_sync(self, attempt: Attempt) -> None:
         """Run a sync handler in the calling thread and settle the attempt."""
@@ -127,7 +138,8 @@ class Runner:
             self._run_transaction(attempt, partial(self._call, attempt))
             return None
         outcome = self._call(attempt)
-        if claim_state(attempt.claim).close_if_empty():
+        state = claim_state(attempt.claim)
+        if state.try_close() and (not state.chained or self._try_batch(attempt, outcome)):
             return outcome
         self._run_transaction(attempt, outcome)
         return None
@@ -139,13 +151,57 @@ class Runner:
             await AttemptTransaction(self._tracker, attempt).run_async(make_session(), partial(self._acall, attempt))
             return None
         outcome = await self._acall(attempt)
-        if claim_state(attempt.claim).close_if_empty():
+        state = claim_state(attempt.claim)
+        if state.try_close() and (not state.chained or self._try_batch(attempt, outcome)):
             return outcome
         if make_session is None:
             await self._run_blocking(partial(self._run_transaction, attempt, outcome))
         else:
             await AttemptTransaction(self._tracker, attempt).run_async(make_session(), outcome)
         return None
+
+    def _try_batch(self, attempt: Attempt, outcome: Outcome) -> bool:
+        """Pass *outcome* and the chained jobs to the dispatcher. Return False if they need their own transaction."""
+        jobs = claim_state(attempt.claim).chained
+        observes_commit = attempt.handler.middleware or tracing.active
+        if observes_commit or time.monotonic() < self.batch_chains_after or self._prepare is None:
+            return False
+        if len(jobs) > _MAX_BATCHED_JOBS or any(map(_needs_transaction, jobs)):
+            return False
+        try:
+            rows = list(map(self._prepare, chained_jobs(attempt.claim)))
+        except Exception:  # noqa: BLE001 - the transaction raises it again, and retry_on does not apply there
+            return False
+        if sum(len(row.payload) for row in rows) > _MAX_BATCHED_CHARS:
+            return False
+        if attempt.conclude():  # first, or the watchdog's outcome could be written with the chain
+            attempt.chained, attempt.commit_alone = rows, self._commit_alone
+            self._tracker.settle(attempt, outcome)
+        return True
+
+    @cached_property
+    def _prepare(self) -> Callable[[Job], insert.InsertParams] | None:
+        """Serializes a job as a session would; ``None`` if sessions choose a shard for each job."""
+        session = self._async_sessions().sync_session if self._async_sessions else self._sessions()
+        return None if session.connection_callable else get_preparer(session)
+
+    def _commit_alone(self, attempt: Attempt) -> None:
+        def commit() -> None:
+            try:
+                AttemptTransaction(self._tracker, attempt, outcome).run_sync(self._sessions(), outcome)
+            except Exception as error:  # noqa: BLE001
+                if attempt.outcome is outcome:  # no session could be created
+                    self._tracker.fail(attempt, error)
+                self._tracker.reporter.raised(attempt.claim, error, format_traceback(error))
+
+        # Meanwhile, further chains that are blocked occupy slots, instead of the dispatcher and ever more threads.
+        self.batch_chains_after = time.monotonic() + _BATCH_RETRY_DELAY
+        outcome = outcome_of(attempt)
+        attempt.chained, attempt.commit_alone = (), None
+        try:
+            threading.Thread(target=commit, name="brooq-chain", daemon=True).start()
+        except RuntimeError as error:
+            self._tracker.fail(attempt, error)
 
     def _run_transaction(self, attempt: Attempt, outcome: Outcome | Callable[[Session], Outcome]) -> None:
         AttemptTransaction(self._tracker, attempt).run_sync(self._sessions(), outcome)
@@ -228,6 +284,12 @@ class Runner:
                 self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
         if span is not None:
             span.end(attempt.outcome, trace)
+
+
+def _needs_transaction(job: Job) -> bool:
+    """Return whether inserting *job* depends on other jobs or transactions."""
+    has_key = any(map(vars(job).get, ("idempotency_key", "debounce_key", "concurrency_key")))
+    return bool(has_key or parents_of(job) or object_session(job))
 
 
 @contextlib.contextmanager

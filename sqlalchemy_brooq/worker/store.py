@@ -26,6 +26,8 @@ from sqlalchemy_brooq.db.errors import (
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.db.sql.common import configure_transaction
+from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import log
@@ -36,9 +38,13 @@ LOCKED_RETRY_DELAY: Final = 0.05
 """Seconds before retrying an outcome whose row was locked by another transaction."""
 QUARANTINE_TIME: Final = 60.0
 """Seconds before a job whose update was rejected is retried individually."""
+BATCH_LOCK_TIMEOUT: Final = "100ms"
+"""How long a batch with chained jobs waits for a lock, and so delays the dispatcher."""
 
 SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
+MARK_DONE: Final = claim_sql.mark_done()
+SETTLE_STATEMENTS: Final = (SETTLE, SETTLE_DONE, MARK_DONE)
 CLAIM: Final = claim_sql.claim()
 SETTLE_AND_CLAIM: Final = claim_sql.settle_and_claim()
 SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
@@ -62,10 +68,11 @@ _Builder = Callable[..., Executable]
 
 
 class Settlement(NamedTuple):
-    """A claim and the outcome to write for it."""
+    """A claim, its outcome, and the jobs to insert if that is written."""
 
     claim: Claim
     outcome: Outcome
+    chained: Sequence[insert.InsertParams] = ()
 
 
 class DispatchResult(NamedTuple):
@@ -152,6 +159,7 @@ class JobStore:
         """Write outcomes and claim jobs in one statement. Either part is optional.
 
         A request whose topic needs a lock takes several statements, and cannot be combined with *settlements*.
+        Chained jobs are inserted by a second statement in the same transaction.
 
         Raises:
             BatchRejected: One of *settlements* cannot be written. Nothing was changed.
@@ -228,16 +236,32 @@ class JobStore:
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if request and request.limited and request.limited.needs_lock:
             return self._claim_limited(request.limited, request.want, self._claim_selected)
-        statement, parameters = prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
+        statement, parameters = _prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
         if request is not None:
             parameters |= {"lease": self.lease, "want": request.want, **request_parameters(request)}
-        rows = self.execute(statement, worker=self._worker, **parameters)
+        chains = {n: settlement.chained for n, settlement in enumerate(settlements, 1) if settlement.chained}
+        execute = partial(self._execute_and_chain, chains) if chains else self.execute
+        rows = execute(statement, worker=self._worker, **parameters)
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
         awaited = bool(settlements) and rows[0].awaited
         # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
         return DispatchResult(unwritten, *self._load_claims(rows), self._connection.sent_at, awaited)
+
+    def _execute_and_chain(
+        self, chains: Mapping[int, Sequence[insert.InsertParams]], settle: Executable, **parameters: Any
+    ) -> Rows:
+        """Run *settle*, and insert the chained jobs of the outcomes that it wrote. *chains* is keyed by position."""
+        changes = notify.PendingChanges()
+        with self._connection.transaction(timeout=self._timeout) as connection:
+            connection.execute(configure_transaction(BATCH_LOCK_TIMEOUT))
+            rows = connection.execute(settle, parameters).all()
+            missing = set(rows[0].missing)
+            insert.insert_transient(connection, [job for n in chains if n not in missing for job in chains[n]], changes)
+            notify.send(connection, changes)
+        notify.publish(changes)
+        return rows
 
     def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
         if topic.keys is not None:
@@ -333,7 +357,17 @@ class JobStore:
         return rows
 
 
-def prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -> tuple[Executable, dict[str, Any]]:
+def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:
+    """Write *outcome* in the open transaction. Return whether it was written, and whether the job is awaited."""
+    fence = {"worker": claim_state(claim).worker, "job_id": claim.id, "outcome_claimed_at": claim.claimed_at}
+    if outcome is SUCCESS and connection.execute(MARK_DONE, fence).rowcount:
+        return True, False
+    statement, parameters = _prepare_settle([Settlement(claim, outcome)])
+    missing, awaited = connection.execute(statement, {"worker": fence["worker"], **parameters}).one()
+    return not missing, awaited
+
+
+def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -> tuple[Executable, dict[str, Any]]:
     """Return the cheapest statement that writes *settlements* and, if *claim*, claims jobs, with its outcome arrays.
 
     Sort `SUCCESS` outcomes last: most arrays omit trailing ones.

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.claim import claim_state
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
@@ -30,7 +30,7 @@ from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
 from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Outcome
-from sqlalchemy_brooq.util.compat import is_flushing
+from sqlalchemy_brooq.util.compat import is_flushing, listening
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import store
@@ -78,15 +78,20 @@ class AttemptTransaction:
 
     Exceptions raised before the attempt is concluded propagate, and count as the handler's. Later ones fail the
     attempt here, and propagate only to be seen by middleware and logged.
+
+    Args:
+        tracker: Receives the result.
+        attempt: The attempt.
+        concluded: The outcome, if the attempt was already concluded for a batch that has failed.
     """
 
     _guarded: GuardedSession
 
-    def __init__(self, tracker: AttemptTracker, attempt: Attempt) -> None:
+    def __init__(self, tracker: AttemptTracker, attempt: Attempt, concluded: Outcome | None = None) -> None:
         self._tracker = tracker
         self._attempt = attempt
         self._claim = attempt.claim
-        self._outcome: Outcome | None = None
+        self._outcome = concluded
         self._committed = False
         self._in_handler = False
 
@@ -197,12 +202,10 @@ class AttemptTransaction:
         # Our own query must be answered within a lease. The handler's writes below are subject to its timeouts.
         self._attempt.watch_connection(self._guarded.abort)
         self._guarded.check_not_ended()
-        self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
+        if self._outcome is None:  # a concluded attempt has no timeouts
+            self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
-        jobs = [job for job in claim_state(self._claim).chained if instance_state(job).key is None]
-        jobs += new_ancestors(jobs)
-        for job in jobs:
-            job.meta = {**(job.meta or {}), "chained_by": str(self._claim.id)}
+        jobs = chained_jobs(self._claim)
         if any(job.idempotency_key or job.debounce_key for job in jobs):
             self._enqueue_keyed(jobs)
         elif jobs:
@@ -240,8 +243,8 @@ class AttemptTransaction:
     def _try_commit(self, outcome: Outcome) -> bool:
         """Write *outcome* and commit, unless the lease is lost. Return False to retry a locked row."""
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
-        missing, awaited = self._write(outcome)
-        if not missing:
+        written, awaited = self._write(outcome)
+        if written:
             attempt.mark_unconfirmed(outcome)
             self._guarded.commit()
             self._committed = True
@@ -259,16 +262,14 @@ class AttemptTransaction:
         attempt.last_response_at = time.monotonic()
         return False
 
-    def _write(self, outcome: Outcome) -> Sequence[Any]:
-        """Update the job's row, dropping progress or a result that is rejected. Return the row of ``settle``."""
+    def _write(self, outcome: Outcome) -> tuple[bool, bool]:
+        """Call `store.settle_one`, dropping progress or a result that is rejected."""
         connection = self._guarded.connection
-        statement, parameters = store.prepare_settle([store.Settlement(self._claim, outcome)])
-        parameters["worker"] = self._tracker.worker
         if (simpler := outcome.simplified()) is None:
-            return connection.execute(statement, parameters).one()
+            return store.settle_one(connection, self._claim, outcome)
         try:
             with connection.begin_nested():
-                return connection.execute(statement, parameters).one()
+                return store.settle_one(connection, self._claim, outcome)
         except DBAPIError as error:
             if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise
@@ -297,14 +298,11 @@ class GuardedSession:
         self._transaction: Transaction | None = None
         self._socket: SocketHandle | None = None
         self._checked_out: Connection | None = None
-        self._listening = False
-        self._guarding = False
         self._state_unknown = False
         self._misuse: str | None = None
         self._has_begun = False  # drivers send BEGIN with the first statement
         self._started_at: object = None
         self._other_binds: dict[Connection, bool] = {}  # and whether the server can report their writes
-        self._cleanup = contextlib.ExitStack()
 
     def begin(self, watch_ping: Guard) -> None:
         """Begin a transaction on the bind of the ``job`` table.
@@ -337,13 +335,17 @@ class GuardedSession:
         Raises:
             TransactionMisused: The code tried to end it, or suppressed an error that made it unusable.
         """
-        if not self._listening:
-            self._listen()
-        self._guarding = True
-        try:
+        listeners: dict[str, Callable[..., Any]]
+        if isinstance(self._transaction, TwoPhaseTransaction):
+            listeners = dict.fromkeys(("prepare_twophase", "commit_twophase"), self._on_end)
+            listeners["rollback_twophase"] = self._on_rollback
+        else:
+            listeners = {"commit": self._on_end, "rollback": self._on_rollback}
+            vars(self.session)[_ON_BEGIN] = self._on_begin
+        listeners.update(before_cursor_execute=self._on_statement, after_cursor_execute=self._after_statement)
+        vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
+        with listening(self.connection, listeners):
             yield
-        finally:
-            self._guarding = False
         self._check_intact()
 
     def check_not_ended(self) -> None:
@@ -373,7 +375,10 @@ class GuardedSession:
 
     def close(self) -> None:
         """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
-        self._cleanup.close()
+        for name in (_ON_BEGIN, "connection"):
+            vars(self.session).pop(name, None)
+        for connection in self._other_binds:
+            event.remove(connection, "before_cursor_execute", self._on_other_statement)
         try:
             if self._state_unknown:
                 self.session.invalidate()
@@ -402,21 +407,6 @@ class GuardedSession:
                 self._loop.call_soon_threadsafe(self._driver_connection.terminate)
         elif self._socket is not None:
             self._socket.abort()
-
-    def _listen(self) -> None:
-        self._listening = True
-        twophase = isinstance(self._transaction, TwoPhaseTransaction)
-        for name in ("prepare_twophase", "commit_twophase") if twophase else ("commit",):
-            event.listen(self.connection, name, self._on_end)
-        event.listen(self.connection, "rollback_twophase" if twophase else "rollback", self._on_rollback)
-        event.listen(self.connection, "before_cursor_execute", self._on_statement)
-        event.listen(self.connection, "after_cursor_execute", self._after_statement)
-        if not twophase:
-            vars(self.session)[_ON_BEGIN] = self._on_begin
-            self._cleanup.callback(vars(self.session).pop, _ON_BEGIN)
-        # No event fires when the application asks for the connection.
-        vars(self.session)["connection"] = self._get_connection
-        self._cleanup.callback(vars(self.session).pop, "connection")
 
     def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
         """Wrap ``Session.connection``, which leads to the driver, to identify the transaction for `check_not_ended`.
@@ -447,14 +437,14 @@ class GuardedSession:
             self._on_end()
 
     def _on_end(self, *_: Any) -> None:
-        if self._guarding:
-            self._reject(_MISUSE_MESSAGE)
+        self._reject(_MISUSE_MESSAGE)
 
-    def _on_statement(self, _connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
-        if self._guarding and self._has_begun and _is_idle(self._driver_connection):
+    def _on_statement(self, _connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+        if self._has_begun and _is_idle(self._driver_connection):
             self._reject(_ENDED_MESSAGE)
-        if self._guarding and _has_statement(sql, _ENDS_TRANSACTION):
+        if _has_statement(sql, _ENDS_TRANSACTION):
             self._reject(_MISUSE_MESSAGE)
+        return sql, parameters
 
     def _after_statement(self, *_: Any) -> None:
         self._has_begun = self._has_begun or not _is_idle(self._driver_connection)
@@ -465,7 +455,6 @@ class GuardedSession:
             # With the test helpers, it shares a transaction that already has writes.
             self._other_binds[connection] = is_postgresql and not _query(connection, has_written())
             event.listen(connection, "before_cursor_execute", self._on_other_statement)
-            self._cleanup.callback(event.remove, connection, "before_cursor_execute", self._on_other_statement)
 
     def _on_other_statement(self, connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
         if _has_statement(sql, _WRITES):
@@ -482,6 +471,16 @@ class GuardedSession:
 def _after_begin(session: Session, _transaction: Any, connection: Connection) -> None:
     if on_begin := vars(session).get(_ON_BEGIN):
         on_begin(connection)
+
+
+def chained_jobs(claim: Claim) -> list[Job]:
+    """Return the new jobs that *claim* has chained and their new ancestors, with ``chained_by`` in their ``meta``."""
+    jobs = [job for job in claim_state(claim).chained if instance_state(job).key is None]
+    jobs += new_ancestors(jobs)
+    for job in jobs:
+        values = vars(job)  # a new object needs no change tracking, and the insert validates it
+        values["meta"] = {**(values.get("meta") or {}), "chained_by": str(claim.id)}
+    return jobs
 
 
 def _has_statement(sql: str, pattern: re.Pattern[str]) -> bool:

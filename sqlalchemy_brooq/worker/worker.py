@@ -110,6 +110,7 @@ class Worker:
         lease = config.lease.total_seconds()
         self._dispatchers = DispatcherGroup(handlers, planner, self._tracker, self._executor.submit, lease)
         self._dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
+        self._tracker.outcomes.linger = self._executor.linger
         self._tracker.outcomes.wake = self._dispatchers.wake
 
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)

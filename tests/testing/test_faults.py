@@ -223,7 +223,7 @@ def test_transactional_handler_is_idempotent(queue: brooq.Queue, engine: Engine,
     lines = str(report).splitlines()
     assert lines[0] == "safe: 0 of 3 crash points changed the result"
     assert lines[1] == "   1. same       before UPDATE orders SET times = times + 1"
-    assert lines[2].startswith("   2. same       before INSERT INTO job (id, topic,")
+    assert lines[2].startswith("   2. same       before INSERT INTO job (id,")
     assert lines[3:] == ["   3. same       before (writing the outcome)"]
     assert database_state(session) == (0, [("safe", "pending")])
 

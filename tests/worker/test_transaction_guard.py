@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, insert, select, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -16,6 +16,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import migrations, testing
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
+from tests.support.sync_async import MakeHarness
 from tests.support.transaction_cases import Action, Note, divide_by_zero, in_savepoint, raising, swallowing
 from tests.support.waiting import eventually, job_row
 
@@ -190,3 +191,14 @@ def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue)
 
     assert [(record.error or "").partition(":")[0] for record in records] == [MISUSED, MISUSED, MISUSED, ""]
     assert count_rows(engine) == 0
+
+
+def test_connection_listener_added_by_the_handler_sees_the_commit(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+    commits: list[object] = []
+    harness.transactional("t", lambda _, session: event.listen(session.connection(), "commit", commits.append))
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+
+    harness.wait_for_state(job_id, "done")
+    assert len(commits) == 1

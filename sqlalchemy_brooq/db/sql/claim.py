@@ -126,6 +126,18 @@ def settle(*, only_done: bool = False) -> Executable:
     return summary
 
 
+def mark_done() -> Executable:
+    """Write one plain success, unless the job is locked or ``awaited``. The row count tells whether it was written.
+
+    Unlike `settle` it has no arrays, so the server reuses its plan on the application's connections too.
+    Parameters: ``worker``, ``job_id`` and ``outcome_claimed_at``.
+    """
+    fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
+    job = select(JOB.c.id).where(fence, JOB.c.awaited.is_not(true()))
+    locked = select(job.with_for_update(skip_locked=True, key_share=True).cte("locked")).scalar_subquery()
+    return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=func.now())
+
+
 def claim(picked: AnySelect | None = None) -> Executable:
     """Claim up to ``want`` ready jobs; returns the `CLAIMED` columns in execution order.
 
