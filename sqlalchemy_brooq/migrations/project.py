@@ -79,8 +79,8 @@ def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
         raise CommandError(f"the project has multiple heads: run `alembic merge {names}` first")
     if not heads and any(default.glob("[!_]*.py")):
         raise CommandError(f"alembic does not find the revisions in {default}: fix version_locations or path_separator")
-    for location in scripts.version_locations or [default]:
-        path = coerce_resource_to_filename(str(location))
+    for location in scripts.version_locations or [str(default)]:
+        path = coerce_resource_to_filename(location)
         real = path.resolve()
         installed = Path(__file__).resolve().parent in real.parents or {"site-packages", "dist-packages"} & {
             *real.parts

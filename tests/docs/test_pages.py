@@ -27,10 +27,10 @@ def test_page(request: pytest.FixtureRequest, page: Path) -> None:
 
 def test_excerpts_match_their_files() -> None:
     excerpt = re.compile(r"<!-- not run: excerpt of (\S+) -->\n```\w+\n(.*?)```", re.DOTALL)
-    excerpts = [(page, *found) for page in DOCS.rglob("*.md") for found in excerpt.findall(page.read_text())]
+    excerpts = [(page, found) for page in DOCS.rglob("*.md") for found in excerpt.findall(page.read_text())]
 
     assert excerpts
-    for page, path, code in excerpts:
+    for page, (path, code) in excerpts:
         remaining = map(str.strip, (page.parent / path).read_text().splitlines())
         for line in filter(None, map(str.strip, code.splitlines())):
             assert line in remaining, f"{page} differs from {path}"

@@ -55,7 +55,7 @@ class StoreRules(ClientRules):
         settlements = [Settlement(claim, OUTCOMES[name]) for claim, name in self.choose_claims(client, settles)]
         ends = {
             claim.id: outcome
-            for claim, outcome in settlements
+            for claim, outcome, _ in settlements
             if self.snapshot.is_held(claim, client.name) and self.snapshot.is_unlocked(claim.id)
         }
         snapshot, ready = self.snapshot, self.ready(TOPICS)
@@ -76,7 +76,7 @@ class StoreRules(ClientRules):
         check_returned_claims(claims, changes[ChangeKind.CLAIM], client.name)
         self.claims += claims
         unwritten = [settlements[position].claim for position in result.unwritten]
-        assert {claim.id for claim, _ in settlements if claim not in unwritten} == ends.keys()
+        assert {claim.id for claim, *_ in settlements if claim not in unwritten} == ends.keys()
         assert client.store.claim_statuses(unwritten) == [
             expected_status(claim, snapshot, self.snapshot, client.name) for claim in unwritten
         ]

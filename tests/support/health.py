@@ -23,16 +23,16 @@ HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, 
 
 @dataclass
 class FakeQueue(Queue):
-    """A fake queue whose `health` returns or raises `result`."""
+    """A fake queue whose `health` returns or raises `current`."""
 
     config: Config = field(default_factory=Config)
     metrics: Metrics = field(default_factory=lambda: Metrics(CollectorRegistry()))
-    result: Health | Exception | None = HEALTHY
+    current: Health | Exception | None = HEALTHY
 
     def health(self) -> Health | None:
-        if isinstance(self.result, Exception):
-            raise self.result
-        return self.result
+        if isinstance(self.current, Exception):
+            raise self.current
+        return self.current
 
 
 class Response(NamedTuple):

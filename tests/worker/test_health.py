@@ -77,7 +77,7 @@ def test_healthy_worker_returns_200(fake_queue: FakeQueue) -> None:
 
 def test_failing_service_returns_503(fake_queue: FakeQueue) -> None:
     bad = ServiceHealth("reaper", alive=True, failures=7, age=31.0, healthy=False)
-    fake_queue.result = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, bad))
+    fake_queue.current = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, bad))
 
     response = call_app(fake_queue)
 
@@ -89,13 +89,13 @@ def test_failing_service_returns_503(fake_queue: FakeQueue) -> None:
 
 def test_dead_service_is_not_a_database_failure(fake_queue: FakeQueue) -> None:
     dead = ServiceHealth("watchdog", alive=False, failures=0, age=90.0, healthy=False)
-    fake_queue.result = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, dead))
+    fake_queue.current = replace(HEALTHY, healthy=False, loops=(HEALTHY_SERVICE, dead))
 
     assert json.loads(call_app(fake_queue).body)["database"] is True
 
 
 def test_queue_without_worker_returns_503(fake_queue: FakeQueue) -> None:
-    fake_queue.result = None
+    fake_queue.current = None
 
     response = call_app(fake_queue)
 
@@ -190,7 +190,7 @@ def test_healthz_and_metrics_need_no_token(path: str) -> None:
 def test_error_returns_500_and_is_logged_without_values(
     fake_queue: FakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    fake_queue.result = IntegrityError(
+    fake_queue.current = IntegrityError(
         "INSERT INTO card VALUES (:card)", {"card": "4111111111111111"}, Exception("refused")
     )
 
