@@ -82,10 +82,9 @@ def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
     for location in scripts.version_locations or [str(default)]:
         path = coerce_resource_to_filename(location)
         real = path.resolve()
-        installed = Path(__file__).resolve().parent in real.parents or {"site-packages", "dist-packages"} & {
-            *real.parts
-        }
-        if not installed and all(real in Path(head.path).resolve().parents for head in heads):
+        if Path(__file__).resolve().parent in real.parents or {"site-packages", "dist-packages"} & set(real.parts):
+            continue
+        if all(real in Path(head.path).resolve().parents for head in heads):
             path.mkdir(parents=True, exist_ok=True)  # git does not keep an empty directory
             return path
     raise CommandError("the revision would be written into an installed package: fix version_locations")

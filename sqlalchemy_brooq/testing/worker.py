@@ -130,7 +130,6 @@ class InlineWorker:
             self._store,
             run_blocking=partial(_call_inline, asyncio.Lock()),
         )
-        runner.batch_chains_after = math.inf  # a failed batch is retried in other threads
         self._executor = Executor(self.tracker, runner, HandlerLoop(), slots=1)
 
     def drain(self, limit: int) -> list[AttemptRecord]:

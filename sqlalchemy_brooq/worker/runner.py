@@ -8,10 +8,12 @@ import inspect
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextvars import Context, copy_context
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
+from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, object_session
 
@@ -26,9 +28,8 @@ from sqlalchemy_brooq.errors import (
     delay_of,
     find_exception,
 )
-from sqlalchemy_brooq.models import Job, parents_of
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, parents_of
 from sqlalchemy_brooq.producer import insert
-from sqlalchemy_brooq.producer.session import get_preparer
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
@@ -59,9 +60,10 @@ class Runner:
         tracker: Receives the outcomes.
         sessions: The session factory for sync handlers.
         async_sessions: The session factory for async handlers, if the application's engine is async.
-        serializer: The engine's ``json_serializer``, for results.
+        serializer: The engine's ``json_serializer``, for results and batched chains.
         store: Stores the steps of handlers.
         run_blocking: Runs a blocking function on behalf of an async handler.
+        batch_engine: The application's engine, if the dispatcher connects like it. Otherwise no chain is batched.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class Runner:
         serializer: payload.Serializer | None,
         store: JobStore,
         run_blocking: RunBlocking = run_in_thread,
+        batch_engine: Engine | None = None,
     ) -> None:
         self._tracker = tracker
         self._sessions = sessions
@@ -79,8 +82,8 @@ class Runner:
         self._serializer = serializer
         self._store = store
         self._run_blocking = run_blocking
-        self.batch_chains_after = 0.0
-        """The monotonic time until which every chain commits in a transaction of its own."""
+        self._batch_engine = batch_engine
+        self._batch_after = 0.0
 
     def run_sync(self, attempt: Attempt) -> None:
         """Run a sync handler in the calling thread and settle the attempt."""
@@ -164,28 +167,31 @@ class Runner:
         """Pass *outcome* and the chained jobs to the dispatcher. Return False if they need their own transaction."""
         jobs = claim_state(attempt.claim).chained
         observes_commit = attempt.handler.middleware or tracing.active
-        if observes_commit or time.monotonic() < self.batch_chains_after or self._prepare is None:
+        if observes_commit or time.monotonic() < self._batch_after or not self._can_bypass_session:
             return False
         if len(jobs) > _MAX_BATCHED_JOBS or any(map(_needs_transaction, jobs)):
             return False
         try:
-            rows = list(map(self._prepare, chained_jobs(attempt.claim)))
+            rows = [insert.prepare(job, self._serializer) for job in chained_jobs(attempt.claim)]
         except Exception:  # noqa: BLE001 - the transaction raises it again, and retry_on does not apply there
             return False
         if sum(len(row.payload) for row in rows) > _MAX_BATCHED_CHARS:
             return False
         if attempt.conclude():  # first, or the watchdog's outcome could be written with the chain
-            attempt.chained, attempt.commit_alone = rows, self._commit_alone
+            attempt.chained, attempt.commit_alone = rows, partial(self._commit_alone, copy_context())
             self._tracker.settle(attempt, outcome)
         return True
 
     @cached_property
-    def _prepare(self) -> Callable[[Job], insert.InsertParams] | None:
-        """Serializes a job as a session would; ``None`` if sessions choose a shard for each job."""
-        session = self._async_sessions().sync_session if self._async_sessions else self._sessions()
-        return None if session.connection_callable else get_preparer(session)
+    def _can_bypass_session(self) -> bool:
+        """Whether the dispatcher inserts a job as a session would. Listeners may set a role or a tenant."""
+        if (engine := self._batch_engine) is None or engine.dispatch.begin or engine.pool.dispatch.checkout:
+            return False
+        with self._async_sessions().sync_session if self._async_sessions else self._sessions() as session:
+            has_setup = session.in_transaction() or len(session.dispatch.after_begin) > 1  # one listener is ours
+            return not (has_setup or session.connection_callable) and session.get_bind(**BIND_ARGUMENTS) is engine
 
-    def _commit_alone(self, attempt: Attempt) -> None:
+    def _commit_alone(self, context: Context, attempt: Attempt) -> None:
         def commit() -> None:
             try:
                 AttemptTransaction(self._tracker, attempt, outcome).run_sync(self._sessions(), outcome)
@@ -195,11 +201,11 @@ class Runner:
                 self._tracker.reporter.raised(attempt.claim, error, format_traceback(error))
 
         # Meanwhile, further chains that are blocked occupy slots, instead of the dispatcher and ever more threads.
-        self.batch_chains_after = time.monotonic() + _BATCH_RETRY_DELAY
+        self._batch_after = time.monotonic() + _BATCH_RETRY_DELAY
         outcome = outcome_of(attempt)
         attempt.chained, attempt.commit_alone = (), None
         try:
-            threading.Thread(target=commit, name="brooq-chain", daemon=True).start()
+            threading.Thread(target=context.run, args=(commit,), name="brooq-chain", daemon=True).start()
         except RuntimeError as error:
             self._tracker.fail(attempt, error)
 

@@ -100,9 +100,8 @@ class Worker:
         self._hooks = Hooks(callbacks or {}, metrics)
         self._tracker = AttemptTracker(self.name, EventReporter(metrics, self._hooks))
         serializer = json_serializer(self._engine.dialect)
-        runner = Runner(
-            self._tracker, database.sessions(self._engine), database.async_sessions(), serializer, self._store(SHARED)
-        )
+        sessions = database.sessions(self._engine), database.async_sessions()
+        runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED), batch_engine=database.common_engine)
         self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)
 
         capacity = config.workers + config.prefetch

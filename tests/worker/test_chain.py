@@ -7,13 +7,14 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import event, text
-from sqlalchemy.orm import Session
+from sqlalchemy import URL, create_engine, event, text
+from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
@@ -396,3 +397,56 @@ def test_batch_without_a_response_is_written_once(make_harness: MakeHarness, *, 
 
     assert (harness.outcomes("t"), lost.is_set()) == ({"done": 3}, True)
     assert len(harness.jobs("next")) == (0 if committed else 2)
+
+
+@only_sync
+@pytest.mark.parametrize("source", ["after_begin", "begin", "checkout", "connect_args"])
+def test_chain_is_inserted_with_the_settings_of_the_application(
+    make_harness: MakeHarness, database_url: URL, source: str
+) -> None:
+    tenant, sessions, worker_engine = ContextVar("tenant", default=""), sessionmaker(), create_engine(database_url)
+
+    def set_tenant(driver: Any) -> None:
+        if tenant.get():
+            driver.execute("SELECT set_config('app.tenant', %s, false)", [tenant.get()])
+
+    def handle(claim: brooq.Claim) -> None:
+        tenant.set("acme")
+        claim.chain(brooq.Job("next"))
+
+    if source == "connect_args":
+        options = {"connect_args": {"options": "-c app.tenant=acme"}}
+        harness = make_harness(engine_options=options, queue_options={"worker_engine": worker_engine})
+    else:
+        harness = make_harness(queue_options={"session_factory": sessions})
+        target = sessions if source == "after_begin" else harness.sync_engine
+        event.listen(target, source, lambda *args: set_tenant(args[0] if source == "checkout" else args[-1].connection))
+    with harness.engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD tenant text DEFAULT current_setting('app.tenant', true)"))
+
+    run_one(harness, handle, transactional=False)
+    worker_engine.dispose()
+
+    assert [job.tenant for job in harness.jobs("next")] == ["acme"]
+
+
+@only_sync
+def test_chain_of_a_failed_batch_keeps_the_context_of_its_handler(make_harness: MakeHarness) -> None:
+    tenant: ContextVar[str] = ContextVar("tenant")
+
+    def make_session() -> Session:
+        return Session(harness.sync_engine, info={"tenant": tenant.get()})
+
+    def handle(claim: brooq.Claim) -> None:
+        tenant.set("acme")
+        claim.chain(brooq.Job("next"))
+
+    harness = make_harness(queue_options={"session_factory": make_session}, **SINGLE_ATTEMPT)
+
+    @event.listens_for(harness.sync_engine, "before_cursor_execute")
+    def fail_batch(_connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
+        if sql.startswith("INSERT INTO job") and threading.current_thread().name == "brooq-dispatcher":
+            raise ConnectionError
+
+    assert run_one(harness, handle, transactional=False)["state"] == "done"
+    assert len(harness.jobs("next")) == 1
