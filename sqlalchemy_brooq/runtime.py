@@ -63,6 +63,8 @@ class QueueGroup:
         """Return the JSON body of ``/healthz``."""
         reports = {name: _health_report(queue.health()) for queue, name in self.queues.items()}
         if self._has_several:
+            for queue in self.queues.keys() - self.workers.keys():
+                reports[self.queues[queue]].update(database=False, reason="waiting for the database")
             return {**server.combine_health(reports.values()), "queues": reports}
         return reports.popitem()[1]
 
@@ -78,7 +80,9 @@ class QueueGroup:
                 _wait_for_checks(checks.values(), signals)
                 while not signals.count and self._all_running() and not (hung := self._hung_slots()):
                     for queue in _pop_passed(checks):
-                        own_options = replace(options, on_drained=partial(self._on_drained, queue, options, signals))
+                        on_drained = partial(self._on_drained, queue, options, signals)
+                        name = self.queues[queue] if self._has_several else None
+                        own_options = replace(options, queue_name=name, on_drained=on_drained)
                         self.workers[queue] = queue.start_worker(loop.loop, own_options, checked=True)
                     if ready is not None:
                         ready()
@@ -109,6 +113,8 @@ class QueueGroup:
         """Return the number of slots of a queue in which all are hung, otherwise 0."""
         for queue in self.workers:
             if (health := queue.health()) and health.hung >= health.slots:
+                if self._has_several and not all(service.healthy for service in health.loops):
+                    continue  # they are probably waiting for their database, which must not stop the other queues
                 extra = {"event": LogEvent.SLOTS_HUNG.value}
                 log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
                 return health.slots
@@ -130,8 +136,6 @@ class QueueGroup:
             if signals.count > handled:
                 for worker in self.workers.values():
                     worker.force_stop()
-        for queue in self.queues:
-            queue.database.close()  # those that did not start still have the connection of their check
         return [stop.result() or queue.last_report for queue, stop in stops.items()]
 
 

@@ -59,9 +59,10 @@ def init_command(config: Path | None) -> None:
     except alembic.util.CommandError as error:
         raise CommandError(str(error)) from None
     except Exception as error:  # noqa: BLE001 - alembic runs the application's revisions and hooks
-        raise CommandError(f"error in the alembic project: {type(error).__name__}: {first_line(error)}") from None
+        raise CommandError(f"the alembic project raised {type(error).__name__}: {first_line(error)}") from None
     status = "added a revision" if added else "nothing to do: the project already has the revision"
-    click.echo(f"{status}; apply it with `alembic upgrade head` or `flask db upgrade`")
+    option = f" -c {config}" if config else ""
+    click.echo(f"{status}; apply it with `alembic{option} upgrade head` or `flask db upgrade`")
     if not find_spec("alembic.runtime.plugins"):
         fix = "upgrade it, or pass include_object=brooq.include_object to context.configure()"
         click.echo(f"Warning: before version 1.18, alembic's autogenerate drops the job table: {fix}", err=True)

@@ -130,22 +130,20 @@ class SchemaState:
     def mismatch(self) -> str | None:
         """Like `problem`, but for migrations, which cannot change a newer table even if it is compatible."""
         migrate = "brooq-worker migrate" + ("" if self.schema is None else f" --schema {shlex.quote(self.schema)}")
-        upgrade = f"run `alembic upgrade head`, or `{migrate}`"
+        upgrade = f"run `brooq-worker init` and `alembic upgrade head`, or run `{migrate}`"
         match self.status:
             case SchemaStatus.MISSING:
-                init = "`brooq-worker init` adds the revision to an alembic project"
-                return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade} ({init})"
+                return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade}"
             case SchemaStatus.FOREIGN:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
-                    f"{self.found} (its comment has no version mark); this version needs revision {REVISION}: if the "
+                    f"{self.found} (its comment names no revision); this version needs revision {REVISION}: if the "
                     "queue is in another schema, pass --schema or call brooq.set_schema(); if a "
                     f"restore dropped the comment, run `COMMENT ON TABLE {name} IS '{VERSION_MARK}{REVISION}'`; "
                     f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:
-                fix = f"run `brooq-worker init` and `alembic upgrade head`, or run `{migrate}`"
-                return f"{self.found}; this version needs {REVISION}: {fix}"
+                return f"{self.found}; this version needs {REVISION}: {upgrade}"
             case SchemaStatus.NEWER:
                 return (
                     f"{self.found}; this version needs {REVISION}: install the newer sqlalchemy-brooq and {upgrade}; "

@@ -78,7 +78,7 @@ def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
         names = " ".join(sorted(head.revision for head in heads))
         raise CommandError(f"the project has multiple heads: run `alembic merge {names}` first")
     if not heads and any(default.glob("[!_]*.py")):
-        raise CommandError(f"alembic does not find the revisions in {default}: fix version_locations or path_separator")
+        raise CommandError(f"alembic cannot find the revisions in {default}: fix version_locations or path_separator")
     for location in scripts.version_locations or [str(default)]:
         path = coerce_resource_to_filename(location)
         real = path.resolve()
@@ -87,7 +87,7 @@ def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
         if all(real in Path(head.path).resolve().parents for head in heads):
             path.mkdir(parents=True, exist_ok=True)  # git does not keep an empty directory
             return path
-    raise CommandError("the revision would be written into an installed package: fix version_locations")
+    raise CommandError("cannot write into an installed package: fix script_location or version_locations")
 
 
 def _function_bodies(scripts: ScriptDirectory) -> tuple[str, str]:

@@ -30,6 +30,8 @@ StopReason = Literal["finished", "recycled"]
 class RunOptions:
     """The options of ``brooq-worker run`` that are not settings of the queue."""
 
+    queue_name: str | None = None
+    """Identifies the queue in the log, if the process serves several."""
     excluded_topics: frozenset[str] = frozenset()
     """Topics that have a handler, but whose jobs this worker leaves to others."""
     burst: bool = False

@@ -248,9 +248,13 @@ class Executor:
             except BaseException:
                 self._finish(attempt)
                 raise
-            admitted = self._free_slot(attempt)
-            attempt = admitted.pop(0) if admitted and not admitted[0].handler.is_async else None
-            self._launch(admitted)
+            attempt = self._take_successor(self._free_slot(attempt))
+
+    def _take_successor(self, admitted: list[Attempt]) -> Attempt | None:
+        """Return the first attempt if it can run in this thread, and launch the others."""
+        successor = admitted.pop(0) if admitted and not admitted[0].handler.is_async else None
+        self._launch(admitted)
+        return successor
 
     def _start_tasks(self, attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
         for attempt in attempts:

@@ -45,6 +45,8 @@ class Service(ABC):
     """Whether the worker runs the service."""
     essential = True
     """Whether the service is part of the worker's health."""
+    queue_name: str | None = None
+    """Identifies the queue in the log, if the process serves several."""
     temporary_connection: PrivateConnection | None = None
     """A connection that is closed while the service has nothing to do."""
 
@@ -95,6 +97,9 @@ class Service(ABC):
         healthy = alive and self._failures < FAILURE_THRESHOLD and age < self.period + MAX_LATENESS
         return ServiceHealth(self.name, alive, self._failures, age, healthy)
 
+    def __str__(self) -> str:
+        return f"{self.name} of {self.queue_name}" if self.queue_name else self.name
+
     def _disconnect(self) -> None:
         if self.temporary_connection is not None:
             self.temporary_connection.drop()
@@ -116,7 +121,7 @@ class Service(ABC):
     def _on_success(self) -> None:
         if self._failures:
             extra = {"event": LogEvent.SERVICE_RECOVERED.value, "loop": self.name}
-            log.info("%s recovered after %d failed iterations", self.name, self._failures, extra=extra)
+            log.info("%s recovered after %d failed iterations", str(self), self._failures, extra=extra)
             self._failures = 0
             self._retry_delays = reconnect_delays()
         self._succeeded_at = time.monotonic()
@@ -130,7 +135,7 @@ class Service(ABC):
         brief = {"traceback": format_error(error)} if hasattr(error, "orig") or hasattr(error, "diag") else {}
         if message != self._last_error or self._failures % REPEAT_LOG_EVERY == 1:
             text = "%s failed, retrying in %.1f s: %s"
-            log.error(text, self.name, delay, message, exc_info=error, extra=extra | brief)
+            log.error(text, str(self), delay, message, exc_info=error, extra=extra | brief)
         self._last_error = message
         try:
             self.recover()

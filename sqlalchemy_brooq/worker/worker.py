@@ -118,6 +118,8 @@ class Worker:
         )
         self._registration = Registration(self._shared, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
+        for service in self._services.values():
+            service.queue_name = options.queue_name
         self._tracker.wake_resolver = self._services[Resolver.name].wake
 
     def _create_planner(self, capacity: int) -> ClaimPlanner:

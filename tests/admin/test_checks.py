@@ -306,7 +306,7 @@ def test_missing_or_foreign_table_skips_table_checks(
     engine = create_engine(empty_database_url, poolclass=NullPool)
 
     (advice,) = single_problem(engine, "schema").advice
-    assert advice.startswith("run `alembic upgrade head`, or `brooq-worker migrate` (`brooq-worker init` adds")
+    assert advice.startswith("run `brooq-worker init` and `alembic upgrade head`, or run `brooq-worker migrate`")
     run_sql(engine, "CREATE TABLE job (id int)")
     assert "does not belong to sqlalchemy-brooq" in single_problem(engine, "schema").text
     assert {finding.check for finding in run_checks(engine)} == {"database", "version", "clock", "schema", "wake-up"}

@@ -7,6 +7,7 @@ import re
 import runpy
 import signal
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from sqlalchemy.exc import IntegrityError
 
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.runtime import HEALTH_CHECK_INTERVAL
 from tests.cli.test_dev import printed_engine
 from tests.support.commands import UNREACHABLE_URL, RunningWorker, brooq_worker, http_get, invoke, render_url
 from tests.support.doc_pages import blocks
@@ -144,6 +146,27 @@ def test_shard_that_returns_without_a_table_does_not_stop_the_others(
 
 
 @pytest.mark.slow
+def test_handlers_that_hang_while_their_shard_is_down_do_not_stop_the_others(
+    engine: Engine, postgres_server: LocalPostgres, tmp_path: Path
+) -> None:
+    shard = create_engine(postgres_server.url(), poolclass=NullPool)
+    shop = SHOP.format(url=render_url(engine.url), down=render_url(shard.url))
+    (tmp_path / "shop.py").write_text(shop + 'down.register("stuck", nap, attempt_timeout="3s")\n')
+    migrate(shard)
+    (job_id,) = add_jobs(shard, Job("stuck"))
+    with RunningWorker("shop:a", "shop:down", "--workers=1", "--lease=3s", cwd=tmp_path) as worker:
+        eventually((tmp_path / str(job_id)).exists)
+        postgres_server.kill()
+        eventually(lambda: "of shop:down failed" in worker.err)
+        eventually(lambda: json.loads(http_get(worker.url("/healthz"))[1])["hung"])
+        add_jobs(engine, Job("where", {}, delay=timedelta(seconds=2 * HEALTH_CHECK_INTERVAL)))
+        eventually(lambda: count_by_state(engine) == {"done": 1})
+
+        postgres_server.start()
+        eventually(lambda: "hung handlers occupy all slots" in worker.err)
+
+
+@pytest.mark.slow
 @needs_pgbouncer
 def test_burst_in_several_processes_behind_pgbouncer(tmp_path: Path) -> None:
     with pgbouncer(log_statements=False) as pooled:
@@ -235,6 +258,7 @@ def test_sharded_session_on_two_servers(
         status, body = http_get(worker.url("/healthz"))
         queues = json.loads(body)["queues"]
         assert (status, queues["eu"]["healthy"], queues["us"]["healthy"]) == (503, True, False)
+        assert not queues["us"]["database"]
 
         postgres_server.start()
         series = 'brooq_jobs{queue="us",state="pending",topic="pack"}'

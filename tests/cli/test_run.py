@@ -341,7 +341,7 @@ def test_wrong_revision_suggests_migration(shop: Path, engine: Engine) -> None:
 
     assert result.code == 1
     assert f"is at revision brooq9999; this version needs {REVISION}" in result.error
-    assert "run `alembic upgrade head`, or `brooq-worker migrate`" in result.error
+    assert "run `brooq-worker init` and `alembic upgrade head`, or run `brooq-worker migrate`" in result.error
 
 
 @pytest.mark.slow
