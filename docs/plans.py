@@ -99,7 +99,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
         ("job_expiring", "cancel expired jobs", leases_sql.cancel_expired(), {"batch": 1000}),
         ("job_key_ready", "visit concurrency keys", limits_sql.keyed_groups(fifo=False), limit_parameters()),
         ("job_key_order", "find the first job of each key", limits_sql.keyed_groups(fifo=True), limit_parameters()),
-        ("job_debounce", "debounce a job", enqueue_sql.debounce_job("debounce_key"), debounce_parameters()),
+        ("job_debounce", "debounce a job", enqueue_sql.debounce_job(*debounce_parameters()), debounce_parameters()),
         ("job_awaited", "find ended parents", dependencies_sql.ended_parents(), {"after_parent": ids[0], "batch": 200}),
         (
             "job_waiting",
@@ -142,8 +142,7 @@ def limit_parameters() -> dict[str, Any]:
 
 
 def debounce_parameters() -> dict[str, Any]:
-    job = {"id": uuid4(), "topic": TOPICS[0], "priority": 0, "payload": "{}", "debounce_key": "key"}
-    return dict.fromkeys((*enqueue_sql.PARAMETER_TYPES, "max_delay")) | job
+    return {"id": uuid4(), "topic": TOPICS[0], "payload": "{}", "debounce_key": "key", "max_delay": None}
 
 
 def key_parameters(keys: list[Any]) -> dict[str, Any]:

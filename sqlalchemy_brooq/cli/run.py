@@ -115,7 +115,7 @@ def run_command(
     with supervised.loading() if supervised else nullcontext():
         group = _load_application(targets, app_dir, log_level, log_format, settings)
     excluded = _excluded_topics(group.topics, include, exclude)
-    options = RunOptions(excluded, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+    options = RunOptions(excluded_topics=excluded, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()

@@ -124,7 +124,8 @@ def web_command(
             with short_transaction(engine) as connection:
                 check_schema(connection)
             app = create_app(engine, **app_options)
-        _serve(bind_server(app, *listen, prefix, trust_proxy))
+        sockets: dict[int, Any] = {}
+        _serve(bind_server(app, *listen, prefix, trust_proxy, map=sockets), sockets)
 
 
 def check_access(
@@ -146,12 +147,14 @@ def check_access(
         )
 
 
-def bind_server(app: WSGIApplication, host: str, port: int, prefix: str = "", proxy: str | None = None) -> Any:
+def bind_server(
+    app: WSGIApplication, host: str, port: int, prefix: str = "", proxy: str | None = None, **options: Any
+) -> Any:
     """Return a waitress server for *app*, or raise `UsageError` if the address is unavailable."""
     with requires_extra("web"):
         from waitress.server import create_server
 
-    options = dict(_WAITRESS_OPTIONS)
+    options.update(_WAITRESS_OPTIONS)
     if proxy:
         options.update(trusted_proxy=proxy, trusted_proxy_headers=_PROXY_HEADERS)
     try:
@@ -169,9 +172,13 @@ def dashboard_banner(server: Any) -> str:
     return f"the dashboard is at http://{netloc}{server.adj.url_prefix}/"
 
 
-def _serve(server: Any) -> None:
+def _serve(server: Any, sockets: dict[int, Any]) -> None:
+    def stop(*_: object) -> None:
+        sockets.clear()  # ends the loop under gevent, where a request can receive the SystemExit and swallow it
+        sys.exit(0)  # waitress then finishes the running requests
+
     with closing(server):
         for signum in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(signum, lambda *_: sys.exit(0))  # waitress then finishes the running requests
+            signal.signal(signum, stop)
         click.echo(dashboard_banner(server))
         server.run()

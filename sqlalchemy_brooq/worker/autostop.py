@@ -26,7 +26,7 @@ KILL_MARGIN: Final = 5.0
 StopReason = Literal["finished", "recycled"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
     """The options of ``brooq-worker run`` that are not settings of the queue."""
 

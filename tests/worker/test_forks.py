@@ -152,6 +152,7 @@ def test_closing_connection_in_child_does_not_affect_parent(engine: Engine) -> N
 FORK_SCRIPT = """
 import os, sys
 import sqlalchemy as sa, sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.telemetry.metrics import SampleKind
 from tests.support.waiting import eventually
 
 engine = sa.create_engine(sys.argv[1])
@@ -162,11 +163,14 @@ queue.handler("t")(lambda claim: done.append(claim.id))
 
 def sessions():
     with engine.connect() as connection:
-        return set(connection.scalars(sa.text("SELECT pid FROM pg_stat_activity WHERE datname = current_database()")))
+        query = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND backend_type ~ 'client'"
+        return set(connection.scalars(sa.text(query)))
 
 
 with queue:
-    eventually(lambda: len(sessions()) >= 5)
+    # Four of the worker's and this one. Maintenance has a further connection until its first round has ended.
+    eventually(lambda: queue.metrics.samples.get(SampleKind.SCHEDULE_DELAYS))
+    eventually(lambda: not queue._worker._connections.get("maintenance")._connection and len(sessions()) == 5)
     before = sessions()
     if not (pid := os.fork()):
         assert queue.health() is None
