@@ -170,7 +170,7 @@ class Database:
         if isinstance(factory, sessionmaker | async_sessionmaker) and factory.kw.get("bind") is None:
             return partial(factory, bind=self.engine)  # it was created before the engine
         if isinstance(factory, type) and factory is self.session_class():
-            return partial(self.session_class(), bind=self.engine)
+            return lambda: factory(bind=self.engine)
         return factory
 
 

@@ -335,15 +335,16 @@ class GuardedSession:
         Raises:
             TransactionMisused: The code tried to end it, or suppressed an error that made it unusable.
         """
-        listeners: dict[str, Callable[..., Any]]
+        listeners: dict[str, Any] = {
+            "before_cursor_execute": self._on_statement,
+            "after_cursor_execute": self._after_statement,
+        }
         if isinstance(self._transaction, TwoPhaseTransaction):
-            listeners = {"prepare_twophase": self._on_end, "commit_twophase": self._on_end}
+            listeners["prepare_twophase"] = listeners["commit_twophase"] = self._on_end
             listeners["rollback_twophase"] = self._on_rollback
         else:
-            listeners = {"commit": self._on_end, "rollback": self._on_rollback}
+            listeners.update(commit=self._on_end, rollback=self._on_rollback)
             vars(self.session)[_ON_BEGIN] = self._on_begin
-        listeners["before_cursor_execute"] = self._on_statement
-        listeners["after_cursor_execute"] = self._after_statement
         vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
         with listening(self.connection, listeners):
             yield
