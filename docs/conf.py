@@ -48,7 +48,7 @@ nitpick_ignore_regex = [
     ("py:class", r"(sqlalchemy_brooq\.(claim|models)\.)?~?(_Hook|_P(\.\w+)?)"),
     # Applications use strings for events.
     ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
-    ("py:class", r"dataclasses\.InitVar"),
+    ("py:class", r"dataclasses\.InitVar|WSGIApplication"),
     # Projects without an inventory.
     ("py:class", r"TracerProvider|prometheus_client\.registry\.CollectorRegistry"),
 ]
