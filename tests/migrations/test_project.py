@@ -169,7 +169,7 @@ def test_listed_branch_is_merged(project: Project, empty_engine: Engine, parents
     [
         ("", {"db/versions/a1.py": revision("a1"), "db/versions/b1.py": revision("b1")}, "`alembic merge a1 b1`"),
         ("", {"db/versions/a1.py": "import not_installed"}, "ModuleNotFoundError: No module named 'not_installed'"),
-        (f"version_locations = typo\n {VERSIONS}", {"db/versions/a1.py": revision("a1")}, "does not find"),
+        (f"version_locations = typo\n {VERSIONS}", {"db/versions/a1.py": revision("a1")}, "cannot find"),
         (f"version_locations = {VERSIONS}", {}, "installed package"),
         ("version_locations = site-packages/x", {"site-packages/x/a1.py": revision("a1")}, "installed package"),
     ],
