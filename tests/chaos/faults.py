@@ -146,7 +146,12 @@ class FaultInjector:
             time.sleep(min(left, 0.02))
 
     def _kill(self) -> None:
-        if victims := self._pool.ready():
+        victims = self._pool.ready()
+        try:  # on a slow machine, a new worker takes a while to claim its first job
+            victims = [worker for worker in victims if self._auditor.held_by(worker.identity)]
+        except OperationalError:
+            victims = victims[len(self._pool.workers) // 2 :]  # some workers must live through the outage
+        if victims:
             victim = self._rng.choice(victims)
             identity = victim.identity
             self._pool.kill(victim)

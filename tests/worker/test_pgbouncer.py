@@ -6,8 +6,10 @@ import asyncio
 import logging
 import re
 import threading
+import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -274,6 +276,13 @@ def test_cancel_and_shutdown_interrupt_handlers(
     assert (job_row(engine, second)["state"], job_row(engine, second)["attempts"]) == ("pending", 0)
 
 
+def has_polled_since(queue: brooq.Queue, since: float) -> bool:
+    elapsed, health = time.monotonic() - since, queue.health()
+    assert health is not None
+    polling = {"dispatcher", "reaper", "resolver", "scheduler"}
+    return all(service.age < elapsed for service in health.loops if service.name in polling)
+
+
 @pytest.mark.slow
 def test_listen_falls_back_to_polling(
     make_queue: MakeQueue,
@@ -289,6 +298,7 @@ def test_listen_falls_back_to_polling(
 
     with caplog.at_level(logging.WARNING), queue:
         eventually(lambda: "LISTEN received no notification (transaction pooler?); polling instead" in caplog.text)
+        eventually(partial(has_polled_since, queue, time.monotonic()))  # statements already in progress may still fail
         caplog.clear()
         begin = len(pooled.server.log.read_text())
         for _ in range(20):
