@@ -44,7 +44,7 @@ def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:
         prog_name: Replaces ``brooq-worker`` in usage messages.
         target: The default for ``MODULE:QUEUE``. The database of that queue replaces ``DATABASE_URL``.
     """
-    defaults = {name: {"target": target, "targets": [target]} for name in main.commands}
+    defaults = {name: {"target": target} for name in main.commands}
     main(arguments, prog_name=prog_name, default_map=defaults, obj=target)
 
 

@@ -26,6 +26,7 @@ from sqlalchemy_brooq.cli.options import (
     load_dotenv,
     load_queue,
     read_overrides,
+    targets_argument,
 )
 from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
@@ -116,7 +117,7 @@ def migrate_command(
 
 
 @click.command("check", short_help="Check the database for problems.")
-@click.argument("targets", metavar="[MODULE:QUEUE]...", nargs=-1)
+@targets_argument(required=False)
 @app_dir_option
 @duration_option("--old-transaction", default="10m", help="Report transactions that have blocked vacuum for this long.")
 @duration_option("--long-wait", default="10m", help="Report ready jobs that have waited for this long.")

@@ -82,6 +82,20 @@ def duration_option(*names: str, **attributes: Any) -> _Decorator:
     return click.option(*names, type=Parsed("duration", parse_duration), show_default=True, **attributes)
 
 
+def targets_argument(*, required: bool) -> _Decorator:
+    """Return an argument for any number of ``MODULE:QUEUE``, which defaults to the target of `execute`."""
+
+    def apply_default(context: click.Context, parameter: click.Parameter, targets: tuple[str, ...]) -> tuple[str, ...]:
+        if not targets and context.obj:  # click 8.1 ignores default_map for variadic arguments
+            return (context.obj,)
+        if not targets and required:
+            raise click.MissingParameter(ctx=context, param=parameter)
+        return targets
+
+    metavar = "MODULE:QUEUE..." if required else "[MODULE:QUEUE]..."
+    return click.argument("targets", metavar=metavar, nargs=-1, callback=apply_default)
+
+
 def _setting_option(name: str) -> _Decorator:
     # The value stays a string, so that `read_overrides` can report all invalid settings together.
     setting = SETTINGS[name]

@@ -35,6 +35,7 @@ from sqlalchemy_brooq.cli.options import (
     resolve_url,
     secret_origin,
     setting_options,
+    targets_argument,
 )
 from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
@@ -61,7 +62,7 @@ def _parse_size(text: str) -> int:
 
 
 @click.command("run", short_help="Run a worker.")
-@click.argument("targets", metavar="MODULE:QUEUE...", nargs=-1, required=True)
+@targets_argument(required=True)
 @app_dir_option
 @log_options
 @click.option("--topic", "include", metavar="GLOB", multiple=True, help="Serve only matching topics. Repeatable.")

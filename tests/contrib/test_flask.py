@@ -67,7 +67,7 @@ def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) ->
     (job_id,) = add_jobs(empty_engine, brooq.Job("mail"))
     assert str(job_id) in runner.invoke(args="brooq jobs --json").output
     assert "37" in runner.invoke(args="brooq config").output
-    assert "mail" in runner.invoke(args="brooq check").output
+    assert "mail has no handler" in runner.invoke(args="brooq check").output
     assert "flask brooq run" in runner.invoke(args="brooq run --help").output
     assert runner.invoke(args="brooq show nonsense").exit_code == 2
 
