@@ -524,3 +524,10 @@ def test_demo_rejects_other_dialect(tmp_path: Path) -> None:
 
     assert result.code == 2
     assert result.error.startswith("--database-url: the database URL names 'mysql'")
+
+
+def test_run_requires_a_queue() -> None:
+    result = invoke("run")
+
+    assert result.code == 2
+    assert "Missing argument 'MODULE:QUEUE...'" in result.err
