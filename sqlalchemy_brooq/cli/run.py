@@ -214,8 +214,8 @@ class _SettingRow(NamedTuple):
     variable: str
     value: object
     source: str = "default"
-    """``option``, ``environment``, ``.env``, ``file``, ``credential``, ``program`` or ``default``."""
-    place: str = ""
+    """``option``, ``environment``, ``.env``, ``file``, ``credential``, ``application`` or ``default``."""
+    detail: str = ""
     """The flag, variable or path that the value came from, or the formula of a derived default."""
 
 
@@ -247,7 +247,7 @@ def config_command(target: str | None, app_dir: Path, as_json: bool, **settings:
 
     for index, row in enumerate(rows):
         if row.source == "environment" and row.variable in dotenv_paths:
-            rows[index] = row._replace(source=".env", place=str(dotenv_paths[row.variable]))
+            rows[index] = row._replace(source=".env", detail=str(dotenv_paths[row.variable]))
     if as_json:
         click.echo(json.dumps([row._asdict() for row in rows], indent=2))
     else:
@@ -264,7 +264,7 @@ def _setting_rows(config: Config, options: Mapping[str, str | None], target: str
         elif name in from_environment:
             source = from_environment[name]
         elif value != default:
-            source = "program", target or ""
+            source = "application", target or ""
         else:
             source = "default", setting.derived.text if setting.derived else ""
         yield _SettingRow(setting.variable, setting.display(value), *source)
@@ -281,8 +281,8 @@ def _print_settings(rows: list[_SettingRow]) -> None:
     value_width = max(len(str(row.value)) for row in rows)
     for row in rows:
         value = "none" if row.value is None else str(row.value)
-        place = "" if row.place in ("", row.variable) else f" ({row.place})"
-        click.echo(f"{row.variable:{variable_width}}  {value:{value_width}}  {row.source}{place}")
+        detail = "" if row.detail in ("", row.variable) else f" ({row.detail})"
+        click.echo(f"{row.variable:{variable_width}}  {value:{value_width}}  {row.source}{detail}")
 
 
 @click.command("demo", short_help="Watch an example shop process its jobs.")

@@ -89,7 +89,7 @@ class EventReporter:
 
     def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs that were requeued because the response to their claim was lost."""
-        for topic, count in self._requeued(jobs, "answer_lost").items():
+        for topic, count in self._requeued(jobs, "response_lost").items():
             extra = {"event": LogEvent.RESPONSE_LOST.value, "topic": topic, "count": count}
             log.warning("%s: requeued %d after the response to a claim was lost", topic, count, extra=extra)
 

@@ -16,7 +16,7 @@ def test_factory_or_nested_attribute(tmp_path: Path, target: str) -> None:
 
     result = invoke("config", target, cwd=tmp_path, SHOP_URL=UNREACHABLE_SHOP_URL)
 
-    assert f"program ({target})" in result.out
+    assert f"application ({target})" in result.out
 
 
 @pytest.mark.parametrize(

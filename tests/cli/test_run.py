@@ -406,7 +406,7 @@ def show_config(directory: Path, *arguments: str, **variables: Any) -> dict[str,
     result = invoke("config", "--json", *arguments, cwd=directory, **variables)
     assert result.code == 0, result
     rows = json.loads(result.out)
-    return {row["variable"]: (row["value"], row["source"], row["place"]) for row in rows}
+    return {row["variable"]: (row["value"], row["source"], row["detail"]) for row in rows}
 
 
 def test_config_shows_source_of_each_setting(tmp_path: Path) -> None:
@@ -427,8 +427,8 @@ def test_config_shows_source_of_each_setting(tmp_path: Path) -> None:
     assert rows["QUEUE_PREFETCH"] == (9, "environment", "QUEUE_PREFETCH")
     assert rows["QUEUE_MAX_ATTEMPTS"] == (9, ".env", str(tmp_path / ".env"))
     assert rows["QUEUE_API_TOKEN"] == ("***", "file", str(tmp_path / "token"))
-    assert rows["QUEUE_WORKERS"] == (7, "program", "shop:queue")
-    assert rows["QUEUE_RETENTION_TTL_DEAD"] == ("90d", "program", "shop:queue")
+    assert rows["QUEUE_WORKERS"] == (7, "application", "shop:queue")
+    assert rows["QUEUE_RETENTION_TTL_DEAD"] == ("90d", "application", "shop:queue")
     assert rows["QUEUE_REAPER_PERIOD"] == ("1m45s", "default", "max(5s, lease/4)")
     assert rows["QUEUE_POLL_INTERVAL"] == ("1s", "default", "")
     assert rows["DATABASE_URL"] == (None, "default", "")
