@@ -22,7 +22,7 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.derived import sync_engine
+from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import Queue

@@ -28,7 +28,7 @@ from sqlalchemy.util import greenlet_spawn
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
-from sqlalchemy_brooq.db.derived import sync_engine
+from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.dependencies import probe

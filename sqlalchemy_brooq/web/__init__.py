@@ -25,7 +25,7 @@ except ImportError as error:
 
 from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.derived import create_psycopg_engine, needs_psycopg_engine
+from sqlalchemy_brooq.db.engines import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.models import is_postgresql
 from sqlalchemy_brooq.queue import Queue

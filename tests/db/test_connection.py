@@ -18,7 +18,7 @@ from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection, wait_for_database
-from sqlalchemy_brooq.db.derived import create_psycopg_engine
+from sqlalchemy_brooq.db.engines import create_psycopg_engine
 from tests.support.proxies import without_tls
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.sync_async import MakeHarness, write_effect
