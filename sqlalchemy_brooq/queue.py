@@ -28,7 +28,6 @@ from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
-from sqlalchemy_brooq.producer.results import ResultPoller
 from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent
@@ -412,7 +411,7 @@ class Queue:
             TimeoutError: The job has not ended in time. It is not canceled.
             LifecycleError: The queue has an ``AsyncEngine``: use `aresult`.
         """
-        poller = ResultPoller(self.database.require_sync("result", "aresult"), job_id, timeout)
+        poller = api.ResultPoller(self.database.require_sync("result", "aresult"), job_id, timeout)
         while (delay := poller.poll()) is not None:
             time.sleep(delay)
         return poller.result
@@ -420,7 +419,7 @@ class Queue:
     async def aresult(self, job_id: UUID | str, timeout: DurationLike = "30s") -> Any:  # noqa: ASYNC109
         """Like `result`, without blocking the event loop, for either kind of engine."""
         engine = self.database.engine
-        poller = ResultPoller(sync_engine(engine), job_id, timeout)
+        poller = api.ResultPoller(sync_engine(engine), job_id, timeout)
         run: Any = greenlet_spawn if isinstance(engine, AsyncEngine) else asyncio.to_thread
         while (delay := await run(poller.poll)) is not None:  # noqa: ASYNC110
             await asyncio.sleep(delay)

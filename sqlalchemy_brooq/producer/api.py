@@ -2,10 +2,13 @@
 
 They run in the transaction of the application's session or connection. Arguments are validated before any SQL is sent,
 so invalid input never aborts that transaction. The async functions call the sync ones through ``run_sync()``.
+
+`enqueue_and_commit` and `ResultPoller` serve the methods of `Queue`, and use transactions of their own.
 """
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -13,21 +16,23 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Dialect
+from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job
+from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound
+from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful
 from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.producer.replays import replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncSessionLike: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
@@ -39,6 +44,9 @@ MAX_BATCH_CHARS: Final = 2**20
 """The same limit in characters of payload. It bounds memory use, since the Python objects are many times larger."""
 
 _defaults_to_read_committed: Final[WeakKeyDictionary[Dialect, bool]] = WeakKeyDictionary()
+
+_MIN_POLL_INTERVAL: Final = 0.005
+_MAX_POLL_INTERVAL: Final = 0.5
 
 
 def enqueue(session: SessionLike, job: Job) -> Enqueued:
@@ -283,6 +291,36 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     notify.send_overdue(connection, changes)
     notify.publish(changes)
     return result
+
+
+class ResultPoller:
+    """Reads the state of a job, each time in a new transaction. Arguments and errors are those of `Queue.result`.
+
+    It polls, because a notification would cost every job and miss plain SQL.
+    """
+
+    def __init__(self, engine: Engine, job_id: UUID | str, timeout: DurationLike) -> None:
+        self._engine = engine
+        self._job_id = parse_job_id(job_id)
+        self._timeout = parse_duration(timeout).total_seconds()
+        self._started = time.monotonic()
+        self.result: Any = None
+
+    def poll(self) -> float | None:
+        """Return the seconds until the next poll, or ``None`` if the job is done and `result` is set."""
+        with check_out(self._engine) as connection:
+            row = connection.execute(find_outcome(), {"job_id": self._job_id}).first()
+        if row is None:
+            raise JobNotFound(self._job_id)
+        if row.state == JobState.DONE:
+            self.result = row.result
+            return None
+        if row.state in TERMINAL:
+            raise JobUnsuccessful(self._job_id, JobState(row.state), row.last_error)
+        elapsed = time.monotonic() - self._started
+        if elapsed >= self._timeout:
+            raise TimeoutError(f"job {self._job_id} is still {row.state} after {self._timeout:g} s")
+        return min(max(elapsed / 10, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL, self._timeout - elapsed)
 
 
 def resolve_session(caller: str, session: SessionLike) -> Session | Connection:
