@@ -34,7 +34,7 @@ _HOST: Final = "127.0.0.1"
 _PORTS: Final = range(20_000, 32_000)
 """Below the ephemeral range, so that no outgoing connection takes the port between two runs."""
 _CONFLICTING_VARIABLES: Final = (URL_FILE_VARIABLE, "PGHOSTADDR", "PGSERVICE", "PGSSLMODE", "PGOPTIONS")
-_DEMO_TARGET: Final = "sqlalchemy_brooq.demo.live:create_queue"
+_DEMO_TARGET: Final = "sqlalchemy_brooq.demo.shop:create_live_queue"
 _DEMO_DATABASE: Final = "demo"
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import random
 from decimal import Decimal
 from typing import Final
 
-from sqlalchemy import Engine, ForeignKey, func, insert, select, update
+from sqlalchemy import Engine, ForeignKey, create_engine, func, insert, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
@@ -75,6 +76,21 @@ def create_queue(engine: Engine, config: brooq.Config | None = None) -> brooq.Qu
     queue.register("sale.record", record_sale, brooq.HandlerOptions(transactional=True))
     queue.register("receipt.send", send_receipt, brooq.HandlerOptions(keep_result=True))
     queue.task("sales.report", cron="* * * * *", transactional=True)(report_sales)
+    return queue
+
+
+def create_live_queue() -> brooq.Queue:
+    """Return the queue of ``brooq-worker dev``: on ``DATABASE_URL``, with a periodic task that places orders."""
+    engine = create_engine(os.environ["DATABASE_URL"])
+    create_tables(engine)
+    queue = create_queue(engine)
+    rng = random.Random()  # noqa: S311
+
+    @queue.task("orders.simulate", every="2s", transactional=True)
+    def simulate_orders(session: Session) -> None:
+        for domain in rng.choices(["mail.example", FLAKY_DOMAIN], weights=[19, 1], k=rng.randint(1, 3)):
+            place_random_order(session, rng, domain=domain)
+
     return queue
 
 
