@@ -31,7 +31,7 @@ from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, Pro
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.compat import add_table
-from sqlalchemy_brooq.util.durations import parse_duration
+from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 REVISION: Final = "brooq0002"
@@ -55,8 +55,6 @@ STORAGE_PARAMETERS: Final = {
     "autovacuum_vacuum_threshold": "100",
     "fillfactor": "70",
 }
-MAX_DELAY: Final = timedelta(days=36_500)
-"""A century. With a longer delay ``available_at`` could be a timestamp that drivers can't read."""
 DEFAULT_MAX_DELAY_FACTOR: Final = 10
 """A debounced job without ``max_delay`` is postponed by at most this many times its ``delay``."""
 BLOCKED_UNTIL: Final = datetime(MAXYEAR, 1, 1, tzinfo=UTC)
@@ -68,8 +66,10 @@ PROTECTED_COLUMNS: Final = frozenset(
     | {"errors", "progress", "waits_for", "awaited"}
 )
 """The columns that ORM code cannot change once a job has a row."""
+UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
+"""Matches NUL and lone surrogates, which PostgreSQL cannot store."""
+
 _TOPIC_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]*")
-_UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 _TIMED_CHILD_MESSAGE: Final = (
     "depends_on and after cannot be combined with delay or available_at; delay a parent instead"
 )
@@ -617,7 +617,7 @@ def _validate_key(key: str | None, name: str = "idempotency_key") -> str | None:
         raise InvalidJob(f"{name} must be a string or None, got {short_repr(key)}")
     if len(key) > MAX_NAME_LENGTH:
         raise InvalidJob(f"{name} must have at most {MAX_NAME_LENGTH} characters, got {len(key)}")
-    if _UNSTORABLE_CHARACTER.search(key):
+    if UNSTORABLE_CHARACTER.search(key):
         raise InvalidJob(f"{name} must not contain NUL or a lone surrogate, got {short_repr(key)}")
     return str.__str__(key)
 
@@ -629,7 +629,7 @@ def validate_headers(headers: Mapping[str, str]) -> dict[str, str]:
     for name, value in headers.items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise InvalidJob(f"headers must map strings to strings, got {short_repr(name)}: {type(value).__name__}")
-        if _UNSTORABLE_CHARACTER.search(name + value):
+        if UNSTORABLE_CHARACTER.search(name + value):
             raise InvalidJob(f"header {short_repr(name)} must not contain NUL or a lone surrogate")
     if (size := sum(len(name) + len(value) for name, value in headers.items())) > _MAX_HEADER_CHARS:
         raise InvalidJob(f"headers must have at most {_MAX_HEADER_CHARS} characters, got {size}; use the payload")
@@ -675,8 +675,8 @@ def _validate_delay(delay: timedelta | str, name: str = "delay") -> timedelta:
         duration = parse_duration(delay)
     except ValueError as error:
         raise InvalidJob(f"invalid {name}: {error}") from error
-    if duration > MAX_DELAY:
-        raise InvalidJob(f"{name} must be at most {MAX_DELAY.days} days, got {short_repr(delay)}")
+    if duration > MAX_DURATION:  # available_at could be a timestamp that drivers can't read
+        raise InvalidJob(f"{name} must be at most {MAX_DURATION.days} days, got {short_repr(delay)}")
     return duration
 
 

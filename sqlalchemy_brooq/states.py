@@ -88,6 +88,8 @@ TRANSITIONS: Final[Mapping[Event, tuple[frozenset[JobState], JobState]]] = Mappi
     }
 )
 
+CANCELABLE: Final = TRANSITIONS[Event.CANCELED][0]
+
 PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
 """The maximum length of a topic or an idempotency key."""

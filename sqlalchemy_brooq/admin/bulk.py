@@ -25,9 +25,8 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.producer.notify import PendingChanges
 from sqlalchemy_brooq.producer.replays import replay_many
-from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS, Enqueued, Event, JobState
+from sqlalchemy_brooq.states import CANCELABLE, TERMINAL, Enqueued, JobState
 
-CANCELABLE: Final = TRANSITIONS[Event.CANCELED][0]
 BATCH_SIZE: Final = 500
 """Jobs changed per transaction."""
 FETCH_SIZE: Final = 10_000

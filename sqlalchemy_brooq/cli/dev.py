@@ -21,7 +21,8 @@ from sqlalchemy_brooq.cli.logs import log_to_stderr
 from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE, Parsed, app_dir_option, log_options
 from sqlalchemy_brooq.cli.web import DEFAULT_ADDRESS, bind_server, check_access, dashboard_banner
 from sqlalchemy_brooq.config import Config, host_and_port, is_loopback
-from sqlalchemy_brooq.db.schema import with_schema
+from sqlalchemy_brooq.db.engines import sync_engine
+from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.platforms import IS_POSIX
@@ -90,7 +91,7 @@ def prepare_dev_queue(queue: Queue, dev_url: str) -> None:
     if not (_is_same_database(engine.url, expected) and _is_same_database(queue.worker_engine().url, expected)):
         click.echo(f"{URL_VARIABLE}={dev_url}", err=True)  # an error message would mask the password
         raise UsageError(f"the queue is bound to another database: create its engine from the {URL_VARIABLE} above")
-    if schema := (engine.get_execution_options().get("schema_translate_map") or {}).get(JOB.schema, JOB.schema):
+    if schema := translated_schema(sync_engine(engine)):
         _migrate(expected, schema)
         click.echo(f"Note: if the dashboard shows no jobs, pass --schema {schema}", err=True)
 

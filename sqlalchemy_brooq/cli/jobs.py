@@ -18,7 +18,7 @@ from uuid import UUID
 import click
 
 from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, Selection
+from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, Selection
 from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, Relatives, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, iter_jobs
 from sqlalchemy_brooq.admin.redact import Redactor, to_json
@@ -39,7 +39,7 @@ from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer.api import enqueue
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import BLOCKED, CANCELABLE, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr, suggest
 
 _JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")

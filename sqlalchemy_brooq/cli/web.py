@@ -30,6 +30,7 @@ from sqlalchemy_brooq.config import SECRET, Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql
+from sqlalchemy_brooq.telemetry.server import format_address
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:8091"
 
@@ -167,9 +168,7 @@ def bind_server(
 def dashboard_banner(server: Any) -> str:
     """Return the line that announces the URL of a waitress server."""
     addresses = getattr(server, "effective_listen", None) or [(server.effective_host, server.effective_port)]
-    host, port = addresses[0]
-    netloc = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    return f"the dashboard is at http://{netloc}{server.adj.url_prefix}/"
+    return f"the dashboard is at http://{format_address(*addresses[0])}{server.adj.url_prefix}/"
 
 
 def _serve(server: Any, sockets: dict[int, Any]) -> None:

@@ -43,11 +43,16 @@ class BindError(BrooqError, OSError):
 
     def __init__(self, host: str, port: int, reason: str) -> None:
         super().__init__(
-            f"can't listen on {_format_address(host, port)}: {reason}. Set QUEUE_LISTEN_ADDRESS (listen_address) to"
+            f"can't listen on {format_address(host, port)}: {reason}. Set QUEUE_LISTEN_ADDRESS (listen_address) to"
             " another address, to port 0 for any free port, or to 'off'"
         )
         self.host = host
         self.port = port
+
+
+def format_address(host: str, port: int) -> str:
+    """Return ``host:port``, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def combine_health(reports: Collection[dict[str, Any]]) -> dict[str, Any]:
@@ -144,7 +149,7 @@ class HealthServer(ThreadingMixIn, WSGIServer):
             raise BindError(host, port, getattr(error, "strerror", None) or str(error)) from error
         self.set_app(app)
         self.address = self.server_name, self.server_port
-        self.url = f"http://{_format_address(*self.address)}"
+        self.url = f"http://{format_address(*self.address)}"
 
     def __enter__(self) -> Self:
         self.start()
@@ -212,7 +217,3 @@ def _has_token(environ: WSGIEnvironment, token: str) -> bool:
 
 def _error_response(status: HTTPStatus, *headers: tuple[str, str]) -> _Response:
     return status, [("Content-Type", "text/plain; charset=utf-8"), *headers], f"{status.phrase}\n".encode()
-
-
-def _format_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

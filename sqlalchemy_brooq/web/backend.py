@@ -25,7 +25,7 @@ from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
-from sqlalchemy_brooq.states import Enqueued, JobState
+from sqlalchemy_brooq.states import CANCELABLE, Enqueued, JobState
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
 audit_log = logging.getLogger("sqlalchemy_brooq.web.audit")
@@ -149,7 +149,7 @@ class Backend:
         with _translate_errors(), self._audit(f"{action}ed", selection, user, counts) as log_progress:
             ids = bulk.IdList(self._select_ids(selection, expected))
             if action == "cancel":
-                states = selection.states if isinstance(selection, JobQuery) else bulk.CANCELABLE
+                states = selection.states if isinstance(selection, JobQuery) else CANCELABLE
                 bulk.cancel_jobs(self._transaction, ids, counts=counts, states=states, progress=log_progress)
             else:
                 bulk.replay_jobs(self._transaction, ids, counts=counts, replays=replays, progress=log_progress)

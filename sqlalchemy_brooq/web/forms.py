@@ -11,9 +11,8 @@ from uuid import UUID
 from pydantic import BaseModel, Field, NonNegativeInt
 from werkzeug.datastructures import MultiDict
 
-from sqlalchemy_brooq.admin.bulk import CANCELABLE
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
-from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.states import CANCELABLE, TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import Action
 from sqlalchemy_brooq.web.schemas import JobSearch, validate
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -15,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
+from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
 
@@ -49,7 +49,7 @@ def validate(model: type[_ModelT], data: object) -> _ModelT:
 
 
 def _validate_string(value: str) -> str:
-    if re.search(r"[\x00\ud800-\udfff]", value):  # PostgreSQL cannot store these
+    if UNSTORABLE_CHARACTER.search(value):
         raise ValueError("Input should be valid unicode without NUL characters")
     return value
 

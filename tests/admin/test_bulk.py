@@ -15,9 +15,9 @@ from sqlalchemy.exc import IntegrityError
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.admin.bulk import CANCELABLE, BulkResult, IdList, cancel_jobs, replay_jobs, select_jobs
+from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, cancel_jobs, replay_jobs, select_jobs
 from sqlalchemy_brooq.admin.jobs import JobQuery
-from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, JobState
 from tests.support.queues import MakeQueue, all_settled, count_by_state, transactions_on
 from tests.support.recording import capture_commits, capture_notifications
 from tests.support.rows import insert_jobs

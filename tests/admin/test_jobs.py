@@ -12,7 +12,6 @@ import pytest
 from sqlalchemy import Connection, Engine, text
 
 from sqlalchemy_brooq.admin import jobs
-from sqlalchemy_brooq.admin.bulk import CANCELABLE
 from sqlalchemy_brooq.admin.details import JobDetails, RelatedJob, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, to_json
@@ -20,7 +19,7 @@ from sqlalchemy_brooq.admin.stats import topic_stats
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
-from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.states import CANCELABLE, TERMINAL, JobState
 from tests.support.catalogs import run_sql
 from tests.support.queues import transactions_on
 from tests.support.rows import insert_jobs

@@ -31,16 +31,7 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, with_copied_edges
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
-from sqlalchemy_brooq.states import (
-    CLAIMABLE,
-    HELD,
-    PAYLOAD_CLEARED,
-    REPLAY_KEY_PREFIX,
-    TERMINAL,
-    TRANSITIONS,
-    Event,
-    JobState,
-)
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, PAYLOAD_CLEARED, REPLAY_KEY_PREFIX, TERMINAL, JobState
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 TimeBound: TypeAlias = datetime | timedelta
@@ -204,8 +195,7 @@ def make_ready(job_id: UUID) -> Executable:
 
 def cancel_batch(states: Iterable[JobState]) -> Executable:
     """Cancel the jobs in the array ``job_id`` that are in *states* and not locked; returns (id, locked_by)."""
-    cancelable, _ = TRANSITIONS[Event.CANCELED]
-    is_cancelable = in_states(cancelable & frozenset(states)).is_(true())  # IS TRUE: by ID, not via a partial index
+    is_cancelable = in_states(CANCELABLE & frozenset(states)).is_(true())  # IS TRUE: by ID, not via a partial index
     return cancel_where(skip_locked(IN_BATCH, is_cancelable)).returning(JOB.c.id, JOB.c.locked_by)
 
 
