@@ -15,6 +15,7 @@ from typing import Final
 import click
 from sqlalchemy import Engine
 
+from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
 from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.cli.options import (
@@ -97,8 +98,6 @@ def migrate_command(
     """
     # Workers import this module too, and do not need alembic.
     import alembic.util
-
-    from sqlalchemy_brooq import migrations
 
     if sql:
         if stamp or url is not None or schema is not None:

@@ -23,6 +23,7 @@ from sqlalchemy_brooq.cli.web import DEFAULT_ADDRESS, bind_server, check_access,
 from sqlalchemy_brooq.config import Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
+from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.platforms import IS_POSIX
@@ -152,8 +153,6 @@ def _create_demo_database(url: URL) -> URL:
 
 
 def _migrate(url: URL, schema: str | None) -> Engine:
-    from sqlalchemy_brooq.migrations import migrate
-
     engine = create_engine(url)
     if schema:
         with engine.begin() as connection:

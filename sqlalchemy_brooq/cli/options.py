@@ -27,6 +27,7 @@ from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
+from sqlalchemy_brooq.migrations import database_url
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
 
@@ -405,10 +406,8 @@ def resolve_url(option: str | None) -> URL:
 
 
 def _parse_url(text: str, source: str) -> URL:
-    from sqlalchemy_brooq import migrations  # imports alembic, which a worker does not need
-
     try:
-        url = migrations.database_url(text)
+        url = database_url(text)
     except ConfigError as error:
         raise UsageError(*(f"{source}: {problem}" for problem in error.problems)) from None
     if url.drivername != "postgresql+psycopg":
