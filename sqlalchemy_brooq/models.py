@@ -177,8 +177,8 @@ def _state_in(states: frozenset[JobState]) -> str:
     return f"state IN ({literals})"
 
 
-def _hide_keywords(init: _Init) -> _Init:
-    """Keep the ORM from passing each default of *init* through its instrumentation, which is slow with so many."""
+def _forward_only_given_arguments(init: _Init) -> _Init:
+    """Wrap *init* in ``(*args, **kwargs)``. The ORM's instrumentation would pass on every default, which is slow."""
     return cast("_Init", wraps(init)(lambda self, *args, **kwargs: init(self, *args, **kwargs)))  # noqa: PLW0108
 
 
@@ -268,7 +268,7 @@ class Job(Base):
     created: bool | None = None
     """False if a job with this topic and key already existed, True if not; ``None`` before the job is written."""
 
-    @_hide_keywords
+    @_forward_only_given_arguments
     def __init__(
         self,
         topic: str,

@@ -22,7 +22,7 @@ from sqlalchemy.util import greenlet_spawn
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.db.connection import check_out, short_transaction
-from sqlalchemy_brooq.db.engines import Database, begin_read_committed, creates, sync_engine
+from sqlalchemy_brooq.db.engines import Database, begin_read_committed, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
@@ -151,7 +151,7 @@ class Queue:
 
         :meta private:
         """
-        return creates(self._session_factory, AsyncSession) or any(
+        return is_factory_of(self._session_factory, AsyncSession) or any(
             handler.is_async and handler.options.transactional for handler in self.handler_registry.handlers.values()
         )
 

@@ -115,11 +115,11 @@ def _lock_state_directory() -> Iterator[None]:
             raise CommandError(f"brooq-worker dev is already running in {Path.cwd()}") from None
         except OSError as error:
             raise CommandError(f"cannot use {_STATE_DIRECTORY.absolute()}: {error.strerror}") from None
-        _remember(".gitignore", "*")
+        _read_or_create(".gitignore", "*")
         yield
 
 
-def _remember(name: str, initial: str) -> str:
+def _read_or_create(name: str, initial: str) -> str:
     """Return the content of a file in the state directory, which is created with *initial* on first use."""
     path = _STATE_DIRECTORY / name
     if not path.exists() or not path.stat().st_size:
@@ -133,7 +133,7 @@ def _run_postgres() -> Iterator[URL]:
 
     # TCP, because many tools and settings libraries reject the URL of a Unix socket.
     initial = f"postgresql+psycopg://postgres:{secrets.token_hex(16)}@{_HOST}:{secrets.choice(_PORTS)}/postgres"
-    url = make_url(_remember("url", initial))
+    url = make_url(_read_or_create("url", initial))
     settings, data = {"listen_addresses": _HOST}, _STATE_DIRECTORY / "data"
     try:
         with EmbeddedPostgres(settings=settings, port=url.port or 5432, data_directory=data, password=url.password):
@@ -167,7 +167,7 @@ def _start_dashboard(engine: Engine, listen: tuple[str, int] | None) -> None:
     from sqlalchemy_brooq.web import create_app
 
     config = Config.from_env()
-    token = config.api_token or _remember("token", secrets.token_hex(16))
+    token = config.api_token or _read_or_create("token", secrets.token_hex(16))
     host, port = listen or host_and_port(DEFAULT_ADDRESS)
     check_access(host, replace(config, api_token=token))
     app = create_app(engine, token=token)

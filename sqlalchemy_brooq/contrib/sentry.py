@@ -25,7 +25,7 @@ _VALUES_START: Final = re.compile(
 )
 """Matches where the message of a database error may begin to quote values, as in ``time zone "x" not recognized``."""
 
-_covered: Final[deque[tuple[Any, ...]]] = deque(maxlen=10_000)
+_duplicate_records: Final[deque[tuple[Any, ...]]] = deque(maxlen=10_000)
 """The (event, job id, attempt) of the worker's log records that would only repeat our event."""
 
 
@@ -43,7 +43,8 @@ def install(queue: brooq.Queue) -> None:
 
 def _report_failures(claim: brooq.Claim) -> Iterator[None]:
     job_id = str(claim.id)
-    _covered.append(("JobDead", job_id, claim.attempt))  # another thread may log it before the handler has unwound
+    # Another thread may log this before the handler has unwound.
+    _duplicate_records.append(("JobDead", job_id, claim.attempt))
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         scope.set_new_propagation_context()
@@ -53,7 +54,7 @@ def _report_failures(claim: brooq.Claim) -> Iterator[None]:
         try:
             yield
         except BaseException as error:
-            _covered.extend((event, job_id, claim.attempt) for event in ("HandlerRaised", "JobDead"))
+            _duplicate_records.extend((event, job_id, claim.attempt) for event in ("HandlerRaised", "JobDead"))
             if isinstance(error, CancelledError) and claim.cause:
                 _capture(claim.cause.with_traceback(error.__traceback__))
             else:
@@ -81,7 +82,7 @@ def _process_log_event(event: Any, hint: Any) -> Any:
     if record is None or not record.name.startswith(brooq.__name__):
         return event
     key = tuple(getattr(record, name, None) for name in ("event", "job_id", "attempt"))
-    return None if key in _covered else _redact(event, hint)
+    return None if key in _duplicate_records else _redact(event, hint)
 
 
 def _redact(event: Any, _hint: Any) -> Any:

@@ -197,7 +197,7 @@ def begin_read_committed(session: Session) -> None:
     session.connection(bind_arguments=BIND_ARGUMENTS, execution_options={"isolation_level": READ_COMMITTED})
 
 
-def creates(session_factory: object, base: type) -> bool:
+def is_factory_of(session_factory: object, base: type) -> bool:
     """Return whether *session_factory* is a subclass of *base*, or a sessionmaker for one."""
     cls = getattr(session_factory, "class_", session_factory)
     return isinstance(cls, type) and issubclass(cls, base)
@@ -207,7 +207,7 @@ def _check_engine(engine: object, session_factory: object) -> None:
     if not isinstance(engine, Engine | AsyncEngine):
         raise TypeError(f"Queue takes an Engine or an AsyncEngine, not {type(engine).__name__}")
     expected, wrong = (Session, AsyncSession) if isinstance(engine, Engine) else (AsyncSession, Session)
-    if creates(session_factory, wrong):
+    if is_factory_of(session_factory, wrong):
         raise TypeError(f"session_factory must create {expected.__name__} for this engine, got {wrong.__name__}")
 
 

@@ -111,7 +111,7 @@ def definitions(schema: str | None, table_name: str) -> TextClause:
             ARRAY['logged', 'row security', 'partitioned'], ARRAY[relpersistence = 'p', relrowsecurity, relkind = 'p']
         ) AS properties (property, holds)
     """
-    return _about_table(schema, sql, table_name)
+    return _with_target_table(schema, sql, table_name)
 
 
 def privileges(schema: str | None) -> AnySelect:
@@ -137,7 +137,7 @@ def vacuum_status(schema: str | None) -> TextClause:
                        AND NOT split_part(option, '=', 2)::boolean) AS disabled_for_table
         FROM target JOIN pg_catalog.pg_stat_all_tables ON relid = target.oid
     """
-    return _about_table(schema, sql)
+    return _with_target_table(schema, sql)
 
 
 def row_estimates(schema: str | None) -> TextClause:
@@ -149,12 +149,12 @@ def row_estimates(schema: str | None) -> TextClause:
         CROSS JOIN unnest(most_common_vals::text::text[], most_common_freqs) AS common (state, frequency)
         WHERE reltuples > 0
     """
-    return _about_table(schema, sql)
+    return _with_target_table(schema, sql)
 
 
 def table_size(schema: str | None) -> TextClause:
     """Select the size of the table in bytes, without indexes and TOAST."""
-    return _about_table(schema, "SELECT pg_relation_size(oid) FROM target")
+    return _with_target_table(schema, "SELECT pg_relation_size(oid) FROM target")
 
 
 def foreign_keys(schema: str | None) -> TextClause:
@@ -163,7 +163,7 @@ def foreign_keys(schema: str | None) -> TextClause:
         SELECT conrelid::regclass::text AS table, conname AS constraint FROM pg_catalog.pg_constraint
         WHERE contype = 'f' AND confrelid = (SELECT oid FROM target) AND conparentid = 0 ORDER BY 1, 2
     """
-    return _about_table(schema, sql)
+    return _with_target_table(schema, sql)
 
 
 def is_in_distributed_schema(schema: str | None) -> TextClause:
@@ -172,7 +172,7 @@ def is_in_distributed_schema(schema: str | None) -> TextClause:
         SELECT bool_or(logicalrelid = target.oid AND partmethod = 'n' AND repmodel = 's')
         FROM target, pg_catalog.pg_dist_partition WHERE colocationid <> 0
     """
-    return _about_table(schema, sql)
+    return _with_target_table(schema, sql)
 
 
 def server() -> TextClause:
@@ -310,6 +310,6 @@ def _select_tables_info(schema: str | None, *columns: ColumnElement[Any]) -> Any
     )
 
 
-def _about_table(schema: str | None, sql: str, table_name: str = JOB.name) -> TextClause:
+def _with_target_table(schema: str | None, sql: str, table_name: str = JOB.name) -> TextClause:
     """Return *sql* with a CTE ``target``, which holds the table's ``pg_class`` row and schema name."""
     return text(_TARGET_CTE + sql).bindparams(bindparam("schema", schema, Text), table=table_name)
