@@ -22,14 +22,12 @@ from sqlalchemy.util import greenlet_spawn
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.db.connection import check_out, short_transaction
-from sqlalchemy_brooq.db.derived import sync_engine
-from sqlalchemy_brooq.db.engines import Database, begin_read_committed, creates
+from sqlalchemy_brooq.db.engines import Database, begin_read_committed, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
-from sqlalchemy_brooq.producer.results import ResultPoller
 from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent
@@ -153,7 +151,7 @@ class Queue:
 
         :meta private:
         """
-        return creates(self._session_factory, AsyncSession) or any(
+        return is_factory_of(self._session_factory, AsyncSession) or any(
             handler.is_async and handler.options.transactional for handler in self.handler_registry.handlers.values()
         )
 
@@ -413,7 +411,7 @@ class Queue:
             TimeoutError: The job has not ended in time. It is not canceled.
             LifecycleError: The queue has an ``AsyncEngine``: use `aresult`.
         """
-        poller = ResultPoller(self.database.require_sync("result", "aresult"), job_id, timeout)
+        poller = api.ResultPoller(self.database.require_sync("result", "aresult"), job_id, timeout)
         while (delay := poller.poll()) is not None:
             time.sleep(delay)
         return poller.result
@@ -421,7 +419,7 @@ class Queue:
     async def aresult(self, job_id: UUID | str, timeout: DurationLike = "30s") -> Any:  # noqa: ASYNC109
         """Like `result`, without blocking the event loop, for either kind of engine."""
         engine = self.database.engine
-        poller = ResultPoller(sync_engine(engine), job_id, timeout)
+        poller = api.ResultPoller(sync_engine(engine), job_id, timeout)
         run: Any = greenlet_spawn if isinstance(engine, AsyncEngine) else asyncio.to_thread
         while (delay := await run(poller.poll)) is not None:  # noqa: ASYNC110
             await asyncio.sleep(delay)

@@ -21,7 +21,9 @@ from sqlalchemy_brooq.cli.logs import log_to_stderr
 from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE, Parsed, app_dir_option, log_options
 from sqlalchemy_brooq.cli.web import DEFAULT_ADDRESS, bind_server, check_access, dashboard_banner
 from sqlalchemy_brooq.config import Config, host_and_port, is_loopback
-from sqlalchemy_brooq.db.schema import with_schema
+from sqlalchemy_brooq.db.engines import sync_engine
+from sqlalchemy_brooq.db.schema import translated_schema, with_schema
+from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.platforms import IS_POSIX
@@ -34,7 +36,7 @@ _HOST: Final = "127.0.0.1"
 _PORTS: Final = range(20_000, 32_000)
 """Below the ephemeral range, so that no outgoing connection takes the port between two runs."""
 _CONFLICTING_VARIABLES: Final = (URL_FILE_VARIABLE, "PGHOSTADDR", "PGSERVICE", "PGSSLMODE", "PGOPTIONS")
-_DEMO_TARGET: Final = "sqlalchemy_brooq.demo.live:create_queue"
+_DEMO_TARGET: Final = "sqlalchemy_brooq.demo.shop:create_live_queue"
 _DEMO_DATABASE: Final = "demo"
 
 
@@ -90,7 +92,7 @@ def prepare_dev_queue(queue: Queue, dev_url: str) -> None:
     if not (_is_same_database(engine.url, expected) and _is_same_database(queue.worker_engine().url, expected)):
         click.echo(f"{URL_VARIABLE}={dev_url}", err=True)  # an error message would mask the password
         raise UsageError(f"the queue is bound to another database: create its engine from the {URL_VARIABLE} above")
-    if schema := (engine.get_execution_options().get("schema_translate_map") or {}).get(JOB.schema, JOB.schema):
+    if schema := translated_schema(sync_engine(engine)):
         _migrate(expected, schema)
         click.echo(f"Note: if the dashboard shows no jobs, pass --schema {schema}", err=True)
 
@@ -113,11 +115,11 @@ def _lock_state_directory() -> Iterator[None]:
             raise CommandError(f"brooq-worker dev is already running in {Path.cwd()}") from None
         except OSError as error:
             raise CommandError(f"cannot use {_STATE_DIRECTORY.absolute()}: {error.strerror}") from None
-        _remember(".gitignore", "*")
+        _read_or_create(".gitignore", "*")
         yield
 
 
-def _remember(name: str, initial: str) -> str:
+def _read_or_create(name: str, initial: str) -> str:
     """Return the content of a file in the state directory, which is created with *initial* on first use."""
     path = _STATE_DIRECTORY / name
     if not path.exists() or not path.stat().st_size:
@@ -131,7 +133,7 @@ def _run_postgres() -> Iterator[URL]:
 
     # TCP, because many tools and settings libraries reject the URL of a Unix socket.
     initial = f"postgresql+psycopg://postgres:{secrets.token_hex(16)}@{_HOST}:{secrets.choice(_PORTS)}/postgres"
-    url = make_url(_remember("url", initial))
+    url = make_url(_read_or_create("url", initial))
     settings, data = {"listen_addresses": _HOST}, _STATE_DIRECTORY / "data"
     try:
         with EmbeddedPostgres(settings=settings, port=url.port or 5432, data_directory=data, password=url.password):
@@ -151,8 +153,6 @@ def _create_demo_database(url: URL) -> URL:
 
 
 def _migrate(url: URL, schema: str | None) -> Engine:
-    from sqlalchemy_brooq.migrations import migrate
-
     engine = create_engine(url)
     if schema:
         with engine.begin() as connection:
@@ -167,7 +167,7 @@ def _start_dashboard(engine: Engine, listen: tuple[str, int] | None) -> None:
     from sqlalchemy_brooq.web import create_app
 
     config = Config.from_env()
-    token = config.api_token or _remember("token", secrets.token_hex(16))
+    token = config.api_token or _read_or_create("token", secrets.token_hex(16))
     host, port = listen or host_and_port(DEFAULT_ADDRESS)
     check_access(host, replace(config, api_token=token))
     app = create_app(engine, token=token)
