@@ -57,13 +57,14 @@ def init_command(config: Path | None) -> None:
 
     load_dotenv(config.parent if config else Path())
     try:
-        added = project.add_revision(config or project.find_config())
+        config = config or project.find_config()
+        added = project.add_revision(config)
     except alembic.util.CommandError as error:
         raise CommandError(str(error)) from None
     except Exception as error:  # noqa: BLE001 - alembic runs the application's revisions and hooks
         raise CommandError(f"the alembic project raised {type(error).__name__}: {first_line(error)}") from None
     status = "added a revision" if added else "nothing to do: the project already has the revision"
-    option = f" -c {config}" if config else ""
+    option = "" if str(config) in {"alembic.ini", "pyproject.toml"} else f" -c {config}"
     click.echo(f"{status}; apply it with `alembic{option} upgrade head` or `flask db upgrade`")
     if not find_spec("alembic.runtime.plugins"):
         fix = "upgrade it, or pass include_object=brooq.include_object to context.configure()"

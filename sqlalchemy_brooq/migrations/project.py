@@ -37,12 +37,13 @@ def add_revision(config_file: Path) -> bool:
     ini, toml = config_file, config_file.with_name("pyproject.toml")
     if config_file.suffix == ".toml":
         ini, toml = config_file.with_name("alembic.ini"), config_file
-    config = Config(ini if ini.exists() else None, toml)
+    config = Config(ini if ini.exists() else None, toml if toml.exists() else Path.cwd() / toml.name)
     if not config.get_alembic_option("script_location"):
         config.set_main_option("script_location", config_file.parent.name)  # Flask-Migrate sets it at run time
 
     # Relative paths start from wherever the project runs alembic, so look for the directory in which they exist.
     paths = [f"{config.get_alembic_option('script_location')}/env.py", *(config.get_version_locations_list() or ())]
+    paths += config.get_prepend_sys_paths_list() or ()
     root = max([*config_file.parents, Path.cwd()], key=lambda start: sum((start / path).exists() for path in paths))
     sys.path += [str(root), str(Path.cwd())]  # revisions may import the application
     with chdir(root):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import shutil
 from pathlib import Path
 
@@ -91,6 +92,34 @@ def test_layout(tmp_path: Path, file: str, content: str, versions: str, elsewher
 
     assert added.parent == root / versions
     assert "'a1'" in added.read_text()
+
+
+@pytest.mark.parametrize(("package", "location"), [("init_a", "%(here)s/../src/init_a/db"), ("init_b", "init_b:db")])
+def test_prepend_sys_path_is_relative_to_working_directory(tmp_path: Path, package: str, location: str) -> None:
+    scripts = tmp_path / "src" / package / "db"
+    create_environment(scripts)
+    write(scripts.parent / "__init__.py", "")
+    write(scripts / "versions/a1.py", f"import {package}\n{revision('a1')}")
+    write(tmp_path / "conf/alembic.ini", f"{INI}script_location = {location}\nprepend_sys_path = src")
+    importlib.invalidate_caches()  # "src" may be cached as the directory of an earlier test
+
+    assert init(tmp_path, "-c", "conf/alembic.ini").parent == scripts / "versions"
+
+
+def test_pyproject_in_working_directory_is_read_with_ini_elsewhere(tmp_path: Path) -> None:
+    create_environment(tmp_path / "db")
+    write(tmp_path / "pyproject.toml", TOML)
+    write(tmp_path / "conf/alembic.ini", INI)
+
+    assert init(tmp_path, "-c", "conf/alembic.ini").parent == tmp_path / "db/versions"
+
+
+@pytest.mark.parametrize(("file", "option"), [("alembic.ini", ""), ("conf/alembic.ini", " -c conf/alembic.ini")])
+def test_next_command_names_discovered_configuration(tmp_path: Path, file: str, option: str) -> None:
+    create_environment(tmp_path / "db")
+    write(tmp_path / file, RELATIVE)
+
+    assert f"`alembic{option} upgrade head`" in invoke("init", url=None, cwd=tmp_path).out
 
 
 @pytest.mark.parametrize("options", ["", MERGED], ids=["called", "merged"])
