@@ -418,7 +418,7 @@ def wait_for_database(
                 check(connection)
                 return
         except Exception as error:
-            if not (should_retry(error) or (isinstance(error, OperationalError) and _is_transient(error))):
+            if not (should_retry(error) or (isinstance(error, OperationalError) and _may_connect_later(error))):
                 raise
             delay, text = next(delays), format_error(error).partition("\n")[0]
             log.error("cannot reach %s, retrying in %.1f s: %s", name, delay, text)
@@ -433,7 +433,7 @@ def reconnect_delays() -> Iterator[float]:
         delay = min(delay * 2, MAX_RECONNECT_DELAY)
 
 
-def _is_transient(error: OperationalError) -> bool:
+def _may_connect_later(error: OperationalError) -> bool:
     """Return whether a retry may succeed. For a rejected connection, libpq has no SQLSTATE, only a message."""
     state = sqlstate(error)
     if state is not None:

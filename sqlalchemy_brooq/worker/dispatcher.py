@@ -76,6 +76,10 @@ class Dispatcher(Service):
         self._tracker.reporter.flush()
         return self._next_delay(time.monotonic())
 
+    def recover(self) -> None:
+        """Update the metrics of the handlers, which keep finishing during an outage."""
+        self._tracker.reporter.flush()
+
     def _next_delay(self, now: float) -> float:
         settle_delay = self._tracker.outcomes.next_delay(now)
         claim_delay = FAST_POLL_INTERVAL if self._orphans.is_due(now) else self._planner.next_delay(now)

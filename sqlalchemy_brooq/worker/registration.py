@@ -64,7 +64,7 @@ class Registration(Service):
             self._warned = False
         except SQLAlchemyError as error:  # no fast retries, because each error closes the shared connection
             if not self._warned and self._statement is not self._unregister:
-                log.warning("could not update the list of workers; jobs are not affected: %s", format_error(error))
+                log.warning("%s could not update the list of workers: %s", str(self), format_error(error))
             self._warned = True
         if statement is self._unregister:
             self.stop()

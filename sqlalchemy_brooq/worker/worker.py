@@ -87,6 +87,7 @@ class Worker:
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._config = config
         options = options or RunOptions()
+        self._label = f"{self.name} of {options.queue_name}" if options.queue_name else self.name
         self._all_handlers = handlers
         handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
         self._handlers = handlers
@@ -297,7 +298,7 @@ class Worker:
             service.close()
 
     def _log(self, event: LogEvent, message: str) -> None:
-        log.info("worker %s %s", self.name, message, extra={"event": event.value, "worker": self.name})
+        log.info("worker %s %s", self._label, message, extra={"event": event.value, "worker": self.name})
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,6 +114,7 @@ def test_burst_drains_all_queues_in_one_loop(engine: Engine, tenant: Engine, tmp
     result = brooq_worker("run", "shop:both", "--burst", "--topic=where", "--topic=only.b", cwd=tmp_path)
 
     assert (result.code, count_done(engine), count_loops(engine)) == (0, 152, 1)
+    assert len(set(re.findall(r"worker \S+ of (\S+) has stopped", result.err))) == 2
 
 
 @pytest.mark.slow

@@ -65,6 +65,7 @@ def test_worker_recovers_from_server_outage(
     with caplog.at_level(logging.INFO):
         eventually(lambda: not is_healthy(queue), timeout=5)
         finish.set()  # its outcome can't be written now, and must not be lost
+        eventually(lambda: queue.metrics.registry.get_sample_value("brooq_worker_busy", {"topic": "long"}) == 0)
         caplog.clear()
         threading.Event().wait(10)  # the outage itself
         lines = len(caplog.records)
