@@ -114,6 +114,6 @@ def _plot_soak(figure: Figure, samples: Sequence[Sample]) -> None:
 
 
 def _colors(contestant: str) -> tuple[str, str]:
-    if contestant.startswith("ours"):
+    if contestant.startswith("brooq"):
         return OUR_COLORS
     return BASELINE_COLORS if contestant.startswith(goals.BARE) else PEER_COLORS

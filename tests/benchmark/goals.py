@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from tests.benchmark.report import Repetitions, by_repetition, format_row, ratios, summarize, values_of
 from tests.benchmark.runner import Result
 
-ASYNC: Final = "ours, async"
-THREADS: Final = "ours, threads"
+ASYNC: Final = "brooq, async"
+THREADS: Final = "brooq, threads"
 BARE: Final = "bare SQL"
 PGQUEUER: Final = "pgqueuer, asyncpg"
 
@@ -109,7 +109,9 @@ def _worker_goals() -> Iterator[Goal]:
         ("statements/s", "statements per second of an idle worker", 5),
         ("MB", "memory of an idle worker, MB", 100),
     ):
-        yield Goal(label, Measurement("idle", "all services", "ours, command", metric), goal=goal, lower_is_better=True)
+        yield Goal(
+            label, Measurement("idle", "all services", "brooq, command", metric), goal=goal, lower_is_better=True
+        )
 
 
 def _drain_goals() -> Iterator[Goal]:

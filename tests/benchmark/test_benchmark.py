@@ -30,7 +30,7 @@ def test_smoke_run(server_url: URL, tmp_path: Path) -> None:
     assert run.exit_code == 0, run.output
     results = json.loads(output.read_text())["results"]
     assert [(result["scenario"], result["contestant"], result["error"]) for result in results] == [
-        (scenario, contestant, None) for scenario in ("drain", "single") for contestant in ("ours, async", "bare SQL")
+        (scenario, contestant, None) for scenario in ("drain", "single") for contestant in ("brooq, async", "bare SQL")
     ]
     assert all(result["figures"]["jobs/s"] > 0 for result in results)
     assert "| jobs/s | WAL B/job | ÷ bare SQL |" in run.stdout
@@ -38,7 +38,7 @@ def test_smoke_run(server_url: URL, tmp_path: Path) -> None:
 
 def test_publishing_one_scenario_keeps_the_others(server_url: URL, tmp_path: Path) -> None:
     output = tmp_path / "results.json"
-    kept, replaced = (asdict(Result(name, "old", "ours, async", 0, {}, 1.0)) for name in ("bulk", "everyday"))
+    kept, replaced = (asdict(Result(name, "old", "brooq, async", 0, {}, 1.0)) for name in ("bulk", "everyday"))
     output.write_text(json.dumps({"about": {}, "results": [kept, replaced]}))
     url = server_url.render_as_string(hide_password=False)
     arguments = ["publish", "--only=everyday", "--scale=0.001", "--minutes=0", f"--json={output}", f"--url={url}"]

@@ -1,7 +1,7 @@
 """This library, with default settings except for concurrency, prefetch and backoff.
 
 ``ours:async`` uses async handlers, and ``ours:threads`` sync handlers on eight threads with prefetch. ``ours:command``
-runs async handlers through ``brooq-worker run``.
+runs async handlers through ``brooq-worker run``. ``ours:one-dispatcher`` is ``ours:async`` without a second dispatcher.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import asdict
 from importlib.metadata import version
-from typing import Final, Literal, cast
+from typing import Final, Literal, cast, get_args
 
 from prometheus_client import CollectorRegistry
 from sqlalchemy import create_engine
@@ -23,10 +23,11 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.models import metadata
+from sqlalchemy_brooq.worker import worker
 from tests.benchmark.contestants import Contestant, JobTableContestant, Kind, Parent, Rates
 from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
-Variant = Literal["async", "threads", "command"]
+Variant = Literal["async", "threads", "command", "one-dispatcher"]
 
 THREADS: Final = 8
 BATCH_SIZE: Final = 10_000
@@ -39,9 +40,10 @@ COMMAND: Final = (sys.executable, "-c", "from sqlalchemy_brooq.cli import main; 
 class Ours(JobTableContestant):
     rates = Rates(100_000, 2_800, 42_000)
 
-    def __init__(self, kind: Variant) -> None:
-        self.name = f"ours, {kind}"
-        self.kind: Kind = kind
+    def __init__(self, variant: Variant) -> None:
+        self.name = f"brooq, {variant}"
+        self.variant = variant
+        self.kind: Kind = "async" if variant == "one-dispatcher" else variant
 
     def versions(self) -> Mapping[str, str]:
         return {name: version(name) for name in ("sqlalchemy-brooq", "SQLAlchemy", "psycopg")}
@@ -55,6 +57,8 @@ class Ours(JobTableContestant):
         if self.kind == "command":
             _run_command(task, parent)
             return
+        if self.variant == "one-dispatcher":
+            worker.SECOND_DISPATCHER_CAPACITY = sys.maxsize  # type: ignore[misc]
         queue = make_queue(task, progress, sync=self.kind == "threads")
         parent.wait_for_start()
         with queue:
@@ -194,6 +198,6 @@ def batches(count: int) -> Iterator[range]:
 
 
 def create(variant: str) -> Contestant:
-    if variant not in {"async", "threads", "command"}:
-        raise ValueError(f"variant must be async, threads or command, got {variant!r}")
+    if variant not in get_args(Variant):
+        raise ValueError(f"variant must be one of {get_args(Variant)}, got {variant!r}")
     return Ours(cast(Variant, variant))
