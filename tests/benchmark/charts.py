@@ -1,4 +1,4 @@
-"""Draws the published results as SVG and PNG charts. Requires the ``charts`` dependency group.
+"""Draws the published results as SVG charts. Requires the ``charts`` dependency group.
 
 The charts are transparent and readable on light and dark backgrounds. The SVG output is reproducible.
 """
@@ -67,7 +67,6 @@ def _chart(path: Path, height: float) -> Iterator[Figure]:
         figure = Figure(figsize=(9, height), layout="constrained")
         yield figure
         figure.savefig(path.with_suffix(".svg"), transparent=True, metadata={"Date": None})
-        figure.savefig(path.with_suffix(".png"), transparent=True, dpi=130)
 
 
 def _drain_rates(results: Sequence[Result], scenario: str) -> dict[str, list[float]]:
