@@ -11,6 +11,7 @@ from uuid import UUID
 
 import pytest
 from prometheus_client import CollectorRegistry
+from prometheus_client.samples import Sample
 from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -178,12 +179,18 @@ class QueueHarness:
 
     def outcomes(self, topic: str) -> dict[str, int]:
         """Wait for all attempts to finish, then return the counts by outcome for *topic*."""
+
+        def samples(name: str) -> list[Sample]:
+            (family,) = self.registry.restricted_registry([name]).collect()
+            return [item for item in family.samples if item.labels["topic"] == topic and item.value]
+
+        def total(*names: str) -> float:
+            return sum(item.value for name in names for item in samples(name))
+
         eventually(self.settled)
-        (family,) = self.registry.restricted_registry(["brooq_settle_total"]).collect()
-        counts = [sample for sample in family.samples if sample.name == "brooq_settle_total"]
-        return {
-            item.labels["outcome"]: int(item.value) for item in counts if item.labels["topic"] == topic and item.value
-        }
+        # An attempt is counted just after its lease is released.
+        eventually(lambda: total("brooq_settle_total", "brooq_requeued_total") >= total("brooq_claimed_total"))
+        return {item.labels["outcome"]: int(item.value) for item in samples("brooq_settle_total")}
 
     def notes(self) -> list[int]:
         """Return the committed values of `write_effect`."""
