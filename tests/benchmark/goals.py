@@ -39,6 +39,8 @@ class Goal:
     goal: float | None = None
     lower_is_better: bool = False
     unit: str = ""
+    min_rate: float = 0
+    """The jobs per second that the producer must reach for the measurement to count."""
 
     def cells(self, results: Sequence[Result]) -> list[str]:
         """Return this goal's row in the table. The status is based on the rounded value that is shown."""
@@ -53,7 +55,9 @@ class Goal:
         magnitude = max(self.required or 0, self.goal or 0)
         digits = 2 if magnitude < 2.5 else 1 if magnitude < 200 else 0
         value = round(median(values), digits)
-        return [self.label, summarize(values, digits) + self.unit, limits, self._status(value)]
+        rates = values_of(self.measurement.select(results), "enqueued/s")
+        status = "not confirmed" if self.min_rate and median(rates) < self.min_rate else self._status(value)
+        return [self.label, summarize(values, digits) + self.unit, limits, status]
 
     def values(self, results: Sequence[Result]) -> list[float]:
         measured = self.measurement.select(results)
@@ -98,7 +102,8 @@ def _everyday_goals() -> Iterator[Goal]:
     built = _bulk(ASYNC, "jobs/s with construction")
     yield Goal("bulk enqueue, including `Job()` construction ÷ pgqueuer on asyncpg", built, _bulk(PGQUEUER), goal=0.8)
     ours, theirs = (Measurement("flow", "1,000 jobs/s", name, "p50 ms") for name in (ASYNC, PGQUEUER))
-    yield Goal("pickup p50 at 1,000 jobs/s ÷ pgqueuer on asyncpg", ours, theirs, goal=2, lower_is_better=True)
+    label = "pickup p50 at 1,000 jobs/s ÷ pgqueuer on asyncpg"
+    yield Goal(label, ours, theirs, goal=2, lower_is_better=True, min_rate=950)
 
 
 def _worker_goals() -> Iterator[Goal]:
