@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
 from functools import partial, update_wrapper, wraps
-from inspect import iscoroutinefunction
+from inspect import iscoroutinefunction, unwrap
 from typing import Any, ClassVar, Final, TypeVar, cast
 from uuid import UUID
 
@@ -373,7 +373,9 @@ JOB: Final = cast(Table, Job.__table__)
 MAPPER: Final[Mapper[Job]] = sa.inspect(Job)
 BIND_ARGUMENTS: Final[dict[str, Any]] = {"mapper": MAPPER, "clause": sa.update(JOB)}
 """The arguments for ``Session.get_bind()``. The UPDATE makes a session with read replicas choose the primary."""
-update_wrapper(Job.__init__, cast(Any, MAPPER.class_manager.original_init))  # for help() and inspect.signature()
+# The wrapper was only needed while the class was being instrumented.
+MAPPER.class_manager.original_init = _init = unwrap(cast(Any, MAPPER.class_manager.original_init))
+update_wrapper(Job.__init__, _init)  # for help() and inspect.signature()
 
 _READY: Final = _state_in(CLAIMABLE)
 # Every job meets the priority condition. Single-topic queries omit it, so the planner cannot choose `job_ready` for

@@ -44,6 +44,7 @@ _CONVERTED: Final = (UUID, date, Decimal, Enum)
 _SCALARS: Final = (str, int, float, NoneType, *_CONVERTED)
 _SECRET_MASK: Final = '"**********"'  # noqa: S105 - what pydantic writes for a SecretStr
 _DUMP_OPTIONS: Final[dict[str, Any]] = {"mode": "json", "by_alias": True, "round_trip": True, "warnings": False}
+_MAX_FLAT_LENGTH: Final = 1_000
 _MAX_PROBLEMS: Final = 20
 _REDACTED_KEY: Final = "[…]"
 _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
@@ -67,6 +68,8 @@ def copy_payload(payload: Any) -> Any:
     Raises:
         PayloadError: ``jsonb`` cannot store the payload, whichever serializer is used.
     """
+    if _is_flat(payload):
+        return payload.copy()
     try:
         return _raw_decode(_encode(payload, None, "the payload"))[0]
     except TypeError:
@@ -101,6 +104,18 @@ def encode_payload(payload: Any, serializer: Serializer | None = None, what: str
         path = ".".join(_find_unserializable(payload, serializer or dump_json))
         culprit = f"the value at {path!r}" if path else "it"
         raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
+
+
+def _is_flat(payload: Any) -> bool:
+    """Return whether *payload* is a dict of small integers and short strings, which JSON leaves unchanged."""
+    if type(payload) is not dict:
+        return False
+    for key, value in payload.items():
+        is_text = type(value) is str and len(value) < _MAX_FLAT_LENGTH and value.isprintable()
+        is_plain = is_text or (type(value) is int and value.bit_length() < _MAX_FLAT_LENGTH)
+        if not (is_plain and type(key) is str and key.isprintable()):  # NUL and surrogates are not printable
+            return False
+    return True
 
 
 def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:

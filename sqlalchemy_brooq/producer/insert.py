@@ -309,7 +309,8 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
     """Return ``(id,)`` for each inserted row, or ``(id, available_at, created_at, expires_at)`` with *timestamps*."""
     edges = [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]
     if len(rows) > 1:
-        parameters = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
+        arrays = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
+        parameters = {name: values for name, values in arrays.items() if any(values)}
         for name in {name for row in rows for name in row.extra}:
             parameters[name] = [row.extra.get(name) for row in rows]
         statement = sql.insert_jobs(*sorted(parameters), timestamps=timestamps)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 import threading
 import time
 from collections.abc import Callable
@@ -11,45 +12,54 @@ from uuid import UUID, SafeUUID
 
 from sqlalchemy_brooq.util.forks import register_after_fork
 
-_VERSION: Final = 0x7 << 76
-_VARIANT: Final = 0b10 << 62
-_RANDOM_BITS: Final = 74
-_RAND_A_MASK: Final = (1 << 12) - 1
-_RAND_B_MASK: Final = (1 << 62) - 1
+_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
+_RANDOM_MASK: Final = 0x0FFF_0FFF_FFFF_FFFF_FFFF
+"""The bits that start out random. The two after the variant are left for the steps to carry into."""
+_NEARLY_FULL: Final = 1 << 61
+_RANDOM_DATA: Final = struct.Struct("=10s32I")
+"""The random bits of a millisecond's first id, and the steps to the following ones."""
 _UNKNOWN_SAFETY: Final = SafeUUID.unknown
+_set_int: Final = vars(UUID)["int"].__set__
+_set_is_safe: Final = vars(UUID)["is_safe"].__set__
 
 
 class UUID7Generator:
     """Generates version 7 UUIDs (RFC 9562), each greater than the one before, even if the clock is set back.
 
-    Ids of the same millisecond differ by a random step in their 74 random bits (method 2 in section 6.2 of the RFC).
+    Ids of the same millisecond differ by a random step (method 2 in section 6.2 of the RFC).
     """
 
     def __init__(self, clock_ns: Callable[[], int] = time.time_ns) -> None:
         self._clock_ns = clock_ns
-        self._lock = threading.Lock()
-        self._last = 0  # the timestamp followed by the random bits, so that their overflow advances it
+        self._last = self._read_at = 0
+        self.reset()
 
-    def __call__(self) -> UUID:
+    def generate(self) -> UUID:
         """Return a new id."""
-        now = (self._clock_ns() // 1_000_000) << _RANDOM_BITS
-        random = int.from_bytes(os.urandom(10))  # outside the lock, because it releases the GIL
+        now = self._clock_ns() // 1_000_000
         with self._lock:
-            if now > self._last:
-                self._last = now | random >> 7  # 73 bits, which leaves room for increments
-            else:
-                self._last += 1 + (random >> 48)
-            bits = self._last
-        timestamp, rand_a, rand_b = bits >> _RANDOM_BITS, bits >> 62 & _RAND_A_MASK, bits & _RAND_B_MASK
+            # Steps expire, because servers such as uWSGI fork without telling Python.
+            if now != self._read_at or not self._steps:
+                self._read_random(now)
+            bits = self._last = self._last + 1 + self._steps.pop()
         result = object.__new__(UUID)  # skips the slow argument checks, as Python 3.14's uuid7() does
-        object.__setattr__(result, "int", timestamp << 80 | _VERSION | rand_a << 64 | _VARIANT | rand_b)
-        object.__setattr__(result, "is_safe", _UNKNOWN_SAFETY)
+        _set_int(result, bits)
+        _set_is_safe(result, _UNKNOWN_SAFETY)
         return result
 
-    def renew_lock(self) -> None:
-        """Replace the lock in a forked child process, since another thread may have held it at the fork."""
+    def reset(self) -> None:
+        """Drop what a forked child must not inherit: the parent's steps, and a lock that may be held."""
         self._lock = threading.Lock()
+        self._steps: list[int] = []
+
+    def _read_random(self, now: int) -> None:
+        random, *self._steps = _RANDOM_DATA.unpack(os.urandom(_RANDOM_DATA.size))
+        self._read_at = now
+        if self._last & _NEARLY_FULL:
+            now = max(now, (self._last >> 80) + 1)
+        self._last = max(self._last, now << 80 | _VERSION_AND_VARIANT | int.from_bytes(random) & _RANDOM_MASK)
 
 
-new_id = UUID7Generator()
-register_after_fork(new_id.renew_lock)
+_generator: Final = UUID7Generator()
+register_after_fork(_generator.reset)
+new_id: Final = _generator.generate

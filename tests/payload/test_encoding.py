@@ -85,6 +85,18 @@ def test_job_copies_payload() -> None:
     assert job.payload == {"lines": [1, {"sku": "a"}], "5": [1, 2]}
 
 
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [({"id": 1, "name": "é"}, {"id": 1, "name": "é"}), ({1: 2}, {"1": 2}), ({"a": (1,)}, {"a": [1]})],
+)
+def test_job_copies_flat_payload(given: dict[Any, Any], stored: dict[str, Any]) -> None:
+    job = Job("t", given)
+
+    given["later"] = 1
+
+    assert job.payload == stored
+
+
 def test_default_payload_is_empty_object() -> None:
     first, second = Job("t"), Job("t")
     first.payload["mine"] = 1
@@ -154,6 +166,9 @@ def cyclic() -> Any:
         ([float("-inf")], "not JSON"),
         ({float("nan"): 1}, "not JSON"),
         (10**5_000, "not JSON"),
+        ({"n": 10**5_000}, "not JSON"),
+        ({"name": "a\x00"}, "NUL character"),
+        ({"name": "\ud800"}, "lone surrogate"),
         (nested(MAX_DEPTH + 1), "nested too deeply"),
         (nested(100_000), "nested too deeply"),
         (nested(100_000, object()), "nested too deeply"),

@@ -115,6 +115,18 @@ def test_payload_round_trips_in_bulk(database_url: URL, engine: Engine, driver: 
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
+def test_strings_and_nulls_round_trip_in_one_statement(database_url: URL, engine: Engine, driver: str) -> None:
+    values = [None, *SPECIAL_STRINGS.values()]
+    jobs = [Job("null", idempotency_key=v, concurrency_key=v, headers=v and {v: v}) for v in values]  # type: ignore[arg-type]
+
+    run_with_driver(driver, database_url, lambda session: brooq.enqueue_many(session, jobs))
+
+    assert [(row.topic, row.idempotency_key, row.concurrency_key, row.meta) for row in committed_jobs(engine)] == [
+        ("null", value, value, value and {"headers": {value: value}}) for value in values
+    ]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
 def test_invalid_strings_are_rejected_before_sql(database_url: URL, driver: str, entry_point: EntryPoint) -> None:
     def assigned(name: str, value: Any) -> Job:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import threading
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.util import uuid7
 from sqlalchemy_brooq.util.uuid7 import UUID7Generator, new_id
 from tests.support.waiting import WAIT_TIMEOUT
 
@@ -24,7 +26,7 @@ clocks = st.lists(st.integers(0, 2**47 * MILLISECOND), min_size=1, max_size=50)
 
 def ids_at(clock: list[int]) -> list[UUID]:
     timestamps = iter(clock)
-    generate = UUID7Generator(clock_ns=lambda: next(timestamps))
+    generate = UUID7Generator(clock_ns=lambda: next(timestamps)).generate
     return [generate() for _ in clock]
 
 
@@ -49,15 +51,29 @@ def test_id_contains_latest_timestamp(clock: list[int]) -> None:
         assert seen <= milliseconds(value) <= seen + n
 
 
-def test_counter_overflows_into_next_millisecond() -> None:
-    generate = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
-    first = generate()
-    generate._last |= 2**74 - 1
+def test_full_counter_moves_on_to_next_millisecond() -> None:
+    generator = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
+    generator.generate()
+    generator._last |= 2**61
 
-    later = [generate() for _ in range(3)]
+    ids = [generator.generate() for _ in range(100)]
 
-    assert [milliseconds(value) for value in (first, *later)] == [5, 6, 6, 6]
-    assert [first, *later] == sorted({first, *later})
+    assert {milliseconds(value) for value in ids} == {5, 6}
+    assert ids == sorted(set(ids))
+
+
+@pytest.mark.parametrize(("later", "python_knows"), [(5, True), (6, False), (4, False)])
+def test_forked_generator_does_not_repeat_ids(later: int, python_knows: bool) -> None:
+    now = 5
+    parent = UUID7Generator(clock_ns=lambda: now * MILLISECOND)
+    parent.generate()
+    child = copy.copy(parent)
+    child._steps = list(parent._steps)
+    if python_knows:
+        child.reset()
+    now = later
+
+    assert len({generator.generate() for generator in (parent, child) for _ in range(10)}) == 20
 
 
 def test_id_contains_current_time() -> None:
@@ -91,7 +107,7 @@ def test_ids_are_unique_across_forks() -> None:
 def _ids_from_child() -> Iterator[UUID]:
     """Make ids in a child that was forked while another thread held the lock."""
     reader, writer = os.pipe()
-    with new_id._lock:
+    with uuid7._generator._lock:
         child = os.fork()
         if child == 0:
             os.write(writer, b"".join(new_id().bytes for _ in range(100)))

@@ -7,7 +7,7 @@ from functools import cache
 from sqlalchemy import all_, any_, bindparam, exists, func, select
 from sqlalchemy.sql.expression import Executable
 
-from sqlalchemy_brooq.db.sql.common import TEXT_ARRAY, leased, leaving, not_paused
+from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, leased, leaving, not_paused
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
@@ -20,7 +20,7 @@ def jobs_left() -> Executable:
     It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics`` and
     ``fifo_topics``, which is a subset.
     """
-    topics, fifo = bindparam("topics", type_=TEXT_ARRAY), bindparam("fifo_topics", type_=TEXT_ARRAY)
+    topics, fifo = bindparam("topics", type_=TOPIC_ARRAY), bindparam("fifo_topics", type_=TOPIC_ARRAY)
     served = (JOB.c.topic == any_(topics)) & not_paused(JOB.c.topic)
     waiting, is_due, is_fifo = leaving(Event.CLAIMED), JOB.c.available_at <= func.now(), JOB.c.topic == any_(fifo)
     key = JOB.c.topic, JOB.c.concurrency_key

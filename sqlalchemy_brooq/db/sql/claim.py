@@ -33,9 +33,9 @@ from sqlalchemy_brooq.db.sql.common import (
     INTEGER_ARRAY,
     JOB_ID,
     LEASE,
-    TEXT_ARRAY,
     TIMESTAMP,
     TIMESTAMP_ARRAY,
+    TOPIC_ARRAY,
     UTC_ZONE,
     UUID_ARRAY,
     WORKER,
@@ -76,7 +76,7 @@ OUTCOME: Final[dict[str, Any]] = {
 
 BRANCH: Final[dict[str, Any]] = {
     "priority": INTEGER_ARRAY,
-    "topic": TEXT_ARRAY,
+    "topic": TOPIC_ARRAY,
     "limit": INTEGER_ARRAY,
     "skip": INTEGER_ARRAY,
     "after_at": TIMESTAMP_ARRAY,

@@ -23,11 +23,11 @@ AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 
 
 class PackedArray(TypeDecorator[Sequence[Any]]):
-    """An array parameter sent as a string such as ``{"1","2"}``, which is several times faster than adapting a list.
+    """An array parameter sent as a string such as ``{1,2}``, which is several times faster than adapting a list.
 
     Args:
         item: The type of the elements.
-        as_text: Formats an element. It must escape any quotes and backslashes.
+        as_text: Formats an element, with the quotes and escapes that it needs.
     """
 
     impl = Text
@@ -40,19 +40,23 @@ class PackedArray(TypeDecorator[Sequence[Any]]):
 
     def process_bind_param(self, value: Sequence[Any] | None, dialect: Dialect) -> str:  # noqa: ARG002
         """Return the array literal."""
-        return '{"' + '","'.join(map(self.as_text, value)) + '"}' if value else "{}"
+        return "{" + ",".join(map(self.as_text, value or ())) + "}"
 
     def bind_expression(self, bindparam: Any) -> ColumnElement[Any]:
         """Cast the literal to an array."""
         return cast(bindparam, ARRAY(self.item))
 
 
+def _quote(text: str | None) -> str:
+    return "NULL" if text is None else '"' + text.replace("\\", r"\\").replace('"', r"\"") + '"'
+
+
 TIMESTAMP: Final = DateTime(timezone=True)
 UUID_ARRAY: Final = PackedArray(Uuid(), attrgetter("hex"))  # faster than str()
 TIMESTAMP_ARRAY: Final = PackedArray(TIMESTAMP, str)
 INTEGER_ARRAY: Final = PackedArray(Integer(), str)
-TEXT_ARRAY: Final = PackedArray(Text(), str)
-"""For topics only: other strings may need escaping."""
+TEXT_ARRAY: Final = PackedArray(Text(), _quote)
+TOPIC_ARRAY: Final = PackedArray(Text(), '"{}"'.format)  # topics need no escapes, but one may be called "null"
 
 CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": TIMESTAMP_ARRAY}
 """The columns that, together with the worker, identify a claim."""

@@ -18,11 +18,14 @@ from sqlalchemy.dialects.postgresql import ARRAY, JSONB, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
 from sqlalchemy_brooq.db.sql.common import (
+    INTEGER_ARRAY,
     JOB_ID,
+    TEXT_ARRAY,
     TIMESTAMP,
+    TOPIC_ARRAY,
     UTC_ZONE,
+    UUID_ARRAY,
     AnySelect,
-    PackedArray,
     cancel_where,
     leaving,
     materialized,
@@ -46,6 +49,12 @@ PARAMETER_TYPES: Final[dict[str, Any]] = {
     "concurrency_key": Text(),
     "created_at": TIMESTAMP,
     "waits_for": Uuid(),
+}
+_PACKED_ARRAYS: Final = {
+    "id": UUID_ARRAY,
+    "topic": TOPIC_ARRAY,
+    "priority": INTEGER_ARRAY,
+    **dict.fromkeys(("idempotency_key", "meta", "concurrency_key"), TEXT_ARRAY),
 }
 DURATION_PARAMETERS: Final = {"available_at": "delay", "expires_at": "expires_in"}
 """The parameter that sets each of these columns relative to ``now()``."""
@@ -180,8 +189,7 @@ def schema_channel() -> ColumnElement[str]:
 @cache
 def notify() -> Executable:
     """Notify the workers on commit, and select ``channel``. Parameters: ``schema``; ``wakeups``, the payloads."""
-    wakeups = bind("wakeups", type_=PackedArray(Text(), lambda text: text.replace("\\", r"\\").replace('"', r"\"")))
-    channel = schema_channel()
+    channel, wakeups = schema_channel(), bind("wakeups", type_=TEXT_ARRAY)
     return select(func.pg_notify(channel, func.unnest(wakeups)), channel.label("channel"))
 
 
@@ -213,7 +221,8 @@ def _unnest(names: Collection[str], *, numbered: bool = False) -> TableValuedAli
     The casts are needed for drivers that write parameters into the SQL text, where an array of NULLs has no type.
     """
     typed: list[Any] = [column(name, PARAMETER_TYPES[name]) for name in names]
-    arrays = [cast(bind(each.name, type_=ARRAY(each.type)), ARRAY(each.type)) for each in typed]
+    types = {each.name: ARRAY(each.type) for each in typed}
+    arrays = [cast(bind(name, type_=_PACKED_ARRAYS.get(name, type_)), type_) for name, type_ in types.items()]
     number = {"with_ordinality": "n"} if numbered else {}
     return func.unnest(*arrays).table_valued(*typed, name="given", **number).render_derived()
 

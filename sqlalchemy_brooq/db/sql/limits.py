@@ -21,7 +21,7 @@ from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
     INTEGER_ARRAY,
-    TEXT_ARRAY,
+    TOPIC_ARRAY,
     UUID_ARRAY,
     WORKER,
     AnySelect,
@@ -75,7 +75,7 @@ def resume_topic(topic: str) -> Executable:
 
 def ready_topics() -> AnySelect:
     """Select (topic, number of running jobs) for the unpaused topics in ``limited_topic`` that have a ready job."""
-    topic = unnest_params("limited", {"topic": TEXT_ARRAY}).c.topic
+    topic = unnest_params("limited", {"topic": TOPIC_ARRAY}).c.topic
     running = select(func.count()).where(leased(), JOB.c.topic == topic).scalar_subquery()
     first = _by_priority(select(JOB.c.id).where(JOB.c.topic == topic), _ONE).scalar_subquery()
     return select(topic, running).where(not_paused(topic), first.is_not(None))
