@@ -102,8 +102,9 @@ class QueueGroup:
             return self._has_several and isinstance(error, OperationalError)
 
         name = f"the database of {self.queues[queue]}" if self._has_several else "the database"
+        check = partial(check_startup, queue_name=self.queues[queue] if self._has_several else None)
         with queue.database.explain_connect_errors():
-            wait_for_database(queue.worker_engine(), check_startup, self._stopping, name, should_retry)
+            wait_for_database(queue.worker_engine(), check, self._stopping, name, should_retry)
 
     def _all_running(self) -> bool:
         """Return false if the application has stopped a queue."""

@@ -135,7 +135,7 @@ def run_checks(
     yield from _run(engine, "wake-up", _check_notifications, wakeup)
 
 
-def check_startup(connection: Connection) -> None:
+def check_startup(connection: Connection, queue_name: str | None = None) -> None:
     """Raise `SchemaMismatch` for the wrong table, and warn about other conditions under which jobs cannot run.
 
     These are not errors, because the worker recovers without a restart: after a ``GRANT``, or a standby's promotion.
@@ -151,9 +151,10 @@ def check_startup(connection: Connection) -> None:
     except OperationalError:
         if connection.invalidated:
             raise  # an outage, which the caller retries
+    subject = f"startup check of {queue_name}" if queue_name else "startup check"
     for finding in findings:
         if finding.level.needs_attention:
-            log.warning("startup check: %s (%s)", finding.text, "; ".join(finding.advice))
+            log.warning("%s: %s (%s)", subject, finding.text, "; ".join(finding.advice))
 
 
 def _run(engine: Engine, name: str, check: Callable[..., Iterator[Finding]], *args: object) -> list[Finding]:
@@ -319,13 +320,13 @@ def _check_privileges(connection: Connection) -> Iterator[Finding]:
         text = "; ".join(f"{missing} on {', '.join(tables)}" for missing, tables in lacking.items())
         grants = (f"GRANT {missing} ON {', '.join(tables)} TO <role>" for missing, tables in lacking.items())
         yield _problem(f"this role lacks {text}", *(f"as the owner: {grant}" for grant in grants))
-    elif not schema_usage:
+    if not schema_usage:
         yield _problem("this role lacks USAGE on the table's schema", "GRANT USAGE ON SCHEMA <schema> TO <role>")
     elif row_security:
         yield _problem(
             "row-level security may hide jobs from this role", "use the table's owner or a role with BYPASSRLS"
         )
-    else:
+    elif not lacking:
         yield _ok("this role can read and write the tables")
 
 
@@ -339,7 +340,8 @@ def _check_citus(connection: Connection) -> Iterator[Finding]:
         yield _problem(
             "the table job is not in a distributed schema, but Citus distributes other tables: a job that is enqueued"
             " with their rows can be lost in a crash, or run before they are visible",
-            "keep the jobs and their data in one schema, and run SELECT citus_schema_distribute('<schema>')",
+            "move the jobs and their data to one schema other than public",
+            "then run SELECT citus_schema_distribute('<schema>')",
         )
 
 

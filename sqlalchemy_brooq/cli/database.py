@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
 from importlib.util import find_spec
@@ -14,6 +14,7 @@ from typing import Final
 
 import click
 from sqlalchemy import Engine
+from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
@@ -25,13 +26,15 @@ from sqlalchemy_brooq.cli.options import (
     duration_option,
     json_option,
     load_dotenv,
-    load_queue,
+    load_queues,
     read_overrides,
     targets_argument,
 )
 from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.schema import with_schema
+from sqlalchemy_brooq.db.connection import limit_connect, short_transaction
+from sqlalchemy_brooq.db.schema import translated_schema, with_schema
+from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.queue import Queue
 
 _LEVEL_WIDTH: Final = max(map(len, Level)) + len(COLUMN_GAP)
@@ -134,34 +137,55 @@ def check_command(
 ) -> None:
     """Check the database and the job table for problems, and suggest fixes. Makes no changes.
 
-    To find topics without a handler, pass every MODULE:QUEUE that your workers run. The first queue's database is then
+    To find topics without a handler, pass every MODULE:QUEUE that your workers run. The table of each queue is then
     checked, unless --database-url is given.
 
     Exits with code 1 if anything needs attention.
     """
     load_dotenv(app_dir)
-    queues = [load_queue(target, app_dir) for target in targets]
+    names = {queue: name for target in targets for queue, name in load_queues(target, app_dir).items()}
+    tables = _group_by_table(list(names), schema) if url is None and len(names) > 1 else [list(names)]
+    rows = []
+    for queues in tables:
+        label = {"queues": [names[queue] for queue in queues]} if len(tables) > 1 else {}
+        if label and not as_json:
+            click.echo(("\n" if rows else "") + escape(", ".join(label["queues"])))
+        for finding in _check_table(queues, url, schema, old_transaction=old_transaction, long_wait=long_wait):
+            rows.append(asdict(finding) | label)
+            if not as_json:
+                _print_finding(finding)
+    if as_json:
+        print_json_array(rows)
+    if any(row["level"].needs_attention for row in rows):
+        sys.exit(EXIT_FAILURE)
+
+
+def _group_by_table(queues: Sequence[Queue], schema: str | None) -> list[list[Queue]]:
+    """Group the queues that share a table. Their URLs may differ, so ask the servers."""
+    groups: dict[object, list[Queue]] = {}
+    for queue in queues:
+        table: object = queue  # if it cannot connect, its checks report why
+        with _engine_to_check([queue], None, schema) as engine, suppress(SQLAlchemyError), limit_connect():
+            with short_transaction(engine) as connection:
+                identity = connection.execute(table_identity(translated_schema(engine))).one()
+            table = queue if None in identity else identity
+        groups.setdefault(table, []).append(queue)
+    return list(groups.values())
+
+
+def _check_table(queues: Sequence[Queue], url: str | None, schema: str | None, **ages: timedelta) -> Iterator[Finding]:
     configs = [queue.config for queue in queues] or [Config()]
     configs = [replace(config, **read_overrides(config, {})) for config in configs]
-    findings = []
     with _engine_to_check(queues, url, schema) as engine:
-        checks = run_checks(
+        findings = run_checks(
             engine,
             topics=frozenset(topic for queue in queues for topic in queue.topics) if queues else None,
             # The fastest reaper serves all queues, and a single listener is enough to need notifications.
             reaper_period=min(config.reaper_period for config in configs),
             wakeup="poll" if all(config.wakeup == "poll" for config in configs) else "listen",
-            old_transaction=old_transaction,
-            long_wait=long_wait,
+            **ages,
         )
-        for finding in map(_mask_finding, checks):
-            findings.append(finding)
-            if not as_json:
-                _print_finding(finding)
-    if as_json:
-        print_json_array(map(asdict, findings))
-    if any(finding.level.needs_attention for finding in findings):
-        sys.exit(EXIT_FAILURE)
+        yield from map(_mask_finding, findings)
 
 
 @contextmanager

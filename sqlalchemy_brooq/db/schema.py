@@ -138,8 +138,8 @@ class SchemaState:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
                     f"{self.found} (its comment names no revision); this version needs revision {REVISION}: if the "
-                    "queue is in another schema, pass --schema or call brooq.set_schema(); if a "
-                    f"restore dropped the comment, run `COMMENT ON TABLE {name} IS '{VERSION_MARK}{REVISION}'`; "
+                    "queue is in another schema, pass --schema or call brooq.set_schema(); if a restore or Citus "
+                    f"dropped the comment, run `COMMENT ON TABLE {name} IS '{VERSION_MARK}{REVISION}'`; "
                     f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:

@@ -34,7 +34,7 @@ from sqlalchemy_brooq.db.schema import (
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, revision_index
-from sqlalchemy_brooq.models import JOB
+from sqlalchemy_brooq.models import JOB, VERSION_MARK
 from sqlalchemy_brooq.util.durations import format_duration
 
 VERSION_TABLE: Final = "brooq_alembic_version"
@@ -269,9 +269,10 @@ def _read_state(connection: Connection) -> tuple[SchemaState, str | None]:
 
 def _check_state(state: SchemaState, recorded: str | None) -> None:
     if recorded not in (None, state.revision):
+        lost = f"its comment '{VERSION_MARK}{recorded}'" if state.status is SchemaStatus.FOREIGN else "that revision"
         raise SchemaMismatch(
             f"{VERSION_TABLE} records {recorded}, but {state.found}; "
-            f"restore the recorded revision, or drop {VERSION_TABLE} and migrate again"
+            f"restore {lost}, or drop {VERSION_TABLE} and migrate again"
         )
     if state.status in (SchemaStatus.FOREIGN, SchemaStatus.NEWER):
         raise SchemaMismatch(str(state.mismatch))

@@ -207,6 +207,44 @@ def test_command_uses_database_of_queue(engine: Engine, database_url: URL, tmp_p
     assert "ok       topics: all waiting jobs have a handler (2 topics registered)" in both.out
 
 
+TENANTS = """
+import sqlalchemy_brooq as brooq
+from sqlalchemy import NullPool, create_engine
+
+def queue(topic, url="{url}", **options):
+    queue = brooq.Queue(create_engine(url, poolclass=NullPool, execution_options=options))
+    queue.register(topic, lambda claim: None)
+    return queue
+
+queues = dict(
+    mail=queue("mail"),
+    down=queue("mail", "postgresql+psycopg://127.0.0.1:1/none"),
+    books=queue("books", schema_translate_map={{None: "books"}}),
+    bank=queue("bank", schema_translate_map={{None: "public"}}),
+)
+"""
+
+
+def test_command_checks_each_table_once(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(TENANTS.format(url=render_url(database_url)))
+    run_sql(engine, "CREATE SCHEMA books")
+    migrate(engine.execution_options(schema_translate_map={None: "books"}))
+    run_sql(engine, "DROP INDEX books.job_leased; INSERT INTO books.job (topic) VALUES ('mail')")
+    run_sql(engine, "INSERT INTO job (topic, available_at) VALUES ('mail', 'infinity'), ('bank', 'infinity')")
+
+    result = invoke("check", "shop:queues", cwd=tmp_path)
+    rows = json.loads(invoke("check", "shop:queues", "--json", cwd=tmp_path).out)
+
+    assert result.code == 1
+    assert [section.partition("\n")[0] for section in result.out.split("\n\n")] == ["mail, bank", "down", "books"]
+    assert [row["queues"] for row in rows if row["check"] == "database"] == [["mail", "bank"], ["down"], ["books"]]
+    assert [(*row["queues"], row["check"]) for row in rows if row["level"] != "ok"] == [
+        ("down", "database"),
+        ("books", "indexes"),
+        ("books", "topics"),
+    ]
+
+
 def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     insert_jobs(engine, "pending", topic="fresh", available_at="now() - interval '9 min'")
     insert_jobs(engine, "pending", topic="later", available_at="now() + interval '1 h'")
@@ -429,6 +467,15 @@ def test_missing_privileges(other_role: Engine) -> None:
 
     assert "lacks UPDATE, DELETE on job; SELECT, INSERT, UPDATE, DELETE on brooq_" in problem.text
     assert "GRANT UPDATE, DELETE ON job" in problem.advice[0]
+
+
+def test_missing_schema_privilege_is_reported_too(engine: Engine, other_role: Engine) -> None:
+    run_sql(engine, "REVOKE USAGE ON SCHEMA public FROM PUBLIC")
+
+    tables, schema = findings_for(other_role.execution_options(schema_translate_map={None: "public"}), "rights")
+
+    assert "GRANT UPDATE, DELETE ON public.job" in tables.advice[0]
+    assert "GRANT USAGE ON SCHEMA" in schema.advice[0]
 
 
 # -- vacuum

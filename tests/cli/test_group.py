@@ -118,6 +118,16 @@ def test_burst_drains_all_queues_in_one_loop(engine: Engine, tenant: Engine, tmp
 
 
 @pytest.mark.slow
+def test_startup_warning_names_its_queue(engine: Engine, tenant: Engine, tmp_path: Path) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("ALTER TABLE b.job ADD COLUMN tenant text NOT NULL"))
+
+    result = brooq_worker("run", "shop:a", "shop:b", "--burst", "--listen", "off", cwd=tmp_path)
+
+    assert re.findall(r"startup check of (\S+): the column tenant", result.err) == ["shop:b"]
+
+
+@pytest.mark.slow
 def test_missing_table_is_fatal(tenant: Engine, tmp_path: Path) -> None:
     result = brooq_worker("run", "shop:a", "shop:missing", cwd=tmp_path)
 

@@ -210,7 +210,7 @@ def test_unrelated_relation_is_foreign(empty_engine: Engine, statement: str) -> 
 def test_error_explains_how_to_restore_comment(engine: Engine, schema_name: str | None) -> None:
     with engine.begin() as connection:
         connection.exec_driver_sql("COMMENT ON TABLE job IS NULL")
-        with pytest.raises(SchemaMismatch, match="if a restore dropped the comment") as raised:
+        with pytest.raises(SchemaMismatch, match="if a restore or Citus dropped the comment") as raised:
             check_schema(connection, schema_name)
 
         connection.exec_driver_sql(str(raised.value).split("`")[1])

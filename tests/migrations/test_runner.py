@@ -142,7 +142,7 @@ def test_newer_table_is_rejected(empty_engine: Engine) -> None:
     ("statement", "found"),
     [
         ("DROP TABLE job", "there is no table job"),
-        ("COMMENT ON TABLE job IS NULL", "does not belong to sqlalchemy-brooq"),
+        ("COMMENT ON TABLE job IS NULL", f"does not belong to .* restore its comment 'sqlalchemy-brooq: {REVISION}'"),
         ("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'", "is at revision brooq9999"),
     ],
 )
