@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from tests.benchmark.report import Repetitions, by_repetition, format_row, ratios, summarize, values_of
 from tests.benchmark.runner import Result
+from tests.benchmark.tasks import JOBS_PER_BATCH
 
 ASYNC: Final = "brooq, async"
 THREADS: Final = "brooq, threads"
@@ -101,9 +102,10 @@ def _everyday_goals() -> Iterator[Goal]:
         yield Goal(label, Measurement("everyday", case, THREADS, "ratio"), goal=goal)
     built = _bulk(ASYNC, "jobs/s with construction")
     yield Goal("bulk enqueue, including `Job()` construction ÷ pgqueuer on asyncpg", built, _bulk(PGQUEUER), goal=0.8)
-    ours, theirs = (Measurement("flow", "1,000 jobs/s", name, "p50 ms") for name in (ASYNC, PGQUEUER))
-    label = "pickup p50 at 1,000 jobs/s ÷ pgqueuer on asyncpg"
-    yield Goal(label, ours, theirs, goal=2, lower_is_better=True, min_rate=950)
+    for case, size in (("1,000 jobs/s", 1), ("in batches", JOBS_PER_BATCH)):
+        ours, theirs = (Measurement("flow", case, name, "p50 ms") for name in (ASYNC, PGQUEUER))
+        label = f"pickup p50 at 1,000 jobs/s, {size} per transaction ÷ pgqueuer on asyncpg"
+        yield Goal(label, ours, theirs, goal=2, lower_is_better=True, min_rate=950)
 
 
 def _worker_goals() -> Iterator[Goal]:

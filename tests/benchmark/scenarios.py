@@ -18,7 +18,7 @@ from tests.benchmark.child import Child, spawn
 from tests.benchmark.command import resident_mb, run_worker
 from tests.benchmark.contestants import JobKind, Kind
 from tests.benchmark.server import Database
-from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, EntryPoint, Progress, RunWorker
+from tests.benchmark.tasks import JOBS_PER_BATCH, TOPIC, EnqueueBulk, EnqueueSingle, EntryPoint, Progress, RunWorker
 from tests.benchmark.trial import MIN_WORKER_CONNECTIONS, Metrics, Trial, temporary_progress, warm_up
 
 SCENARIOS: Final[dict[str, Scenario]] = {}
@@ -139,10 +139,14 @@ def pickup(trial: Trial, count: int, interval: float) -> Metrics:
     "Pickup at 1,000 jobs per second",
     kinds={"async", "threads", "loop", "peer"},
     metrics={"p50 ms": 2, "p99 ms": 2, "max ms": 2, "enqueued/s": 0},
-    cases=[Case("1,000 jobs/s")],
+    cases=[Case("1,000 jobs/s"), Case("in batches", batched=True)],
 )
-def flow(trial: Trial) -> Metrics:
-    return trial.pickup(trial.scaled(3_000), interval=0.001, slots=100)
+def flow(trial: Trial, batched: bool = False) -> Metrics:
+    """On a slow machine, the producer only reaches the rate with several jobs in each transaction."""
+    if batched and not trial.contestant.spec.startswith(("ours:", "peers:pgqueuer")):
+        raise NotImplementedError("batches are only measured for brooq and pgqueuer")
+    size = JOBS_PER_BATCH if batched else 1
+    return trial.pickup(trial.scaled(3_000 // size), interval=0.001 * size, slots=100, batched=batched)
 
 
 @scenario(

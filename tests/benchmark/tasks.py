@@ -12,7 +12,9 @@ from typing import Final, Literal, Self
 TOPIC: Final = "bench"
 _TIMESTAMP: Final = struct.Struct("d")
 
-EntryPoint = Literal["enqueue", "session"]
+JOBS_PER_BATCH: Final = 10
+
+EntryPoint = Literal["enqueue", "session", "batch"]
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,10 @@ class RunWorker:
 
 @dataclass(frozen=True)
 class EnqueueSingle:
-    """Enqueue one job per transaction, *interval* seconds apart, optionally recording the time of each commit."""
+    """Enqueue one job per transaction, *interval* seconds apart, optionally recording the time of each commit.
+
+    With the entry point ``batch``, each of the *count* transactions enqueues the jobs of `batch_numbers`.
+    """
 
     url: str
     count: int
@@ -70,6 +75,10 @@ class EnqueueBulk:
 
 
 Task = CreateTables | RunWorker | EnqueueSingle | EnqueueBulk
+
+
+def batch_numbers(transaction: int) -> range:
+    return range(transaction * JOBS_PER_BATCH, (transaction + 1) * JOBS_PER_BATCH)
 
 
 class Progress:

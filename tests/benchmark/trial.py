@@ -16,7 +16,7 @@ from typing import Any, Final
 from tests.benchmark.child import Child, run_task, spawn
 from tests.benchmark.contestants import Contestant, JobKind
 from tests.benchmark.server import Database, Server
-from tests.benchmark.tasks import EnqueueBulk, EnqueueSingle, Progress, RunWorker
+from tests.benchmark.tasks import JOBS_PER_BATCH, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
 DRAIN_POLL_INTERVAL: Final = 0.002
 #: A drain that takes longer is cut short, and its rate is computed from the jobs started so far.
@@ -98,21 +98,31 @@ class Trial:
         return count / elapsed
 
     def pickup(
-        self, count: int, interval: float, slots: int | None = None, steps: int = 1, processes: int = 1
+        self,
+        count: int,
+        interval: float,
+        slots: int | None = None,
+        steps: int = 1,
+        processes: int = 1,
+        batched: bool = False,
     ) -> Metrics:
         """Measure the latency from the producer's commit to the start of the (last) handler.
 
         With several worker *processes*, also count their claim statements, which slows them down a little.
+        If *batched*, each of the *count* transactions enqueues `JOBS_PER_BATCH` jobs.
         """
+        size = JOBS_PER_BATCH if batched else 1
         with (
             self.server.database(self.contestant) as database,
             temporary_progress(count) as committed,
-            temporary_progress(count) as started,
+            temporary_progress(count * size) as started,
         ):
             if processes > 1:
                 database.enable_statement_count()
-            worker_task = RunWorker(database.url, started.path, count, slots, timed=True, steps=steps)
-            producer_task = EnqueueSingle(database.url, count, interval=interval, progress_path=committed.path)
+            worker_task = RunWorker(database.url, started.path, count * size, slots, timed=True, steps=steps)
+            producer_task = EnqueueSingle(
+                database.url, count, "batch" if batched else "enqueue", interval, committed.path
+            )
             with spawn(self.contestant, worker_task, processes) as (worker, *others):
                 for other in others:
                     other.start()
@@ -123,14 +133,14 @@ class Trial:
                     seconds = json.loads(producer.read_line())["seconds"]
                     _wait_until(started.all_started, worker, "all jobs to start")
                     claims = database.statement_count(CLAIM_STATEMENT) - claims_before if others else math.nan
-            pairs = zip(committed.timestamps(), started.timestamps(), strict=True)
-            latencies = [(start - commit) * 1000 for commit, start in pairs]
+            commits = committed.timestamps()
+            latencies = [(start - commits[n // size]) * 1000 for n, start in enumerate(started.timestamps())]
         return {
             "p50 ms": median(latencies),
             "p99 ms": quantiles(latencies, n=100, method="inclusive")[-1],
             "max ms": max(latencies),
-            "enqueued/s": count / seconds,
-            "claims/job": claims / count,
+            "enqueued/s": len(latencies) / seconds,
+            "claims/job": claims / len(latencies),
         }
 
 

@@ -25,7 +25,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.models import metadata
 from sqlalchemy_brooq.worker import worker
 from tests.benchmark.contestants import Contestant, JobTableContestant, Kind, Parent, Rates
-from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker, batch_numbers
 
 Variant = Literal["async", "threads", "command", "one-dispatcher"]
 
@@ -75,6 +75,10 @@ class Ours(JobTableContestant):
                 time.sleep(max(0.0, started + number * task.interval - time.perf_counter()))
             if task.entry_point == "enqueue":
                 queue.enqueue(brooq.Job(TOPIC, {"n": number}))
+            elif task.entry_point == "batch":
+                with Session(engine) as session:
+                    brooq.enqueue_many(session, [brooq.Job(TOPIC, {"n": n}) for n in batch_numbers(number)])
+                    session.commit()
             else:
                 with Session(engine) as session:
                     session.add(brooq.Job(TOPIC, {"n": number}))

@@ -17,7 +17,7 @@ from pgqueuer.queries import Queries
 from tests.benchmark.contestants import Parent
 from tests.benchmark.contestants.peers import PGQUEUER_BATCHES
 from tests.benchmark.peers import Adapter, Mark, batches, conninfo, enqueue_one_by_one
-from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker
+from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker, batch_numbers
 
 
 class PgQueuer:
@@ -50,9 +50,14 @@ class PgQueuer:
     def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
         async def main() -> dict[str, float]:
             async with self._queries(task.url) as queries:
-                return await enqueue_one_by_one(
-                    lambda number: queries.enqueue(TOPIC, b"%d" % number, 0), task, progress, parent
-                )
+
+                async def enqueue(number: int) -> None:
+                    if task.entry_point == "batch":
+                        await _enqueue_many(queries, batch_numbers(number))
+                    else:
+                        await queries.enqueue(TOPIC, b"%d" % number, 0)
+
+                return await enqueue_one_by_one(enqueue, task, progress, parent)
 
         return dict(uvloop.run(main()))
 
@@ -62,8 +67,7 @@ class PgQueuer:
                 parent.wait_for_start()
                 started = time.perf_counter()
                 for numbers in batches(task.count):
-                    payloads = [b"%d" % number for number in numbers]
-                    await queries.enqueue([TOPIC] * len(numbers), payloads, [0] * len(numbers))
+                    await _enqueue_many(queries, numbers)
                 return time.perf_counter() - started
 
         return {"seconds": uvloop.run(main())}
@@ -92,6 +96,10 @@ class PgQueuer:
 
             async with await psycopg.AsyncConnection.connect(conninfo(url), autocommit=True) as connection:
                 yield Queries(PsycopgDriver(connection))
+
+
+async def _enqueue_many(queries: Any, numbers: range) -> None:
+    await queries.enqueue([TOPIC] * len(numbers), [b"%d" % number for number in numbers], [0] * len(numbers))
 
 
 def create(driver: str) -> Adapter:
