@@ -373,7 +373,7 @@ JOB: Final = cast(Table, Job.__table__)
 MAPPER: Final[Mapper[Job]] = sa.inspect(Job)
 BIND_ARGUMENTS: Final[dict[str, Any]] = {"mapper": MAPPER, "clause": sa.update(JOB)}
 """The arguments for ``Session.get_bind()``. The UPDATE makes a session with read replicas choose the primary."""
-# The wrapper was only needed while the class was being instrumented.
+# _forward_only_given_arguments has done its work once the class is instrumented.
 MAPPER.class_manager.original_init = _init = unwrap(cast(Any, MAPPER.class_manager.original_init))
 update_wrapper(Job.__init__, _init)  # for help() and inspect.signature()
 

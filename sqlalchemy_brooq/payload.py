@@ -44,7 +44,8 @@ _CONVERTED: Final = (UUID, date, Decimal, Enum)
 _SCALARS: Final = (str, int, float, NoneType, *_CONVERTED)
 _SECRET_MASK: Final = '"**********"'  # noqa: S105 - what pydantic writes for a SecretStr
 _DUMP_OPTIONS: Final[dict[str, Any]] = {"mode": "json", "by_alias": True, "round_trip": True, "warnings": False}
-_MAX_FLAT_LENGTH: Final = 1_000
+_MAX_FLAT_CHARS: Final = 1_000
+_MAX_FLAT_BITS: Final = 64
 _MAX_PROBLEMS: Final = 20
 _REDACTED_KEY: Final = "[…]"
 _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
@@ -68,7 +69,7 @@ def copy_payload(payload: Any) -> Any:
     Raises:
         PayloadError: ``jsonb`` cannot store the payload, whichever serializer is used.
     """
-    if _is_flat(payload):
+    if _is_flat(payload):  # the usual case, and several times faster
         return payload.copy()
     try:
         return _raw_decode(_encode(payload, None, "the payload"))[0]
@@ -111,8 +112,8 @@ def _is_flat(payload: Any) -> bool:
     if type(payload) is not dict:
         return False
     for key, value in payload.items():
-        is_text = type(value) is str and len(value) < _MAX_FLAT_LENGTH and value.isprintable()
-        is_plain = is_text or (type(value) is int and value.bit_length() < _MAX_FLAT_LENGTH)
+        is_text = type(value) is str and len(value) < _MAX_FLAT_CHARS and value.isprintable()
+        is_plain = is_text or (type(value) is int and value.bit_length() <= _MAX_FLAT_BITS)
         if not (is_plain and type(key) is str and key.isprintable()):  # NUL and surrogates are not printable
             return False
     return True

@@ -23,7 +23,7 @@ from sqlalchemy.exc import NotSupportedError, OperationalError, ProgrammingError
 
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import PrivateConnection, short_transaction
+from sqlalchemy_brooq.db.connection import PrivateConnection, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import Difference, check_schema, schema_state, table_differences, translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
@@ -102,7 +102,7 @@ def run_checks(
         long_wait: The age at which a ready job is a problem.
     """
     try:
-        with short_transaction(engine) as connection:
+        with limit_connect(), short_transaction(engine) as connection:
             # A pooler in transaction mode may not support prepared statements.
             connection.connection.driver_connection.prepare_threshold = None  # type: ignore[union-attr]
             is_standby = connection.execute(catalog_sql.server()).one().is_standby

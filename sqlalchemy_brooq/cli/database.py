@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 from sqlalchemy import Engine
@@ -145,12 +145,12 @@ def check_command(
     load_dotenv(app_dir)
     names = {queue: name for target in targets for queue, name in load_queues(target, app_dir).items()}
     tables = _group_by_table(list(names), schema) if url is None and len(names) > 1 else [list(names)]
-    rows = []
+    rows: list[dict[str, Any]] = []
     for queues in tables:
         label = {"queues": [names[queue] for queue in queues]} if len(tables) > 1 else {}
         if label and not as_json:
             click.echo(("\n" if rows else "") + escape(", ".join(label["queues"])))
-        for finding in _check_table(queues, url, schema, old_transaction=old_transaction, long_wait=long_wait):
+        for finding in _check_table(queues, url, schema, old_transaction, long_wait):
             rows.append(asdict(finding) | label)
             if not as_json:
                 _print_finding(finding)
@@ -173,7 +173,9 @@ def _group_by_table(queues: Sequence[Queue], schema: str | None) -> list[list[Qu
     return list(groups.values())
 
 
-def _check_table(queues: Sequence[Queue], url: str | None, schema: str | None, **ages: timedelta) -> Iterator[Finding]:
+def _check_table(
+    queues: Sequence[Queue], url: str | None, schema: str | None, old_transaction: timedelta, long_wait: timedelta
+) -> Iterator[Finding]:
     configs = [queue.config for queue in queues] or [Config()]
     configs = [replace(config, **read_overrides(config, {})) for config in configs]
     with _engine_to_check(queues, url, schema) as engine:
@@ -183,7 +185,8 @@ def _check_table(queues: Sequence[Queue], url: str | None, schema: str | None, *
             # The fastest reaper serves all queues, and a single listener is enough to need notifications.
             reaper_period=min(config.reaper_period for config in configs),
             wakeup="poll" if all(config.wakeup == "poll" for config in configs) else "listen",
-            **ages,
+            old_transaction=old_transaction,
+            long_wait=long_wait,
         )
         yield from map(_mask_finding, findings)
 

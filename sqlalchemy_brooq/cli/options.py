@@ -198,7 +198,7 @@ def _resolve_target(target: str, app_dir: Path) -> dict[Queue, str]:
     for name, item in named.items():
         if not isinstance(item, Queue):
             raise UsageError(f"{name} must be a Queue or a sync function that returns one, got {type(item).__name__}")
-    return {queue: str(name) for name, queue in named.items()}
+    return {queue: mask_secrets(str(name)) for name, queue in named.items()}  # the keys may be URLs
 
 
 def _import_module(name: str, app_dir: Path) -> ModuleType:

@@ -269,7 +269,7 @@ def _read_state(connection: Connection) -> tuple[SchemaState, str | None]:
 
 def _check_state(state: SchemaState, recorded: str | None) -> None:
     if recorded not in (None, state.revision):
-        lost = f"its comment '{VERSION_MARK}{recorded}'" if state.status is SchemaStatus.FOREIGN else "that revision"
+        lost = f"its comment '{VERSION_MARK}{recorded}'" if state.status is SchemaStatus.FOREIGN else recorded
         raise SchemaMismatch(
             f"{VERSION_TABLE} records {recorded}, but {state.found}; "
             f"restore {lost}, or drop {VERSION_TABLE} and migrate again"

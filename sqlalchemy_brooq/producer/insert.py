@@ -310,7 +310,7 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
     edges = [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]
     if len(rows) > 1:
         arrays = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
-        parameters = {name: values for name, values in arrays.items() if any(values)}
+        parameters = {name: values for name, values in arrays.items() if any(values)}  # the others get their defaults
         for name in {name for row in rows for name in row.extra}:
             parameters[name] = [row.extra.get(name) for row in rows]
         statement = sql.insert_jobs(*sorted(parameters), timestamps=timestamps)

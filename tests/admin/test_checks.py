@@ -216,9 +216,9 @@ def queue(topic, url="{url}", **options):
     queue.register(topic, lambda claim: None)
     return queue
 
+DOWN = "postgresql+psycopg://shop:S3cret-word@127.0.0.1:1/none"
 queues = dict(
-    mail=queue("mail"),
-    down=queue("mail", "postgresql+psycopg://127.0.0.1:1/none"),
+    {{"mail": queue("mail"), DOWN: queue("mail", DOWN)}},
     books=queue("books", schema_translate_map={{None: "books"}}),
     bank=queue("bank", schema_translate_map={{None: "public"}}),
 )
@@ -235,11 +235,12 @@ def test_command_checks_each_table_once(engine: Engine, database_url: URL, tmp_p
     result = invoke("check", "shop:queues", cwd=tmp_path)
     rows = json.loads(invoke("check", "shop:queues", "--json", cwd=tmp_path).out)
 
+    down = "postgresql+psycopg://shop:***@127.0.0.1:1/none"
     assert result.code == 1
-    assert [section.partition("\n")[0] for section in result.out.split("\n\n")] == ["mail, bank", "down", "books"]
-    assert [row["queues"] for row in rows if row["check"] == "database"] == [["mail", "bank"], ["down"], ["books"]]
+    assert [section.partition("\n")[0] for section in result.out.split("\n\n")] == ["mail, bank", down, "books"]
+    assert [row["queues"] for row in rows if row["check"] == "database"] == [["mail", "bank"], [down], ["books"]]
     assert [(*row["queues"], row["check"]) for row in rows if row["level"] != "ok"] == [
-        ("down", "database"),
+        (down, "database"),
         ("books", "indexes"),
         ("books", "topics"),
     ]

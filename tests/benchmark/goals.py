@@ -102,7 +102,7 @@ def _everyday_goals() -> Iterator[Goal]:
         yield Goal(label, Measurement("everyday", case, THREADS, "ratio"), goal=goal)
     built = _bulk(ASYNC, "jobs/s with construction")
     yield Goal("bulk enqueue, including `Job()` construction ÷ pgqueuer on asyncpg", built, _bulk(PGQUEUER), goal=0.8)
-    for case, size in (("1,000 jobs/s", 1), ("in batches", JOBS_PER_BATCH)):
+    for case, size in (("1,000 jobs/s", 1), ("1,000 jobs/s in batches", JOBS_PER_BATCH)):
         ours, theirs = (Measurement("flow", case, name, "p50 ms") for name in (ASYNC, PGQUEUER))
         label = f"pickup p50 at 1,000 jobs/s, {size} per transaction ÷ pgqueuer on asyncpg"
         yield Goal(label, ours, theirs, goal=2, lower_is_better=True, min_rate=950)

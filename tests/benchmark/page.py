@@ -50,9 +50,9 @@ FLOW_COLUMNS: Final = {
     "pickup p50, ms": Column("flow", "1,000 jobs/s", "p50 ms", 1),
     "pickup p99, ms": Column("flow", "1,000 jobs/s", "p99 ms", 1),
     "rate reached, jobs/s": Column("flow", "1,000 jobs/s", "enqueued/s"),
-    "in batches: p50, ms": Column("flow", "in batches", "p50 ms", 1),
-    "in batches: p99, ms": Column("flow", "in batches", "p99 ms", 1),
-    "in batches: jobs/s": Column("flow", "in batches", "enqueued/s"),
+    "in batches: p50, ms": Column("flow", "1,000 jobs/s in batches", "p50 ms", 1),
+    "in batches: p99, ms": Column("flow", "1,000 jobs/s in batches", "p99 ms", 1),
+    "in batches: jobs/s": Column("flow", "1,000 jobs/s in batches", "enqueued/s"),
 }
 
 

@@ -139,7 +139,7 @@ def pickup(trial: Trial, count: int, interval: float) -> Metrics:
     "Pickup at 1,000 jobs per second",
     kinds={"async", "threads", "loop", "peer"},
     metrics={"p50 ms": 2, "p99 ms": 2, "max ms": 2, "enqueued/s": 0},
-    cases=[Case("1,000 jobs/s"), Case("in batches", batched=True)],
+    cases=[Case("1,000 jobs/s"), Case("1,000 jobs/s in batches", batched=True)],
 )
 def flow(trial: Trial, batched: bool = False) -> Metrics:
     """On a slow machine, the producer only reaches the rate with several jobs in each transaction."""

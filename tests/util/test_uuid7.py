@@ -53,27 +53,32 @@ def test_id_contains_latest_timestamp(clock: list[int]) -> None:
 
 def test_full_counter_moves_on_to_next_millisecond() -> None:
     generator = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
-    generator.generate()
+    first = generator.generate()
     generator._last |= 2**61
 
-    ids = [generator.generate() for _ in range(100)]
+    ids = [first, *(generator.generate() for _ in range(3))]
 
-    assert {milliseconds(value) for value in ids} == {5, 6}
+    assert [milliseconds(value) for value in ids] == [5, 6, 6, 6]
     assert ids == sorted(set(ids))
 
 
-@pytest.mark.parametrize(("later", "python_knows"), [(5, True), (6, False), (4, False)])
-def test_forked_generator_does_not_repeat_ids(later: int, python_knows: bool) -> None:
-    now = 5
-    parent = UUID7Generator(clock_ns=lambda: now * MILLISECOND)
+def test_copied_generator_does_not_repeat_ids() -> None:
+    """Servers such as uWSGI fork without telling Python."""
+    parent = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
     parent.generate()
-    child = copy.copy(parent)
-    child._steps = list(parent._steps)
-    if python_knows:
-        child.reset()
-    now = later
+    child = copy.deepcopy(parent, {id(parent._lock): threading.RLock()})
 
     assert len({generator.generate() for generator in (parent, child) for _ in range(10)}) == 20
+
+
+def test_generator_is_reentrant() -> None:
+    """Since Python 3.14, a signal handler can run right after the lock was acquired."""
+    generator = UUID7Generator()
+
+    with generator._lock:
+        assert generator._lock.acquire(blocking=False)
+        generator._lock.release()
+        assert generator.generate().version == 7
 
 
 def test_id_contains_current_time() -> None:
@@ -107,11 +112,13 @@ def test_ids_are_unique_across_forks() -> None:
 def _ids_from_child() -> Iterator[UUID]:
     """Make ids in a child that was forked while another thread held the lock."""
     reader, writer = os.pipe()
-    with uuid7._generator._lock:
+    with ThreadPoolExecutor(1) as other_thread:
+        other_thread.submit(uuid7._generator._lock.acquire).result()
         child = os.fork()
         if child == 0:
             os.write(writer, b"".join(new_id().bytes for _ in range(100)))
             os._exit(0)
+        other_thread.submit(uuid7._generator._lock.release).result()
     os.close(writer)
     with os.fdopen(reader, "rb") as stream:
         data = stream.read()
