@@ -29,6 +29,7 @@ WORKERS: Final = 100
 JOBS_PER_TRANSACTION: Final = 50
 SAMPLE_INTERVAL: Final = 10.0
 MIN_SAMPLES: Final = 4
+MAX_STEAL_PERCENT: Final = 1.0
 STARTS_VARIABLE: Final = "BROOQ_BENCH_STARTS"
 _START: Final = struct.Struct("qd")  # the number of the job's transaction, and the monotonic time
 # From the statistics, because counting the rows would delay jobs.
@@ -49,6 +50,12 @@ class Sample(NamedTuple):
     worker_mb: float
     p50_ms: float | None = None
     p99_ms: float | None = None
+    steal_percent: float = 0.0
+    """The share of CPU time that the hypervisor gave to other virtual machines."""
+
+    @property
+    def undisturbed_p99_ms(self) -> float | None:
+        return self.p99_ms if self.steal_percent < MAX_STEAL_PERCENT else None
 
 
 class Trend(NamedTuple):
@@ -70,6 +77,8 @@ TRENDS: Final = (
     Trend("indexes, peak MB", "index_mb", max, 0, 0.1),
     Trend("pickup p50, median ms", "p50_ms", median, 1, 0.25),
     Trend("pickup p99, median ms", "p99_ms", median, 1, 0.25),
+    Trend("CPU steal, mean %", "steal_percent", mean, 1),
+    Trend(f"pickup p99 with steal under {MAX_STEAL_PERCENT:g}%, median ms", "undisturbed_p99_ms", median, 1, 0.25),
     Trend("worker memory, peak MB", "worker_mb", max, 1, 0.02),
 )
 
@@ -99,13 +108,13 @@ def run(database: Database, seconds: float, rate: int, ttl: str) -> Generator[Sa
     ):
         producer = executor.submit(_produce, database.url, rate, committed_at, stopping)
         started = previous_time = time.monotonic()
-        previous_commits = 0
+        previous_commits, previous_steal = 0, _steal_seconds()
         try:
             for number in range(1, sample_count + 1):
                 time.sleep(max(0.0, started + seconds * number / sample_count - time.monotonic()))
                 if producer.done():
                     producer.result()
-                now, commits = time.monotonic(), len(committed_at)
+                now, commits, steal = time.monotonic(), len(committed_at), _steal_seconds()
                 latencies = [(start - committed_at[n]) * 1000 for n, start in _START.iter_unpack(starts.read())]
                 rows, table_bytes, index_bytes = database.connection.execute(_TABLE_SIZES).fetchall()[0]
                 yield Sample(
@@ -117,8 +126,9 @@ def run(database: Database, seconds: float, rate: int, ttl: str) -> Generator[Sa
                     round(index_bytes / 2**20, 1),
                     round(resident_mb(worker.pid), 1),
                     *_percentiles(latencies),
+                    round(100 * (steal - previous_steal) / (now - previous_time), 1),
                 )
-                previous_time, previous_commits = now, commits
+                previous_time, previous_commits, previous_steal = now, commits, steal
         finally:
             stopping.set()
 
@@ -157,6 +167,11 @@ def _percentiles(latencies: Sequence[float]) -> tuple[float | None, float | None
         return None, None
     percentiles = quantiles(latencies, n=100, method="inclusive")
     return round(percentiles[49], 2), round(percentiles[98], 2)
+
+
+def _steal_seconds() -> float:
+    """Return the steal time since boot, averaged over the CPUs."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
 
 
 def _produce(url: str, rate: int, committed_at: list[float], stopping: threading.Event) -> None:

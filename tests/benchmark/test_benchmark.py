@@ -61,6 +61,16 @@ def test_soak_summary_tells_growth_from_a_plateau() -> None:
     assert "| indexes, peak MB | 5 | 10 | 15 | 20 | **growing** (+33%) |" in summary
 
 
+def test_soak_summary_sets_apart_samples_with_steal_time() -> None:
+    samples = [Sample(60 * minute, 10, 10, 600, 5, 5, 70, 1, 10) for minute in range(1, 18)]
+    samples += [Sample(60 * minute, 10, 10, 600, 5, 5, 70, 1, 50, steal_percent=5) for minute in range(18, 21)]
+
+    summary = list(format_summary(samples))
+
+    assert "| pickup p99, median ms | 10.0 | 10.0 | 10.0 | 50.0 | **growing** (+400%) |" in summary
+    assert "| pickup p99 with steal under 1%, median ms | 10.0 | 10.0 | 10.0 | 10.0 | level (+0%) |" in summary
+
+
 def test_page_matches_published_results() -> None:
     run = CliRunner().invoke(main, ["page", "--check"], catch_exceptions=False)
 
