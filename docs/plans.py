@@ -142,7 +142,14 @@ def limit_parameters() -> dict[str, Any]:
 
 
 def debounce_parameters() -> dict[str, Any]:
-    return {"id": uuid4(), "topic": TOPICS[0], "payload": "{}", "debounce_key": "key", "max_delay": None}
+    return {
+        "id": uuid4(),
+        "topic": TOPICS[0],
+        "payload": "{}",
+        "debounce_key": "key",
+        "max_delay": None,
+        "is_new": True,
+    }
 
 
 def key_parameters(keys: list[Any]) -> dict[str, Any]:

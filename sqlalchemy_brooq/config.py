@@ -260,7 +260,7 @@ class _Settings:
         return f"{type(self).__name__}({', '.join(values)})"
 
     def _load(self, given: dict[str, object]) -> dict[str, Any]:
-        return _validate(_declared(self), given, noun="option")
+        return _validate(_declared(self), given, noun="option", find_more=_find_ignored_options)
 
 
 def _declared(owner: Any) -> Mapping[str, Setting[Any, Any]]:
@@ -549,8 +549,12 @@ def _validate(
     given: Mapping[str, object],
     label: Callable[[str], str] = str,
     noun: str = "setting",
+    find_more: Callable[[Mapping[str, Any], Mapping[str, object]], Iterable[str]] = lambda _values, _given: (),
 ) -> dict[str, Any]:
-    """Return a value for each of *settings*, or raise `ConfigError`. *label* names a setting in messages."""
+    """Return a value for each of *settings*, or raise `ConfigError`.
+
+    *label* names a setting in messages. *find_more* returns further problems with the valid values and those *given*.
+    """
     values: dict[str, Any] = {}
     problems = find_unknown(given, settings, noun)
     for name, setting in settings.items():
@@ -559,6 +563,7 @@ def _validate(
         except ValueError as error:
             problems.append(f"{label(name)}: {error}")
     problems += _find_conflicts(values, given, "default", label)
+    problems += find_more(values, given)
     if problems:
         raise ConfigError(problems)
     return values
@@ -578,13 +583,6 @@ def _find_conflicts(
 
     if values.get("cron") and values.get("every"):
         yield "cron: a schedule needs either cron or every, got both"
-    if not (given.get("cron") or given.get("every")):
-        for name in SCHEDULE_OPTIONS:
-            if name in values and values[name] != OPTIONS[name].validate(OPTIONS[name].default):
-                yield f"{name}: has no effect without cron or every"
-
-    if values.get("rate_burst") and given.get("rate_limit") is None:
-        yield "rate_burst: has no effect without a rate_limit; add one, such as '100/s'"
 
     address = values.get("listen_address", "off")
     if address != "off" and not values.get("allow_public") and not is_loopback(host_and_port(address)[0]):
@@ -592,6 +590,32 @@ def _find_conflicts(
             f"{label('listen_address')}: {short_repr(address)} is not a loopback address, so other hosts could reach"
             f" it: use 127.0.0.1, or allow it with {label('allow_public')}"
         )
+
+
+def _find_ignored_options(values: Mapping[str, Any], given: Mapping[str, object]) -> Iterator[str]:
+    if given.get("cron") or given.get("every"):
+        yield from find_ignored_timing(values)
+    else:
+        for name in SCHEDULE_OPTIONS:
+            if name in values and values[name] != OPTIONS[name].validate(OPTIONS[name].default):
+                yield f"{name}: has no effect without cron or every"
+    if values.get("rate_burst") and given.get("rate_limit") is None:
+        yield "rate_burst: has no effect without a rate_limit; add one, such as '100/s'"
+    if values.get("fifo") and values.get("key_concurrency") not in (None, 1):
+        yield "key_concurrency: has no effect with fifo, which runs one job per key at a time; remove one"
+    if values.get("backoff") and given.get("backoff_base") is not None:
+        yield "backoff_base: has no effect with backoff, which gives the exact delays; remove one"
+
+
+def find_ignored_timing(values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a message for each of the `SCHEDULE_OPTIONS` in *values* that another one keeps from having an effect."""
+    if values.get("every") and values.get("timezone", "UTC") != "UTC":
+        yield (
+            f"timezone: {values['timezone']!r} has no effect with every, which counts from the Unix epoch;"
+            " for a local time, use cron, such as '0 0 * * *'"
+        )
+    if values.get("missed") == "all" and values.get("overlap") == "skip":
+        yield "missed: 'all' has no effect with overlap='skip', which fires one tick at a time; remove one"
 
 
 # Environment variables

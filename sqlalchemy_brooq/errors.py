@@ -26,7 +26,7 @@ class BrooqError(Exception):
         return _reduce(self)
 
 
-class ConfigError(BrooqError, ValueError):
+class ConfigError(BrooqError):
     """Settings are invalid. `problems` lists all problems, not only the first.
 
     Args:
@@ -67,8 +67,11 @@ class InvalidPayload(BrooqError, ValueError):
         self.problems = problems
 
 
-class RegistrationError(BrooqError, ValueError):
-    """A handler or callback can't be registered."""
+class RegistrationError(BrooqError):
+    """A task, handler or callback can't be registered.
+
+    Like `ConfigError`, it is not a ``ValueError``, which import scanners such as venusian ignore.
+    """
 
 
 class ProtectedColumn(BrooqError, AttributeError):

@@ -45,6 +45,11 @@ class Registry:
         self.schedules: dict[str, Declaration] = {}
         """The schedules that are declared in code, by name."""
 
+    @property
+    def has_transactional(self) -> bool:
+        """Whether one of the handlers is transactional."""
+        return any(handler.options.transactional for handler in self.handlers.values())
+
     def copy(self) -> Registry:
         """Return an independent registry with the same contents."""
         other = copy.copy(self)  # the remaining attributes are replaced, never mutated
@@ -66,7 +71,7 @@ class Registry:
         If it is periodic, *tick_keywords* are the keyword arguments of `Job` for its ticks, as JSON values.
 
         Raises:
-            ConfigError: An option conflicts with *config*.
+            ConfigError: An option conflicts with *config*, or has no effect on *function*.
             RegistrationError: The topic already has a handler, or *function* is not a valid handler.
         """
         resolved = options.resolve(config)
@@ -78,6 +83,10 @@ class Registry:
         except TypeError as error:
             raise RegistrationError(f"invalid handler for {topic!r}: {error}") from error.__cause__
         is_async = _is_async(vars(call)["__wrapped__"] if is_task else function)
+        if is_async and options.interrupt == "raise":
+            raise ConfigError(
+                [f"interrupt: 'raise' has no effect on {topic!r}, which is async and is canceled; remove it"]
+            )
         handler = _with_middleware(Handler(topic, call, resolved, is_async, is_task), self._middleware)
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:

@@ -85,7 +85,7 @@ _tables_used = False
 
 
 class NowPlus(FunctionElement[datetime]):
-    """The SQL expression ``now() + delay``: a relative ``available_at`` or ``expires_at`` until the job is written.
+    """The time of the statement plus *delay*: a relative ``available_at`` or ``expires_at`` until the job is written.
 
     Being an expression, it is computed by the database even if the ORM writes it, as after ``session.merge()``.
     """
@@ -100,7 +100,7 @@ class NowPlus(FunctionElement[datetime]):
 
 @compiles(NowPlus)
 def _compile_now_plus(element: NowPlus, compiler: SQLCompiler, **options: Any) -> str:
-    return f"now() + {compiler.process(element.clauses, **options)}"
+    return f"statement_timestamp() + {compiler.process(element.clauses, **options)}"
 
 
 class AfterParents(dict["Job | UUID", bool]):
@@ -196,7 +196,7 @@ class Job(Base):
             becomes a string, and an ``Enum`` its value.
         idempotency_key: No two jobs of a topic can have the same key, as long as their rows exist. ``""`` means none.
         available_at: The job does not run before this time: a ``datetime`` with a time zone.
-        delay: The job does not run before this time has passed since the transaction began, by the database's clock: a
+        delay: The job does not run before this time has passed since its row was written, by the database's clock: a
             ``timedelta``, or a string with a unit such as ``"30s"``.
         priority: From -2 to 2; jobs with a higher priority run first.
         headers: Context for middleware, such as a tenant or a request id: strings by name, at most 8,192 characters in
@@ -591,6 +591,12 @@ def parents_of(job: Job) -> Mapping[Job | UUID, bool]:
     """Return the parents of a job that is not written yet, and whether each is required."""
     parents = job.__dict__.get("available_at")
     return parents if isinstance(parents, AfterParents) else {}
+
+
+def conflict_key(job: Job) -> str | None:
+    """Return the key on which writing the new *job* may have to wait for another transaction."""
+    key: str | None = job.__dict__.get("idempotency_key") or job.__dict__.get("debounce_key")
+    return key
 
 
 def _validate_start(available_at: Any, delay: Any, parents: AfterParents | None) -> datetime | NowPlus | AfterParents:

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.db.connection import check_out, short_transaction
 from sqlalchemy_brooq.db.engines import Database, begin_read_committed, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator
+from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator, qualified_name
 from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.runtime import QueueGroup
@@ -35,6 +35,7 @@ from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, Tran
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import register_after_fork
+from sqlalchemy_brooq.util.log import late_logger
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
@@ -83,7 +84,7 @@ class Queue:
         self._lock = threading.Lock()
         self._worker: Worker | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._unsubscribe: Callable[[], None] = lambda: None
+        self._unsubscribe: Callable[[], object] = lambda: None
         self._closed = False
         self.last_report = StopReport(0, 0)  # internal: what `run` returns if the application has called `stop`
         register_after_fork(self._reset_after_fork)
@@ -206,7 +207,8 @@ class Queue:
             return self.task(**options)(topic)
 
         def register(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(function, topic, options)
+            with _logging_invalid(function):
+                task = Task(function, topic, options)
             with self._registering(f"the handler for {task.topic!r}") as registry:
                 handler = task.parameters.make_handler()
                 registry.add(task.topic, handler, task.options, self.config, is_task=True, **tick_keywords(task))
@@ -271,7 +273,8 @@ class Queue:
             RegistrationError: The topic already has a handler, the queue was started, or the function has an
                 unsupported signature.
         """
-        topic, options = validate_topic(topic), replace(options or HandlerOptions(), **keywords)
+        with _logging_invalid(function):
+            topic, options = validate_topic(topic), replace(options or HandlerOptions(), **keywords)
         with self._registering(f"the handler for {topic!r}") as registry:
             registry.add(topic, function, options, self.config, is_task=False)
 
@@ -435,7 +438,7 @@ class Queue:
         Raises:
             SchemaMismatch: The table is missing or has an incompatible revision.
             LifecycleError: The queue is running or closed, needs a ``worker_engine``, or gevent or eventlet has
-                patched threading; or the database is not PostgreSQL.
+                patched threading; its sessions are registered with zope.sqlalchemy; or the database is not PostgreSQL.
         """
         self.start_worker(running_loop())
 
@@ -550,6 +553,7 @@ class Queue:
             require_native_threads()
             use_tables(self.database.engine.dialect)
             self.database.check_pool()
+            self.database.check_sessions(has_transactional=self.handler_registry.has_transactional)
             if not checked:
                 with self.database.explain_connect_errors(), short_transaction(self.worker_engine()) as connection:
                     check_startup(connection)
@@ -611,13 +615,10 @@ class Queue:
             self.metrics.workers.dec(self.config.workers)
             self.database.close()  # idle connections; the engine stays usable
 
-    def _on_commit(self, changes: notify.CommittedChanges) -> None:
+    def _on_commit(self, changes: notify.JobChanges, schema: str | None) -> None:
         """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
         worker = self._worker
-        if worker is None:
-            return
-        schema = translated_schema(sync_engine(self.database.engine))
-        if changes.schemas and schema not in changes.schemas:
+        if worker is None or schema != translated_schema(sync_engine(self.database.engine)):
             return
         if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
             worker.check_for_jobs(changes.topics)
@@ -625,6 +626,16 @@ class Queue:
             worker.check_blocked()
         if worker.name in changes.holders:
             worker.check_leases()
+
+
+@contextlib.contextmanager
+def _logging_invalid(function: Callable[..., Any]) -> Iterator[None]:
+    """Log a ``ValueError``, such as the `InvalidJob` for a topic. Import scanners such as venusian ignore it."""
+    try:
+        yield
+    except ValueError as error:
+        late_logger(__name__).error("could not register %s: %s", qualified_name(function), error)
+        raise
 
 
 def _enqueue(engine: Engine, job: Job) -> Enqueued:

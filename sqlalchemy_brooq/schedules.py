@@ -21,7 +21,7 @@ from sqlalchemy.orm import Mapped, Mapper, mapped_column, validates
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq import models
-from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS
+from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS, find_ignored_timing
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Base, MergedIfChanged
 from sqlalchemy_brooq.payload import EMPTY, encode_payload
@@ -63,8 +63,9 @@ class Schedule(Base):
         headers: The headers of the jobs.
 
     Raises:
-        InvalidJob: An argument or an assigned value is invalid. At flush: an edit leaves both or neither of *cron* and
-            *every*, or changes more than *paused* of a schedule that is declared in code.
+        InvalidJob: An argument or an assigned value is invalid, or would have no effect: a *timezone* with *every*, or
+            ``missed="all"`` with ``overlap="skip"``. At flush: an edit leaves such a pair, or both or neither of *cron*
+            and *every*, or changes more than *paused* of a schedule that is declared in code.
     """
 
     __tablename__ = "brooq_schedule"
@@ -111,6 +112,7 @@ class Schedule(Base):
         require_one_timing(cron, every)
         arguments = locals()
         super().__init__(**{column: arguments[column] for column in ARGUMENTS})
+        _reject_ignored_timing(self)
 
     def __repr__(self) -> str:
         identity = instance_state(self).identity  # reading an expired attribute would send SQL
@@ -184,6 +186,13 @@ def require_one_timing(cron: object, every: object) -> None:
         raise InvalidJob(f"a schedule needs either cron or every, got {'neither' if cron is None else 'both'}")
 
 
+def _reject_ignored_timing(schedule: Schedule) -> None:
+    values = {name: getattr(schedule, name) for name in SCHEDULE_OPTIONS}
+    known = {name: value for name, value in values.items() if not isinstance(value, sa.ClauseElement)}
+    if problems := list(find_ignored_timing(known)):
+        raise InvalidJob("; ".join(problems))
+
+
 def _validate_name(name: str) -> str:
     if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
         raise InvalidJob(f"name must be 1 to {MAX_NAME_LENGTH} printable characters, got {short_repr(name)}")
@@ -210,6 +219,8 @@ def _changed_columns(schedule: Schedule) -> set[str]:
 def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
     models.use_tables(connection.dialect)
     require_one_timing(schedule.cron, schedule.every)
+    if _changed_columns(schedule).intersection(SCHEDULE_OPTIONS):  # an older row can still be paused
+        _reject_ignored_timing(schedule)
     if schedule.declared_at and _changed_columns(schedule) - {"paused"}:
         raise InvalidJob(f"schedule {schedule.name!r} is declared in code: change it there, or only set paused")
 

@@ -133,6 +133,7 @@ def public_directory() -> Iterator[Path]:
 
 pytest_plugins = [
     "tests.support.clocks",
+    "tests.support.host",
     "tests.support.producer_app",
     "tests.support.entry_points",
     "tests.support.postgres",

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume
-from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.replays import replay_many
 from sqlalchemy_brooq.states import CANCELABLE, TERMINAL, Enqueued, JobState
 
@@ -128,7 +128,7 @@ def cancel_jobs(
     """
     statement = jobs_sql.cancel_batch(states)
 
-    def write(connection: Connection, batch: list[UUID], changes: PendingChanges) -> Collection[UUID]:
+    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Collection[UUID]:
         rows = connection.execute(statement, {"job_id": batch}).all()
         changes.holders.update(row.locked_by for row in rows if row.locked_by)
         return {row.id for row in rows}
@@ -159,7 +159,7 @@ def replay_jobs(
     and the errors are those of `cancel_jobs`.
     """
 
-    def write(connection: Connection, batch: list[UUID], changes: PendingChanges) -> Collection[UUID]:
+    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Collection[UUID]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
         copies = replay_many(connection, batch, changes)
         if replays is not None:
@@ -186,10 +186,9 @@ def replay_jobs(
 
 def run_now(transactions: Transactions, job_id: UUID) -> bool:
     """Make a scheduled or retrying job ready. Return false for any other job, including a blocked or locked one."""
-    with transactions() as connection:
-        topics = set(connection.scalars(jobs_sql.make_ready(job_id)))
-        notify.send_unthrottled(connection, PendingChanges(), topics)
-    return bool(topics)
+    with notify.transaction(transactions) as (connection, changes):
+        changes.topics.update(connection.scalars(jobs_sql.make_ready(job_id)))
+    return bool(changes.topics)
 
 
 def set_paused(transactions: Transactions, topic: str, paused: bool, timeout: timedelta = timedelta(0)) -> bool:
@@ -202,7 +201,7 @@ def set_paused(transactions: Transactions, topic: str, paused: bool, timeout: ti
 @dataclass(slots=True)
 class _BulkAction:
     transactions: Transactions
-    write: Callable[[Connection, list[UUID], PendingChanges], Collection[UUID]]
+    write: Callable[[Connection, list[UUID], JobChanges], Collection[UUID]]
     """Changes the jobs that it can without waiting, and returns their IDs."""
     skip: Callable[[Any], bool]
     """Counts an unchanged job as skipped, or returns false if it is eligible and must therefore have been locked."""
@@ -230,15 +229,12 @@ class _BulkAction:
             raise rejection
 
     def _process(self, batch: list[UUID]) -> None:
-        changes = PendingChanges()
-        with self.transactions() as connection:
+        with notify.transaction(self.transactions) as (connection, changes):
             changed = self.write(connection, batch, changes)
             unchanged = [job_id for job_id in batch if job_id not in changed]
             rows = connection.execute(jobs_sql.job_statuses(), {"job_id": unchanged}) if unchanged else ()
             jobs = {row.id: row for row in rows}
-            notify.send_unthrottled(connection, changes, changes.wakeups())
         self.counts.changed += len(changed)  # right after the commit, in case of Ctrl-C
-        notify.publish(changes)
         for job_id in unchanged:
             if job_id not in jobs:
                 self.counts.missing.append(job_id)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
@@ -94,7 +92,8 @@ def list_schedules(
 
 def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:
     """Pause or resume a schedule, and return whether that changed it. Raises `ScheduleNotFoundError`."""
-    with _locked(transactions, name) as (connection, row):
+    with transactions() as connection:
+        row = _lock(connection, name)
         if row.paused == paused:
             return False
         connection.execute(sql.set_columns(name, paused=paused))
@@ -109,20 +108,16 @@ def run_now(transactions: Transactions, name: str) -> UUID:
         ScheduleNotFoundError: There is no such schedule.
         InvalidJob: Its topic, priority or headers are invalid.
     """
-    changes = notify.PendingChanges()
-    with _locked(transactions, name) as (connection, row):
+    with notify.transaction(transactions) as (connection, changes):
+        row = _lock(connection, name)
         [job] = insert_transient(connection, [prepare_job(row, row.as_of)], changes)
         connection.execute(sql.set_columns(name, last_job_id=job.id))
-        notify.send_unthrottled(connection, changes, changes.wakeups())
-    notify.publish(changes)
     return job.id
 
 
-@contextmanager
-def _locked(transactions: Transactions, name: str) -> Iterator[tuple[Connection, Any]]:
-    with transactions() as connection:
-        connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-        row = connection.execute(sql.lock_named(), {"names": [name]}).first()
-        if row is None:
-            raise ScheduleNotFoundError(f"there is no schedule {short_repr(name)}")
-        yield connection, row
+def _lock(connection: Connection, name: str) -> Any:
+    connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
+    row = connection.execute(sql.lock_named(), {"names": [name]}).first()
+    if row is None:
+        raise ScheduleNotFoundError(f"there is no schedule {short_repr(name)}")
+    return row

@@ -385,6 +385,34 @@ def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> 
             raise
 
 
+def is_autocommit(connection: Connection) -> bool:
+    """Return whether the driver commits each statement of *connection*. SQLAlchemy tracks a transaction even then."""
+    return bool(getattr(connection.connection.dbapi_connection, "autocommit", False))
+
+
+@contextlib.contextmanager
+def single_statement(connection: Connection) -> Iterator[Connection]:
+    """Commit the statement that the block executes on the idle *connection*, without a round trip for BEGIN or COMMIT.
+
+    The connection is the application's, so its mode is restored at once, as SQLAlchemy does around a ping.
+    """
+    driver: Any = connection.connection.dbapi_connection
+    # A begin listener may use SET LOCAL, which needs a transaction.
+    switch = not (is_autocommit(connection) or connection.engine.dispatch.begin)
+    try:
+        if switch:
+            driver.autocommit = True
+        with contextlib.nullcontext() if connection.in_transaction() else connection.begin():
+            yield connection
+    finally:
+        try:
+            if switch and not connection.invalidated:
+                driver.autocommit = False
+        except BaseException:
+            connection.invalidate()  # its later transactions would not be atomic
+            raise
+
+
 def configure_session(driver_connection: Any, _record: object = None) -> None:
     """Switch to a date style and client encoding that psycopg can read, if necessary.
 

@@ -154,6 +154,21 @@ class Database:
                 " each other's work: use another poolclass, such as QueuePool"
             )
 
+    def check_sessions(self, *, has_transactional: bool) -> None:
+        """Raise `LifecycleError` if the worker needs sessions, and zope.sqlalchemy would forbid their ``commit()``."""
+        if not (has_transactional or self._session_factory):
+            return
+        try:
+            session = (self.async_sessions() or self.sessions(sync_engine(self.engine)))()
+        except Exception:  # noqa: BLE001 - the factory may need a context that only middleware provides
+            return
+        listeners = getattr(session, "sync_session", session).dispatch.before_commit
+        if any(str(getattr(listener, "__module__", "")).startswith("zope.sqlalchemy") for listener in listeners):
+            raise LifecycleError(
+                "the queue's sessions are registered with zope.sqlalchemy, so the worker cannot commit them:"
+                " pass a session_factory that is not, such as a separate sessionmaker(engine)"
+            )
+
     @contextlib.contextmanager
     def explain_connect_errors(self) -> Iterator[None]:
         """Add a hint to errors in the block if the worker's engine was derived from the application's."""

@@ -27,9 +27,9 @@ from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful
 from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
-from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
 from sqlalchemy_brooq.producer import session as orm
-from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.replays import replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
@@ -57,6 +57,9 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     object for that job, the new object only receives its id and stays transient. With a ``Connection`` the object
     always stays transient.
 
+    With autoflush, the session is flushed before a job with an idempotency or debounce key is written. In an
+    ``after_commit`` listener, the job is enqueued in a transaction of its own.
+
     Args:
         session: A ``Session``, ``scoped_session`` or ``Connection``. The job exists once its transaction commits.
         job: The job. Passing the same object again does not create a second job.
@@ -71,9 +74,12 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     """
     target = resolve_session("enqueue", session)
     _require_job("enqueue", job)
+    if after_commit.is_running(target):
+        return after_commit.enqueue(target, [job])[0]
     if isinstance(target, Session):
+        extensions.announce_write(target)
         return orm.enqueue(target, job)
-    changes = PendingChanges()
+    changes = JobChanges()
     result = _enqueue_on_connection(target, job, changes)
     _record(target, target, changes)
     return result
@@ -103,17 +109,20 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
         TypeError: *session*, *jobs* or one of the jobs has the wrong type.
     """
     target = resolve_session("enqueue_many", session)
-    changes: defaultdict[Connection, PendingChanges] = defaultdict(PendingChanges)
+    if after_commit.is_running(target):
+        return after_commit.enqueue(target, [_require_job("enqueue_many", job) for job in jobs])
+    changes: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
     inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)
     results: list[Enqueued] = []
 
     def write(batch: list[Job], rows: orm.IndexedRows) -> list[Enqueued]:
+        extensions.announce_write(target)
         by_index = _enqueue_attached(target, batch, rows)
-        orm.autoflush(target)
         for index in by_index:
             rows.pop(index, None)
         for connection, group in orm.group_by_connection(target, rows).items():
             written = insert.insert_transient(connection, list(group.values()), changes[connection])
+            changes[connection].find_table(connection)
             inserted[connection] += written
             by_index.update(zip(group, written, strict=False))  # the rest are their ancestors
         return [by_index[index] for index in range(len(batch))]
@@ -153,6 +162,7 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
     """
     target = resolve_session("cancel", session)
     job_id = parse_job_id(job_id)
+    extensions.announce_write(target)
     connection, shard = orm.locate(target, job_id)
     # Another transaction may change the job between the two statements.
     for _ in range(insert.MAX_TRIES):
@@ -164,7 +174,8 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
         if state in TERMINAL:
             if isinstance(target, Session):
                 orm.synchronize(target, job_id, shard, state=state, updated_at=row.updated_at)
-            _record(target, connection, PendingChanges(holders={row.locked_by} if canceled and row.locked_by else ()))
+            if canceled and row.locked_by:
+                _record(target, connection, JobChanges(holders={row.locked_by}))
             return canceled is not None
     raise BrooqError(
         f"could not cancel job {job_id} after {insert.MAX_TRIES} tries; check triggers and row-level security"
@@ -196,8 +207,9 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     """
     target = resolve_session("replay", session)
     job_id = parse_job_id(job_id)
+    extensions.announce_write(target)
     connection, _ = orm.locate(target, job_id)
-    changes = PendingChanges()
+    changes = JobChanges()
     result = replay_one(connection, job_id, changes)
     _record(target, connection, changes)
     return result
@@ -220,6 +232,7 @@ def pause(session: SessionLike, topic: str) -> bool:
         TypeError: *session* has the wrong type.
     """
     target, topic = resolve_session("pause", session), validate_topic(topic)
+    extensions.announce_write(target)
     connection = orm.get_connection(target)
     use_tables(connection.dialect)
     return connection.scalar(pause_topic(topic)) is not None
@@ -232,10 +245,11 @@ def resume(session: SessionLike, topic: str) -> bool:
         Whether this call resumed the topic; False if it was not paused.
     """
     target, topic = resolve_session("resume", session), validate_topic(topic)
+    extensions.announce_write(target)
     connection = orm.get_connection(target)
     was_paused = connection.scalar(resume_topic(topic)) is not None
     if was_paused:
-        _record(target, connection, PendingChanges({(topic, True): 0}))  # wakes the workers, but counts no job
+        _record(target, connection, JobChanges(topics={topic}))
     return was_paused
 
 
@@ -272,24 +286,18 @@ async def aresume(session: AsyncSessionLike, topic: str) -> bool:
 def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     """Enqueue *job* in its own READ COMMITTED transaction. *connection* must not be in a transaction.
 
-    If no notification is needed and the server defaults to READ COMMITTED, the single INSERT runs in autocommit mode,
-    which saves the round trips for BEGIN and COMMIT.
+    If the server defaults to READ COMMITTED, a single INSERT needs no BEGIN and COMMIT.
     """
     _require_job("enqueue", job)
-    dialect, changes = connection.dialect, PendingChanges()
+    dialect, changes = connection.dialect, JobChanges()
     require_postgresql(dialect)
-    topic = job.__dict__.get("topic", "")  # the attribute of a persistent job may be expired
-    autocommit = (
-        _defaults_to_read_committed.get(dialect) and notify.is_throttled(connection, topic) and not parents_of(job)
-    )
-    autocommit = autocommit and not connection.engine.dispatch.begin  # a begin listener may use SET LOCAL
+    is_single = _defaults_to_read_committed.get(dialect) and not parents_of(job)
+    autocommit = is_single and not connection.engine.dispatch.begin  # a begin listener may use SET LOCAL
     with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED").begin():
         result = _enqueue_on_connection(connection, job, changes)
-        notify.send(connection, changes)
         if dialect not in _defaults_to_read_committed:
             _defaults_to_read_committed[dialect] = connection.scalar(default_isolation()) == "read committed"
-    notify.send_overdue(connection, changes)
-    notify.publish(changes)
+    notify.report(connection, changes)
     return result
 
 
@@ -349,12 +357,13 @@ async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[A
     raise TypeError(f"{caller}() takes an AsyncSession, async_scoped_session or AsyncConnection, not {name}{hint}")
 
 
-def _require_job(caller: str, job: object) -> None:
+def _require_job(caller: str, job: object) -> Job:
     if not isinstance(job, Job):
         raise TypeError(f"{caller}() takes Job objects, not {type(job).__name__}")
+    return job
 
 
-def _enqueue_on_connection(connection: Connection, job: Job, changes: PendingChanges) -> Enqueued:
+def _enqueue_on_connection(connection: Connection, job: Job, changes: JobChanges) -> Enqueued:
     if identity := instance_state(job).identity:
         return Enqueued(identity[0], created=False)
     return insert.insert_transient(connection, [insert.prepare(job, orm.get_serializer(connection))], changes)[0]
@@ -384,10 +393,10 @@ def _is_attached(target: Session | Connection, job: Job) -> bool:
 
 
 def _enqueue_attached(target: Session | Connection, batch: list[Job], rows: orm.IndexedRows) -> dict[int, Enqueued]:
-    """Enqueue the jobs that have a row or belong to a session. Return their results by index in *batch*."""
+    """Autoflush, and enqueue the jobs that have a row or belong to a session. Return their results by index."""
+    created = orm.insert_pending(target, batch) if isinstance(target, Session) else set()
     # Checked again, because the iterable may add a job to the session after yielding it.
     attached = {index: job for index, job in enumerate(batch) if index not in rows or _is_attached(target, job)}
-    created = orm.insert_pending(target, attached.values()) if attached and isinstance(target, Session) else set()
     results = {}
     for index, job in attached.items():
         identity = instance_state(job).identity
@@ -402,10 +411,10 @@ def _reconnect(target: Session | Connection, connection: Connection) -> Connecti
     return target.connection(bind_arguments={"bind": bind}) if isinstance(target, Session) else target
 
 
-def _record(target: Session | Connection, connection: Connection, changes: PendingChanges) -> None:
+def _record(target: Session | Connection, connection: Connection, changes: JobChanges) -> None:
     """Arrange for workers to learn of *changes* when the transaction of *target* commits."""
     if isinstance(target, Session):
         orm.get_state(target).record(target, connection, changes)
-    elif changes:
-        notify.send(target, changes)  # now, because a Connection has no before_commit event
-        notify.publish_on_commit(target, changes)
+    else:
+        changes.find_table(connection)
+        notify.report(connection, changes)

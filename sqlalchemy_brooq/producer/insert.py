@@ -17,6 +17,7 @@ from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.util import await_only
 
+from sqlalchemy_brooq.db.connection import is_autocommit
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.db.sql.dependencies import with_new_edges
@@ -35,7 +36,7 @@ from sqlalchemy_brooq.models import (
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import graph
-from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import json_serializer
 from sqlalchemy_brooq.util.uuid7 import new_id
@@ -44,6 +45,8 @@ MAX_TRIES: Final = 50
 """How often a statement is tried while other transactions or triggers keep it from taking effect."""
 COPY_THRESHOLD: Final = 100
 """The number of rows at which COPY, including its savepoint, becomes faster than INSERT."""
+DEFAULT_MAX_AGE: Final = timedelta(seconds=1)
+"""When a debounced job without a ``delay`` or ``max_delay`` counts as overdue."""
 _COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
@@ -78,11 +81,19 @@ class InsertResult(NamedTuple):
 
     id: UUID
     created: bool
+    table_oid: int | None = None
+    """The OID of the table, if the row was written."""
     available_at: datetime | None = None
     created_at: datetime | None = None
+    updated_at: datetime | None = None
     expires_at: datetime | None = None
     existing: Mapping[str, Any] | None = None
     """All columns of the existing row, if they were requested or the row was debounced."""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the row was ready to run when it was written. False if there are no timestamps."""
+        return bool(self.available_at and self.updated_at and self.available_at <= self.updated_at)
 
 
 def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
@@ -124,7 +135,7 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
 
 
 def insert_graph(
-    connection: Connection, rows: Sequence[InsertParams], changes: PendingChanges, **options: bool
+    connection: Connection, rows: Sequence[InsertParams], changes: JobChanges, **options: bool
 ) -> list[tuple[InsertParams, InsertResult]]:
     """Insert *rows* and their new ancestors, and count them in *changes*. The *options* are those of `insert_rows`.
 
@@ -147,7 +158,11 @@ def insert_graph(
         results = insert_rows(connection, rows, **options)
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
-        changes.counts[row.topic, result.created] += 1
+        changes.count(row.topic, created=result.created)
+        if result.table_oid:
+            changes.tables.add(result.table_oid)
+        if result.is_due:  # workers skip a debounced job while it is locked
+            changes.topics.add(row.topic)
     return inserted
 
 
@@ -176,13 +191,13 @@ def insert_rows(
     return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
 
-def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: PendingChanges) -> list[Enqueued]:
+def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: JobChanges) -> list[Enqueued]:
     """Like `insert_graph`, for jobs whose objects stay transient. It uses COPY, and sets ``id`` and ``created``."""
     copied = _try_copy(connection, rows)
     inserted = insert_graph(connection, [row for row in rows if row.job not in copied], changes)
     for row in copied.values():
         row.job.__dict__["created"] = True  # a transient object needs no change tracking
-        changes.counts[row.topic, True] += 1
+        changes.count(row.topic, created=True)
     for row, result in reversed(inserted):  # backwards, so that an object that occurs twice keeps its first result
         row.job.__dict__.update(id=result.id, created=result.created)
     others = (Enqueued(result.id, result.created) for _, result in inserted)
@@ -195,7 +210,7 @@ def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
     In autocommit mode a worker may already have claimed some of them; those are kept. If a foreign key references one
     of the jobs, all are kept.
     """
-    with _savepoint(connection):
+    with savepoint(connection):
         for start in range(0, len(ids), _MAX_STATEMENT_ROWS):
             connection.execute(sql.delete_unclaimed(), {"id": ids[start : start + _MAX_STATEMENT_ROWS]})
 
@@ -212,6 +227,8 @@ def _extra_values(values: Mapping[str, Any]) -> dict[str, Any]:
     for name, duration in sql.DURATION_PARAMETERS.items():
         if isinstance(extra.get(name), NowPlus):
             extra[duration] = extra.pop(name).delay
+    if extra.get("delay") == timedelta(0):
+        del extra["delay"]  # so that the test helpers, whose clock stands still, find the job ready
     if isinstance(extra.get("available_at"), AfterParents):
         extra.update(available_at=BLOCKED_UNTIL, waits_for=UNRESOLVED)
     if "debounce_key" in extra:
@@ -237,6 +254,10 @@ def _insert_parents_first(
     final_ids: dict[UUID, UUID] = {}
     for group in groups:
         linked = [row._replace(parents=graph.parent_ids(row.job, final_ids)) for row in group.values()]
+        if debounced := [
+            each.created_at for id_, each in results.items() if "debounce_key" in by_id[id_].extra and each.created_at
+        ]:
+            linked = [_order_after(max(debounced), row) for row in linked]
         for job_id, result in zip(group, insert_rows(connection, linked, **options), strict=True):
             results[job_id], final_ids[job_id] = result, result.id
     return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
@@ -260,9 +281,9 @@ def _order_after(newest_parent: datetime, row: InsertParams) -> InsertParams:
     return row._replace(extra={"created_at": newest_parent + timedelta(microseconds=1), **row.extra})
 
 
-def _savepoint(connection: Connection) -> AbstractContextManager[Any]:
-    is_autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False)
-    return nullcontext() if is_autocommit else connection.begin_nested()
+def savepoint(connection: Connection) -> AbstractContextManager[Any]:
+    """Return a savepoint, or nothing in autocommit mode, where an error has no transaction to abort."""
+    return nullcontext() if is_autocommit(connection) else connection.begin_nested()
 
 
 def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertParams]]:
@@ -306,7 +327,7 @@ def _insert_or_find(
 
 
 def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
-    """Return ``(id,)`` for each inserted row, or ``(id, available_at, created_at, expires_at)`` with *timestamps*."""
+    """Insert *rows*, and return the result of `sql.insert_jobs`."""
     edges = [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]
     if len(rows) > 1:
         arrays = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
@@ -317,21 +338,33 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
         parameters["payloads"] = f"[{','.join(row.payload for row in rows)}]"
     else:
         parameters = _to_parameters(rows[0])
-        statement = sql.insert_job(*sorted(parameters), timestamps=timestamps or bool(edges))
+        statement = sql.insert_job(*sorted(parameters), timestamps=timestamps)
     if edges:
         parameters["edge_job_id"], parameters["edge_parent_id"], parameters["edge_required"] = zip(*edges, strict=True)
-    result = connection.execute(with_new_edges(statement) if edges else statement, parameters)
-    return result.all() if result.returns_rows else [(rows[0].id,)] * result.rowcount
+    return connection.execute(with_new_edges(statement) if edges else statement, parameters).all()
 
 
 def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:
-    """Insert *row*, or update the waiting job with its debounce key. There is no result if its id exists."""
-    parameters = _to_parameters(row)
+    """Insert *row*, or update the waiting job with its debounce key. There is no result if its id exists.
+
+    Producers that take turns would keep that job locked, and so unclaimed, for ever. If one of them has it locked when
+    it is overdue, it gives up its key, and runs after this transaction.
+    """
+    max_age = row.extra["max_delay"] or DEFAULT_MAX_AGE
+    starved_id = connection.scalar(
+        sql.find_starved_job(), {"topic": row.topic, "debounce_key": row.unique_key, "max_age": max_age}
+    )
+    parameters = {**_to_parameters(row), "is_new": not row.job.created}
     job = connection.execute(sql.debounce_job(*sorted(parameters)), parameters).one_or_none()
     if job is None:
         return {}
-    timestamps = job.available_at, job.created_at, job.expires_at
-    return {row.id: InsertResult(job.id, job.id == row.id, *timestamps, existing=job._asdict())}
+    existing = job._asdict()
+    timestamps = job.available_at, job.created_at, job.updated_at, job.expires_at
+    result = InsertResult(job.id, job.id == row.id, job.table_oid, *timestamps, existing=existing)
+    if job.id == starved_id and result.is_due:
+        connection.execute(sql.release_debounce_key(), {"job_id": job.id})
+        existing["debounce_key"] = None
+    return {row.id: result}
 
 
 def _to_parameters(row: InsertParams) -> dict[str, Any]:
@@ -362,7 +395,7 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
     import psycopg
 
     try:
-        with _savepoint(connection):
+        with savepoint(connection):
             _copy(connection, list(plain.values()))
     except (psycopg.Error, UnicodeError, _IncompleteCopyError):
         return {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 from uuid import UUID
 
@@ -33,9 +33,8 @@ def mark_inserted(session: Session, job: Job, result: InsertResult) -> None:
         values.update(available_at=BLOCKED_UNTIL, waits_for=UNRESOLVED)
     values.update(_SERVER_DEFAULTS | {name: value for name, value in values.items() if value is not None})
     if result.created_at is not None:
-        if "created_at" not in values:
-            values.setdefault("updated_at", result.created_at)
-        values.update(available_at=result.available_at, created_at=result.created_at, expires_at=result.expires_at)
+        values.update(available_at=result.available_at, expires_at=result.expires_at)
+        values.update(created_at=result.created_at, updated_at=result.updated_at)
     for name in ("available_at", "expires_at"):
         if isinstance(values.get(name), NowPlus):
             del values[name]
@@ -57,6 +56,24 @@ def attach_existing(session: Session, job: Job, result: InsertResult) -> None:
 def find_loaded(session: Session, mapper: Mapper[Any], job_id: UUID, shard: Any) -> Job | None:
     """Return the object of *mapper* for a row from the identity map. Subclasses of `Job` have separate entries."""
     return session.identity_map.get(mapper.identity_key_from_primary_key((job_id,), identity_token=shard))
+
+
+def find_referenced(session: Session, jobs: Collection[Job]) -> set[Job]:
+    """Return those of *jobs* whose rows the next flush needs, because other objects have them or their ids."""
+    found = {
+        job for job in jobs if any(job.__dict__.get(each.key) for each in instance_state(job).mapper.relationships)
+    }
+    by_id: dict[object, Job] = {key: job for job in jobs if (id_ := job.__dict__.get("id")) for key in (id_, str(id_))}
+    related: set[Job] = set()
+    for parent in [*session.new, *session.dirty]:
+        if isinstance(parent, Job):
+            continue
+        values = parent.__dict__
+        found.update(by_id[value] for value in values.values() if isinstance(value, UUID | str) and value in by_id)
+        for relationship in instance_state(parent).mapper.relationships:
+            if relationship.mapper.isa(MAPPER):
+                related.update(instance_state(parent).attrs[relationship.key].history.added)
+    return found | related.intersection(jobs)
 
 
 def replace_references(session: Session, replacements: Mapping[Job, Job]) -> None:

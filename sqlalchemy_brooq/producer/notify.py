@@ -1,11 +1,11 @@
-"""Notify workers about enqueued and canceled jobs.
+"""Tell workers about the jobs that a transaction has enqueued and canceled.
 
-`send` reaches other processes with ``NOTIFY`` inside the transaction. `publish` calls the subscribers in this process
-when it commits. Both are hints that may get lost, so workers also poll.
+Other processes get a ``NOTIFY``, and the subscribers in this one are called. Both are hints that may get lost, so
+workers also poll.
 
-A notification is skipped while workers are still checking for jobs because of the previous one. The transaction may
-outlast that, so skipped notifications are reconsidered as late as possible: after the commit of a session, and just
-before that of a ``Connection``, which has no later event.
+``NOTIFY`` is sent after the commit, in a transaction of its own. A transaction that notifies holds a server-wide lock
+until its commit is flushed, and this one has nothing to flush. Only a ``Connection`` notifies inside its transaction,
+because it has no event after the commit.
 """
 
 from __future__ import annotations
@@ -13,231 +13,166 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from typing import Final, NamedTuple
-from weakref import WeakKeyDictionary
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Connection, Dialect, ExceptionContext, TwoPhaseTransaction, event
-from sqlalchemy.dialects.postgresql.base import PGDialect
+from sqlalchemy import Connection, Dialect, TwoPhaseTransaction, event
 
-from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, sqlstate
+from sqlalchemy_brooq.db.connection import Transactions, is_autocommit, single_statement
+from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import translated_schema
-from sqlalchemy_brooq.db.sql.enqueue import notify
+from sqlalchemy_brooq.db.sql.enqueue import job_table_oid, notify
 from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
+from sqlalchemy_brooq.util.log import SafeLogger
 
-log = redact_tracebacks(logging.getLogger(__name__))
+log: Final = SafeLogger(redact_tracebacks(logging.getLogger(__name__)))
 
 THROTTLE_INTERVAL: Final = 0.020
 """Minimum seconds between two notifications for a topic. A notified worker keeps checking for longer than this."""
 _MAX_PAYLOAD_BYTES: Final = 7_999
-_PRUNE_THRESHOLD: Final = 1_000
-"""The number of throttled topics above which expired entries are removed."""
+_MAX_THROTTLED_TOPICS: Final = 1_000
 
 
-class PendingChanges:
-    """What an open transaction or savepoint has enqueued and canceled. See `CommittedChanges` for the attributes."""
+@dataclass(slots=True)
+class JobChanges:
+    """What a transaction or savepoint has enqueued and canceled."""
 
-    __slots__ = ("counts", "has_blocked", "holders", "schemas", "sent", "skipped")
-
-    def __init__(self, counts: Mapping[tuple[str, bool], int] | None = None, holders: Iterable[str] = ()) -> None:
-        self.counts = defaultdict(int, counts or {})
-        self.holders = set(holders)
-        self.has_blocked = False
-        self.schemas: set[str | None] = set()
-        self.sent: list[SentNotifications] = []
-        self.skipped: set[str] = set()
-
-    def __bool__(self) -> bool:
-        return bool(self.counts or self.holders)
-
-    def merge(self, *others: PendingChanges) -> PendingChanges:
-        """Add *others* to these changes, and return ``self``."""
-        for other in others:
-            for key, count in other.counts.items():
-                self.counts[key] += count
-            self.holders |= other.holders
-            self.has_blocked |= other.has_blocked
-            self.schemas |= other.schemas
-            self.sent += other.sent
-            self.skipped |= other.skipped
-        return self
-
-    def wakeups(self) -> set[str]:
-        """Return the ``NOTIFY`` payloads for these changes."""
-        wakeups = {topic for topic, created in self.counts if created}
-        if self.has_blocked:
-            wakeups.add(RESOLVE_WAKEUP)
-        cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
-        return wakeups.union(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_PAYLOAD_BYTES)
-
-
-class CommittedChanges(NamedTuple):
-    """What a committed transaction has enqueued and canceled."""
-
-    counts: Mapping[tuple[str, bool], int]
+    counts: Counter[tuple[str, bool]] = field(default_factory=Counter)
     """The number of enqueued jobs by ``(topic, created)``."""
-    holders: frozenset[str]
+    topics: set[str] = field(default_factory=set)
+    """The topics whose workers should look for jobs."""
+    holders: set[str] = field(default_factory=set)
     """The workers that hold the leases of the canceled jobs."""
     has_blocked: bool = False
     """Whether some of the new jobs have parents."""
-    schemas: frozenset[str | None] = frozenset()
-    """The schemas of the jobs, if known. ``None`` stands for the ``search_path``."""
+    tables: set[int] = field(default_factory=set)
+    """The OIDs of the job tables that were written. After the commit, the ``search_path`` may find another one."""
 
-    @property
-    def topics(self) -> frozenset[str]:
-        """The topics that have new jobs."""
-        return frozenset(topic for topic, created in self.counts if created)
+    def count(self, topic: str, *, created: bool) -> None:
+        """Record that a job of *topic* was enqueued."""
+        self.counts[topic, created] += 1
+        if created:
+            self.topics.add(topic)
 
+    def merge(self, other: JobChanges) -> None:
+        """Add *other* to these changes."""
+        self.counts.update(other.counts)
+        self.topics |= other.topics
+        self.holders |= other.holders
+        self.has_blocked |= other.has_blocked
+        self.tables |= other.tables
 
-class SentNotifications(NamedTuple):
-    """The topics for which a transaction has sent ``NOTIFY``."""
+    def find_table(self, connection: Connection) -> None:
+        """Look up the job table, unless a statement has reported it. Call this in the transaction that wrote it."""
+        if not self.tables and self.wakeups():
+            self.tables.update(connection.scalars(job_table_oid(), {"schema": translated_schema(connection)}))
 
-    dialect: Dialect
-    """Identifies the database, since each engine has its own dialect object."""
-    topics: frozenset[str]
-    sent_at: float
-    """In seconds of the monotonic clock."""
-    schema: str | None = None
-
-
-def send(connection: Connection, changes: PendingChanges, wakeups: set[str] | None = None) -> None:
-    """Send the *wakeups* that are not throttled, by default all of *changes*. PostgreSQL delivers them on commit."""
-    if isinstance(connection.get_transaction(), TwoPhaseTransaction):
-        return  # PostgreSQL cannot prepare a transaction that has executed NOTIFY
-    wakeups = changes.wakeups() if wakeups is None else wakeups
-    due = _throttle.due(connection.dialect, wakeups, time.monotonic(), translated_schema(connection))
-    changes.skipped |= wakeups - due
-    send_unthrottled(connection, changes, due)
-
-
-def send_unthrottled(connection: Connection, changes: PendingChanges, wakeups: set[str]) -> None:
-    """Send all *wakeups*, and record them in *changes*."""
-    changes.schemas.add(schema := translated_schema(connection))
-    if wakeups:
-        now = time.monotonic()
-        channels = set() if schema else _search_path_channels.setdefault(connection.dialect, set())
-        channels.update(connection.execute(notify(), {"wakeups": sorted(wakeups), "schema": schema}).scalars("channel"))
-        if len(channels) == 1:  # if an engine switches its search_path, the throttle cannot tell its schemas apart
-            topics = frozenset(wakeup for wakeup in wakeups if not wakeup.startswith(CANCEL_PREFIX))
-            changes.sent.append(SentNotifications(connection.dialect, topics, now, schema))
+    def wakeups(self) -> set[str]:
+        """Return the ``NOTIFY`` payloads for these changes."""
+        cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
+        wakeups = self.topics.union(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_PAYLOAD_BYTES)
+        if self.has_blocked:
+            wakeups.add(RESOLVE_WAKEUP)
+        return wakeups
 
 
-def send_overdue(connection: Connection, changes: PendingChanges) -> None:
-    """After a commit that outlasted the throttle interval, send the skipped notifications in a new transaction."""
-    schema = translated_schema(connection)
-    if overdue := _throttle.due(connection.dialect, changes.skipped, time.monotonic(), schema, committed=True):
-        try:
-            with connection.begin():
-                send_unthrottled(connection, changes, overdue)
-        except Exception:
-            log.exception("could not notify the workers; the commit is not affected")
+Subscriber = Callable[[JobChanges, str | None], object]
 
 
-def is_throttled(connection: Connection, topic: str) -> bool:
-    """Return whether a recent notification also covers a job of *topic* that is committed now."""
-    return not _throttle.due(connection.dialect, (topic,), time.monotonic(), translated_schema(connection))
+def subscribe(callback: Subscriber) -> Callable[[], object]:
+    """Call *callback* after each commit in this process that changed jobs. Return a function that unsubscribes.
 
-
-def subscribe(callback: Callable[[CommittedChanges], object]) -> Callable[[], None]:
-    """Call *callback* after each commit in this process that enqueued or canceled jobs.
-
-    It runs in the committing thread, so it must be fast. Its exceptions are logged. For a ``Connection`` without a
-    session it is called just before the commit, when other transactions cannot see the rows yet.
-
-    Returns:
-        A function that ends the subscription.
+    It gets the changes and the `translated_schema`, and must be fast. Its exceptions are logged. For a ``Connection``
+    without a session it is called just before the commit, when other transactions cannot see the rows yet.
     """
     token = object()
     _subscribers[token] = callback
-
-    def unsubscribe() -> None:
-        _subscribers.pop(token, None)
-
-    return unsubscribe
+    return partial(_subscribers.pop, token, None)
 
 
-def publish(changes: PendingChanges) -> None:
-    """Report the *changes* of a committed transaction to the throttle and the subscribers."""
-    if not changes:
-        return
-    for sent in changes.sent:
-        _throttle.record(sent)
-    holders, schemas = frozenset(changes.holders), frozenset(changes.schemas)
-    committed = CommittedChanges(dict(changes.counts), holders, changes.has_blocked, schemas)
-    for callback in _subscribers.copy().values():
-        try:
-            callback(committed)
-        except Exception:
-            log.exception("a subscriber failed on %r; the commit is not affected", committed)
+@contextmanager
+def transaction(transactions: Transactions, *, throttle: bool = False) -> Iterator[tuple[Connection, JobChanges]]:
+    """Yield a connection in a new transaction, and changes to fill in. They are reported after the commit."""
+    changes = JobChanges()
+    with transactions() as connection:
+        yield connection, changes
+        changes.find_table(connection)
+    _publish(connection, changes)
+    _send(transactions, _notifications(connection, changes, throttle=throttle), connection.dialect)
 
 
-def publish_on_commit(connection: Connection, changes: PendingChanges) -> None:
-    """Publish *changes* when *connection* commits, unless the current transaction or savepoint is rolled back."""
-    if connection not in _connection_states:
-        _connection_states[connection] = _ConnectionState()
-    _connection_states[connection].record(connection, changes)
+def report(connection: Connection, changes: JobChanges) -> None:
+    """Report *changes* now if *connection* has committed them, and otherwise when it does."""
+    if connection.in_transaction() and not is_autocommit(connection):
+        if connection not in _connection_states:
+            _connection_states[connection] = _ConnectionState()
+        _connection_states[connection].add(connection, changes)
+    else:
+        _publish(connection, changes)
+        _send(partial(single_statement, connection), _notifications(connection, changes), connection.dialect)
 
 
-class _Throttle:
-    """Tracks the notifications that this process has committed recently."""
+def _publish(connection: Connection, changes: JobChanges) -> None:
+    if changes.counts or changes.topics or changes.holders:
+        for callback in _subscribers.copy().values():
+            try:
+                callback(changes, translated_schema(connection))
+            except Exception:
+                log.exception("a subscriber failed on %r; the commit is not affected", changes)
 
-    def __init__(self) -> None:
-        # (schema, topic) -> (time of the commit, seconds between NOTIFY and the commit)
-        self._sent: WeakKeyDictionary[Dialect, dict[tuple[str | None, str], tuple[float, float]]] = WeakKeyDictionary()
 
-    def due(
-        self,
-        dialect: Dialect,
-        wakeups: Iterable[str],
-        now: float,
-        schema: str | None = None,
-        *,
-        committed: bool = False,
-    ) -> set[str]:
-        """Return the *wakeups* that have to be sent.
+def _notifications(connection: Connection, changes: JobChanges, *, throttle: bool = True) -> list[dict[str, Any]]:
+    """Return the parameters of `notify` for each table. With *throttle*, omit the topics that were just notified."""
+    now = time.monotonic()
+    sent_at = _sent_at.setdefault(connection.dialect, {}) if throttle else {}  # each engine has its own dialect
+    if len(sent_at) > _MAX_THROTTLED_TOPICS:
+        sent_at.clear()
+    notifications = []
+    for table in changes.tables:
+        due = [each for each in changes.wakeups() if now >= sent_at.get((table, each), -math.inf) + THROTTLE_INTERVAL]
+        sent_at.update({(table, each): now for each in due if not each.startswith(CANCEL_PREFIX)})
+        if due:
+            notifications.append({"wakeups": sorted(due), "table": table, "schema": translated_schema(connection)})
+    return notifications
 
-        One can be skipped if, when the transaction commits, workers will still be checking for jobs because of an
-        earlier one. Unless it has *committed*, that is assumed to take as long as last time. Cancellations are never
-        skipped.
-        """
-        recent = self._sent.get(dialect, {})
-        due = set()
-        for wakeup in wakeups:
-            committed_at, duration = recent.get((schema, wakeup), (-math.inf, 0.0))
-            if (now if committed else now + duration) >= committed_at + THROTTLE_INTERVAL:
-                due.add(wakeup)
-        return due
 
-    def record(self, sent: SentNotifications) -> None:
-        """Record the notifications of a committed transaction."""
-        now = time.monotonic()
-        recent = self._sent.setdefault(sent.dialect, {})
-        if len(recent) > _PRUNE_THRESHOLD:
-            recent = {key: entry for key, entry in recent.copy().items() if now < entry[0] + THROTTLE_INTERVAL}
-            self._sent[sent.dialect] = recent
-        for topic in sent.topics:
-            recent[sent.schema, topic] = now, now - sent.sent_at
+def _send(transactions: Transactions, notifications: list[dict[str, Any]], dialect: Dialect) -> None:
+    for parameters in notifications:
+        with _ignore_failure(dialect), transactions() as connection:
+            connection.execute(notify(limit_wait=True), parameters)
 
-    def on_error(self, context: ExceptionContext) -> None:
-        """Reset after an error outside of any statement, which may be a failed commit."""
-        if context.statement is None:
-            self._sent.pop(context.dialect, None)
+
+@contextmanager
+def _ignore_failure(dialect: Dialect) -> Iterator[None]:
+    """Suppress the error of a notification, and log it unless the previous one failed too."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - the application's listeners may raise anything
+        if dialect not in _failing:
+            log.warning("could not notify the workers, which will find the jobs by polling: %s", format_error(error))
+        _failing.add(dialect)
+    else:
+        _failing.discard(dialect)
 
 
 class _ConnectionState:
-    """Collects the changes in the open transaction of a ``Connection``, and publishes them when it commits."""
+    """Collects the changes in the open transaction of a ``Connection``, and reports them just before it commits."""
 
     def __init__(self) -> None:
-        self._changes: list[PendingChanges] = []
+        self._changes: list[JobChanges] = []
         self._events: set[str] = set()
         self._savepoints: list[int] = []
         """The length of `_changes` at the start of each open savepoint."""
         self._untracked_start = 0
         """The same for savepoints that were opened before the listeners were registered."""
 
-    def record(self, connection: Connection, changes: PendingChanges) -> None:
+    def add(self, connection: Connection, changes: JobChanges) -> None:
         """Add *changes*, and register the listeners that the current transaction needs.
 
         Registering is slow, so it is done on demand. It cannot be done on the engine, which other threads may be using.
@@ -248,7 +183,7 @@ class _ConnectionState:
             self._untracked_start = len(self._changes)
             self._listen(connection, savepoint=self._push, release_savepoint=self._pop, rollback_savepoint=self._undo)
         if "commit_twophase" not in self._events and isinstance(connection.get_transaction(), TwoPhaseTransaction):
-            self._listen(connection, commit_twophase=self._commit, rollback_twophase=self._reset)
+            self._listen(connection, commit_twophase=self._commit_twophase, rollback_twophase=self._reset)
         self._changes.append(changes)
 
     def _listen(self, connection: Connection, **listeners: Callable[..., object]) -> None:
@@ -265,28 +200,39 @@ class _ConnectionState:
     def _undo(self, *_: object) -> None:
         del self._changes[self._pop() :]
 
-    def _reset(self, *_: object) -> None:
+    def _reset(self, *_: object) -> JobChanges:
+        """Forget the changes of the transaction, and return them."""
+        merged = JobChanges()
+        for changes in self._changes:
+            merged.merge(changes)
         self._changes.clear()
         self._savepoints.clear()
+        return merged
 
-    def _commit(self, connection: Connection, *_: object) -> None:
-        changes = PendingChanges().merge(*self._changes)
-        self._reset()
+    def _commit(self, connection: Connection) -> None:
+        changes = self._reset()
         try:
-            send(connection, changes, changes.skipped)
+            for parameters in _notifications(connection, changes):
+                # Only the notification may fail. After an error of the savepoint itself, COMMIT would roll back.
+                savepoint = connection.begin_nested()
+                end_savepoint = savepoint.rollback
+                with _ignore_failure(connection.dialect):
+                    connection.execute(notify(), parameters)
+                    end_savepoint = savepoint.commit
+                end_savepoint()
         except BaseException as error:
             if sqlstate(error) == IN_FAILED_TRANSACTION:
-                return  # the COMMIT will roll back
+                return  # the application has aborted it
             connection.invalidate()  # SQLAlchemy assumes that a failed commit has ended the transaction
             raise
-        publish(changes)
+        _publish(connection, changes)
+
+    def _commit_twophase(self, connection: Connection, *_: object) -> None:
+        _publish(connection, self._reset())  # PostgreSQL cannot prepare a transaction that has executed NOTIFY
 
 
 # These need no lock, which a fork could leave locked: every access is a single dictionary operation.
-_throttle: Final = _Throttle()
-_search_path_channels: Final[WeakKeyDictionary[Dialect, set[str]]] = WeakKeyDictionary()
-_subscribers: Final[dict[object, Callable[[CommittedChanges], object]]] = {}
+_sent_at: Final[WeakKeyDictionary[Dialect, dict[tuple[int, str], float]]] = WeakKeyDictionary()
+_failing: Final[WeakSet[Dialect]] = WeakSet()
+_subscribers: Final[dict[object, Subscriber]] = {}
 _connection_states: Final[WeakKeyDictionary[Connection, _ConnectionState]] = WeakKeyDictionary()
-
-# On the class, because changing the listeners of an engine would break the threads that are calling them.
-event.listen(PGDialect, "handle_error", _throttle.on_error)

@@ -15,14 +15,14 @@ from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.producer.graph import parents_first
 from sqlalchemy_brooq.producer.insert import CONFLICT_HINT, MAX_TRIES
-from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import TERMINAL, Enqueued
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 _MAX_STATEMENT_JOBS: Final = 500
 
 
-def replay_one(connection: Connection, job_id: UUID, changes: PendingChanges) -> Enqueued:
+def replay_one(connection: Connection, job_id: UUID, changes: JobChanges) -> Enqueued:
     """Replay a job, find its existing replay, or raise the reason why it cannot have one."""
     require_postgresql(connection.dialect)
     for _ in range(MAX_TRIES):
@@ -38,14 +38,14 @@ def replay_one(connection: Connection, job_id: UUID, changes: PendingChanges) ->
                 f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue it anew"
             )
         if job.replay_id is not None:
-            changes.counts[job.topic, False] += 1
+            changes.count(job.topic, created=False)
             return Enqueued(job.replay_id, created=False)
         if job.failure:
             raise InvalidJob(f"job {job_id} cannot be replayed: {job.failure}; replay the parent or enqueue both anew")
     raise BrooqError(f"could not insert or find the replay of job {job_id} {CONFLICT_HINT}")
 
 
-def replay_many(connection: Connection, ids: Sequence[UUID], changes: PendingChanges) -> dict[UUID, UUID]:
+def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges) -> dict[UUID, UUID]:
     """Replay those of *ids* that can be, and the descendants that were canceled because of them.
 
     Returns:
@@ -64,7 +64,7 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: PendingCha
         remaining += sorted(child.id for child in children if child.has_failed_parent or child.id in requested)
         for row in rows:
             copies[originals[row.id]] = row.id
-            changes.counts[row.topic, True] += 1
+            changes.count(row.topic, created=True)
             changes.has_blocked |= bool(children or row.waits_for)
         parents += inserted if children else ()
     if parents:

@@ -4,6 +4,9 @@ If the flush inserted the jobs, a duplicate idempotency key would abort the appl
 inserted just before the flush, with ``ON CONFLICT DO NOTHING``, and their objects are made persistent. A rollback makes
 them transient again. An invalid job stays pending and fails every flush, so the other changes cannot commit without it.
 
+A job with an idempotency or debounce key can wait for another transaction, so it is written just after the flush. All
+transactions then lock the application's rows first, whether or not they autoflush, and cannot deadlock on the job.
+
 The listeners are registered on the `sqlalchemy.orm.Session` class, so they work in every session without setup. A
 session without jobs pays one ``isinstance()`` per added or changed object, and one dictionary lookup per event.
 """
@@ -22,12 +25,22 @@ from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_
 
 from sqlalchemy_brooq.db.sql.enqueue import DEBOUNCED_COLUMNS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, AfterParents, Job, NowPlus, use_tables
+from sqlalchemy_brooq.models import (
+    BIND_ARGUMENTS,
+    MAPPER,
+    AfterParents,
+    Job,
+    NowPlus,
+    conflict_key,
+    parents_of,
+    use_tables,
+)
 from sqlalchemy_brooq.payload import Serializer, encode_payload
-from sqlalchemy_brooq.producer import insert, instances, notify
-from sqlalchemy_brooq.producer.notify import PendingChanges
+from sqlalchemy_brooq.producer import after_commit, graph, insert, instances, notify
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
+from sqlalchemy_brooq.util.log import late_logger
 
 IndexedRows: TypeAlias = dict[int, insert.InsertParams]
 
@@ -41,15 +54,15 @@ class SessionState:
     which may clear it or copy it to another session.
     """
 
-    def __init__(self, *, notify_immediately: bool) -> None:
-        self.notify_immediately = notify_immediately
-        """Whether notifications are sent as jobs are inserted. They are deferred until the commit begins."""
+    def __init__(self) -> None:
         self.committing = False
         self.has_flush_listener = False
         self.past_insert = True
         """Whether the running flush is past `_insert_added`. True at first, for a state created during a flush."""
         self.added: list[Job] = []
         """Jobs to insert before the next flush."""
+        self.deferred: list[Job] = []
+        """Jobs to insert at the end of the running flush. They are expunged, so that the flush skips them."""
         self.left_to_flush: list[Job] = []
         """Jobs that were added during a flush, and that the flush inserts itself."""
         self.replacements: dict[Job, Job] = {}
@@ -58,8 +71,7 @@ class SessionState:
         """Objects of any class that a rollback has made transient."""
         self.synchronized: WeakKeyDictionary[Job, tuple[SessionTransaction, set[str]]] = WeakKeyDictionary()
         """Objects that `synchronize` has updated, with the names of the attributes."""
-        self.changes: defaultdict[tuple[SessionTransaction, Connection], PendingChanges] = defaultdict(PendingChanges)
-        self._notified: dict[Connection, set[str]] = {}
+        self.changes: defaultdict[tuple[SessionTransaction, Connection], JobChanges] = defaultdict(JobChanges)
         self._snapshots: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
 
     def pending_jobs(self, session: Session) -> list[Job]:
@@ -70,22 +82,10 @@ class SessionState:
         """Save the attributes of *job*, to restore them if the transaction or savepoint is rolled back."""
         self._snapshots.setdefault(job, (_current_transaction(session), instances.snapshot(job)))
 
-    def record(self, session: Session, connection: Connection, changes: PendingChanges) -> None:
+    def record(self, session: Session, connection: Connection, changes: JobChanges) -> None:
         """Add *changes* to the current transaction or savepoint."""
+        changes.find_table(connection)
         self.changes[_current_transaction(session), connection].merge(changes)
-        self.notify(session)
-
-    def notify(self, session: Session) -> None:
-        """Send the outstanding notifications, unless they are still deferred."""
-        if not (self.notify_immediately and self.changes) or session.in_nested_transaction():
-            return
-        wakeups: dict[Connection, set[str]] = {}
-        for (_, connection), changes in self.changes.items():
-            wakeups.setdefault(connection, set()).update(changes.wakeups())
-        notified, self._notified = self._notified, wakeups
-        for connection, wanted in wakeups.items():
-            if outstanding := wanted.difference(notified.get(connection, ())):
-                notify.send(connection, self.changes[_current_transaction(session), connection], outstanding)
 
     def rollback(self, session: Session, ended: SessionTransaction) -> None:
         """Restore the jobs that were written in the transaction *ended* or in its savepoints."""
@@ -93,6 +93,7 @@ class SessionState:
         # savepoint or transaction too, possibly without another event.
         while not ended.nested and ended.parent is not None:
             ended = ended.parent
+        self.deferred.clear()
         self.left_to_flush.clear()
         with_new_id = set()
         for job, (transaction, saved) in list(self._snapshots.items()):
@@ -111,8 +112,8 @@ class SessionState:
 
     def reset(self) -> None:
         """Prepare for the next transaction."""
-        self.notify_immediately = self.committing = False
-        for collection in (self.left_to_flush, self.replacements, self.rolled_back, self.changes, self._notified):
+        self.committing = False
+        for collection in (self.deferred, self.left_to_flush, self.replacements, self.rolled_back, self.changes):
             collection.clear()
         for weak_mapping in (self.synchronized, self._snapshots):
             if weak_mapping:  # clearing is slow even if it is empty
@@ -134,19 +135,20 @@ def enqueue(session: Session, job: Job) -> Enqueued:
         get_preparer(session)(job)
         add_quietly(session, job)
         return Enqueued(job.id, created=is_new)
-    earlier = get_state(session).pending_jobs(session) if session.autoflush else []
-    _insert(session, [*earlier, job])
+    if job not in _flush_before_keys(session, [job]):
+        _insert(session, [*_jobs_to_autoflush(session), job])
     return Enqueued(job.id, created=bool(job.created))
 
 
 def insert_pending(session: Session, jobs: Collection[Job]) -> set[Job]:
-    """Insert those of *jobs* that are pending in *session*. Return the ones for which a row was created."""
+    """Autoflush, and insert those of *jobs* that are pending in *session*. Return those for which a row was created."""
     for job in jobs:
         if instance_state(job).session_id is not None and job not in session:
             session.add(job)  # raises, because the object belongs to another session
+    flushed = _flush_before_keys(session, jobs)
     pending = [job for job in jobs if _is_pending(session, job)]
     _insert(session, [*_jobs_to_autoflush(session), *pending])
-    return {job for job in pending if job.created}
+    return {job for job in [*flushed, *pending] if job.created}
 
 
 def synchronize(session: Session, job_id: UUID, shard: Any, **values: Any) -> None:
@@ -158,13 +160,6 @@ def synchronize(session: Session, job_id: UUID, shard: Any, **values: Any) -> No
             synchronized = get_state(session).synchronized
             _, earlier = synchronized.get(job, (None, ()))
             synchronized[job] = _current_transaction(session), {*earlier, *values}
-
-
-def start_notifying(session: Session) -> None:
-    """Send the deferred notifications of *session* now, and later ones as soon as their jobs are inserted."""
-    if state := _find_state(session):
-        state.notify_immediately = True
-        state.notify(session)
 
 
 def get_connection(target: Session | Connection, job: Job | None = None) -> Connection:
@@ -194,7 +189,8 @@ def group_by_connection(target: Session | Connection, rows: IndexedRows) -> dict
 
 def locate(target: Session | Connection, job_id: UUID) -> tuple[Connection, Any]:
     """Autoflush, and return the connection and the shard (usually ``None``) of an existing job."""
-    autoflush(target)
+    if isinstance(target, Session) and _can_autoflush(target):
+        target.flush()
     if not _is_sharded(target):
         return get_connection(target), None
     with target.no_autoflush:
@@ -202,12 +198,6 @@ def locate(target: Session | Connection, job_id: UUID) -> tuple[Connection, Any]
     if job is None:
         raise JobNotFound(job_id)
     return get_connection(target, job), instance_state(job).identity_token
-
-
-def autoflush(target: Session | Connection) -> None:
-    """Insert the pending jobs of a session that has autoflush enabled."""
-    if isinstance(target, Session):
-        _insert(target, _jobs_to_autoflush(target))
 
 
 def get_preparer(target: Session | Connection) -> Callable[[Job], insert.InsertParams]:
@@ -228,8 +218,7 @@ def get_serializer(target: Session | Connection) -> Serializer | None:
 def get_state(session: Session) -> SessionState:
     """Return the state of *session*, creating it if necessary."""
     if (state := _find_state(session)) is None:
-        # A running flush may be part of a commit, whose before_commit event has already passed.
-        state = session.__dict__[_STATE_ATTRIBUTE] = SessionState(notify_immediately=is_flushing(session))
+        state = session.__dict__[_STATE_ATTRIBUTE] = SessionState()
     return state
 
 
@@ -241,9 +230,51 @@ def _is_sharded(target: Session | Connection) -> TypeGuard[Session]:
     return isinstance(target, Session) and target.connection_callable is not None
 
 
+def _can_autoflush(session: Session) -> bool:
+    return session.autoflush and not is_flushing(session)
+
+
 def _jobs_to_autoflush(session: Session) -> list[Job]:
-    state = _find_state(session)
-    return state.pending_jobs(session) if state and session.autoflush and not is_flushing(session) else []
+    return get_state(session).pending_jobs(session) if _can_autoflush(session) else []
+
+
+def _flush_before_keys(session: Session, jobs: Collection[Job]) -> set[Job]:
+    """Autoflush if a key is about to be written with *jobs*. Return those of them that the flush has written."""
+    unsaved = [job for job in jobs if instance_state(job).key is None]
+    written = [*_jobs_to_autoflush(session), *unsaved, *graph.new_ancestors(unsaved)]
+    if not (_can_autoflush(session) and any(map(conflict_key, written))):
+        return set()
+    pending = {job for job in unsaved if job in session}
+    if instances.find_referenced(session, [job for job in unsaved if job not in pending]):
+        return set()  # the flush would miss its row
+    session.flush()
+    return pending.union(job for job in unsaved if job in session)
+
+
+def _has_other_changes(session: Session) -> bool:
+    """Return whether the flush has something to write besides new jobs. If not, it ends without further events."""
+    return bool(session.deleted or session.dirty) or not all(isinstance(instance, Job) for instance in session.new)
+
+
+def _find_needed(session: Session, jobs: Collection[Job]) -> list[Job]:
+    """Return those of *jobs* that must be written before the flush, and those whose order relative to them matters."""
+
+    def keys(job: Job) -> set[object]:
+        return {job, *((job.topic, key) for key in (conflict_key(job), job.concurrency_key) if key)}
+
+    needed = {key for job in instances.find_referenced(session, jobs) for key in keys(job)}
+    return [job for job in jobs if not needed.isdisjoint(keys(job))]
+
+
+def _defer(session: Session, jobs: Collection[Job]) -> None:
+    """Leave the pending *jobs* to the end of the flush. They are checked now: a later error would roll it back."""
+    rows = dict(enumerate(map(get_preparer(session), jobs)))
+    if any(map(parents_of, jobs)):
+        for connection, group in group_by_connection(session, rows).items():
+            graph.cascade(connection, [row.job for row in group.values()])
+    for job in jobs:
+        session.expunge(job)
+    get_state(session).deferred += jobs
 
 
 def _insert(session: Session, jobs: Collection[Job]) -> None:
@@ -269,7 +300,6 @@ def _insert_rows(session: Session, connection: Connection, rows: list[insert.Ins
             instances.mark_inserted(session, row.job, result)
         else:
             duplicates[row.job] = result
-    state.notify(session)
     if duplicates:  # last, because they may duplicate one of the new rows
         _resolve_duplicates(session, duplicates)
 
@@ -324,7 +354,7 @@ def _validate_dirty(session: Session) -> None:
 
 def _flush_can_insert(job: Job) -> bool:
     """Return whether a regular INSERT is enough: the job has no key, no relative time and no row yet."""
-    has_key = job.idempotency_key or job.debounce_key or job.concurrency_key
+    has_key = conflict_key(job) or job.concurrency_key
     is_relative = any(isinstance(value, NowPlus | AfterParents) for value in vars(job).values())
     return not has_key and not is_relative and job.created is None
 
@@ -347,6 +377,12 @@ def _is_within(inner: SessionTransaction | None, outer: SessionTransaction) -> b
 def _on_add(session: Session, instance: object) -> None:
     if not isinstance(instance, Job):
         return
+    if after_commit.is_running(session) and not session.in_nested_transaction():
+        after_commit.add(session, instance)
+        return
+    if not (session.is_active or session.twophase or after_commit.is_running(session)):
+        message = "%r was added while the session is being rolled back, and will be discarded; use queue.enqueue()"
+        late_logger(__name__).warning(message, instance)
     state = get_state(session)
     if len(session.dispatch.before_flush) > 1 and not state.has_flush_listener and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
@@ -361,6 +397,10 @@ def _on_add(session: Session, instance: object) -> None:
             get_preparer(session)(instance)
             state.save(session, instance)
             state.left_to_flush.append(instance)
+        elif not object_mapper(instance).relationships and (
+            state.deferred or (conflict_key(instance) and _has_other_changes(session))
+        ):
+            _defer(session, [instance])
         else:
             _insert(session, [instance])
     except Exception:
@@ -386,23 +426,35 @@ def _insert_added(session: Session, *_: object) -> None:
     jobs = state.pending_jobs(session)
     try:
         _validate_dirty(session)
-        _insert(session, jobs)
+        if any(map(conflict_key, [*jobs, *graph.new_ancestors(jobs)])) and _has_other_changes(session):
+            _insert(session, _find_needed(session, jobs))
+            _defer(session, state.pending_jobs(session))
+        else:
+            _insert(session, jobs)
     except (InvalidJob, JobNotFound):
         state.committing = False  # the transaction continues
         raise
-    if jobs:
+    if jobs and not state.deferred:
         # A flush with nothing left to do would skip the application's listeners.
-        has_listeners = len(session.dispatch.after_flush) > 1 or session.dispatch.after_flush_postexec
+        has_listeners = len(session.dispatch.after_flush) > 1 or len(session.dispatch.after_flush_postexec) > 1
         if has_listeners and (job := _find_loaded(session, jobs[-1], jobs[-1].id)):
             flag_dirty(job)
     state.added.clear()
 
 
+def _insert_deferred(session: Session, jobs: Collection[Job]) -> None:
+    state, inserted = get_state(session), set(jobs)
+    _insert(session, [job for job in jobs if job not in session])  # a child may have brought its parent along
+    state.deferred = [job for job in state.deferred if job not in inserted]
+
+
 @event.listens_for(Session, "after_transaction_create")
 def _after_transaction_create(session: Session, _transaction: SessionTransaction) -> None:
     # Fires when a flush starts to execute. If a listener runs `order.job = Job(...)`, the job is added before the
-    # attribute is set, so a duplicate can only be replaced now.
+    # attribute is set, so the reference is only known now.
     if (state := _find_state(session)) and is_flushing(session):
+        if state.deferred:
+            _insert_deferred(session, _find_needed(session, state.deferred))
         instances.replace_references(session, state.replacements)
         state.replacements.clear()
 
@@ -411,35 +463,40 @@ def _after_transaction_create(session: Session, _transaction: SessionTransaction
 def _after_flush(session: Session, _context: object) -> None:
     if state := _find_state(session):
         state.past_insert = False  # jobs added from now on wait for the next flush
+        changes: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
         for job in state.left_to_flush:
             if job.created is None:
                 job.created = True
-                state.changes[_current_transaction(session), get_connection(session, job)].counts[job.topic, True] += 1
-        if state.left_to_flush:
-            state.left_to_flush.clear()
-            state.notify(session)
+                changes[get_connection(session, job)].count(job.topic, created=True)
+        state.left_to_flush.clear()
+        for connection in changes:
+            state.record(session, connection, changes[connection])
+
+
+@event.listens_for(Session, "after_flush_postexec")
+def _after_flush_postexec(session: Session, _context: object) -> None:
+    if (state := _find_state(session)) and state.deferred:
+        _insert_deferred(session, state.deferred)
 
 
 @event.listens_for(Session, "before_commit")
 def _before_commit(session: Session) -> None:
     if (state := _find_state(session)) and not session.in_nested_transaction():
         state.committing = True
-        start_notifying(session)  # the final flush follows, and there is no event between it and the COMMIT
 
 
 @event.listens_for(Session, "after_commit")
 def _after_commit(session: Session) -> None:
     if (state := _find_state(session)) and not session.in_nested_transaction():
-        committed: dict[Connection, PendingChanges] = {}
+        committed: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
         for (_, connection), changes in state.changes.items():
-            committed[connection] = committed[connection].merge(changes) if connection in committed else changes
+            committed[connection].merge(changes)
+        unwritten = [*state.deferred, *state.pending_jobs(session)]  # such as those added after session.prepare()
         state.reset()
         for connection, changes in committed.items():
-            if connection.in_transaction():
-                notify.publish_on_commit(connection, changes)  # the session joined a transaction that is still open
-            else:
-                notify.send_overdue(connection, changes)
-                notify.publish(changes)
+            notify.report(connection, changes)
+        for job in unwritten:
+            after_commit.add(session, job)
 
 
 @event.listens_for(Session, "persistent_to_transient")
@@ -457,12 +514,8 @@ def _after_soft_rollback(session: Session, ended: SessionTransaction) -> None:
 @event.listens_for(Session, "after_transaction_end")
 def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
     state = _find_state(session)
-    if state is None or not (state.notify_immediately or state.added or state.changes):
-        return
-    if ended.parent is None:
+    if state and ended.parent is None and (state.committing or state.added or state.deferred or state.changes):
         # session.close() rolls back without the rollback events. After a commit, the state has been reset already.
         state.rollback(session, ended)
         state.added = state.pending_jobs(session)
         state.reset()
-    elif ended.nested:
-        state.notify(session)  # a listener may have enqueued jobs in a savepoint during the commit

@@ -21,8 +21,8 @@ from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_re
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.models import Job, without_enqueue_hooks
-from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.insert import InsertParams, insert_transient, prepare
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.schedules import Declaration, require_one_timing, validate_column
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
@@ -70,9 +70,8 @@ def plan_ticks(
             yield _plan_retry(row, error)
 
 
-def fire(connection: Connection, plans: list[Plan]) -> notify.PendingChanges:
-    """Enqueue the jobs of *plans* and advance their schedules. Return the changes to publish after the commit."""
-    changes = notify.PendingChanges()
+def fire(connection: Connection, plans: list[Plan], changes: JobChanges) -> None:
+    """Enqueue the jobs of *plans*, count them in *changes*, and advance their schedules."""
 
     def insert(batch: list[Plan]) -> None:
         if jobs := [job for plan in batch for job in plan.jobs]:
@@ -82,8 +81,6 @@ def fire(connection: Connection, plans: list[Plan]) -> notify.PendingChanges:
     rejected = {plan.row.name: error for plan, error in isolate_rejected_rows([plans], insert, _is_rejected)}
     if plans:
         _advance(connection, [_plan_retry(p.row, rejected[p.row.name]) if p.row.name in rejected else p for p in plans])
-    notify.send_unthrottled(connection, changes, changes.wakeups())
-    return changes
 
 
 def prepare_job(row: Any, tick: datetime) -> InsertParams:

@@ -74,7 +74,7 @@ class Metrics:
             for reason in _REQUEUE_REASONS:
                 self.requeued.labels(topic, reason)
 
-    def count_enqueued(self, subscribe: Callable[[Callable[[Any], object]], Callable[[], object]]) -> None:
+    def count_enqueued(self, subscribe: Callable[[Callable[..., object]], Callable[[], object]]) -> None:
         """Count the jobs that this process commits, for as long as the registry exists.
 
         Args:
@@ -82,7 +82,7 @@ class Metrics:
         """
         enqueued = self.enqueued  # the callback must not keep the registry alive through self
 
-        def on_commit(commit: Any) -> None:
+        def on_commit(commit: Any, _schema: str | None) -> None:
             for (topic, created), count in commit.counts.items():
                 enqueued.labels(topic, "true" if created else "false").inc(count)
 

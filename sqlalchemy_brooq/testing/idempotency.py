@@ -20,7 +20,7 @@ from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.catalog import has_written, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
-from sqlalchemy_brooq.db.sql.enqueue import notify
+from sqlalchemy_brooq.db.sql.enqueue import job_table_oid, notify
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP, Job
 from sqlalchemy_brooq.producer import api
@@ -36,7 +36,13 @@ from sqlalchemy_brooq.worker.steps import LOAD_STEPS, SAVE_STEP
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 # A crash before one of these statements would be no different from a crash before the next one.
-_SKIPPED_STATEMENTS: Final = (notify(), set_lock_timeout(), transaction_start(), has_written())
+_SKIPPED_STATEMENTS: Final = (
+    notify(limit_wait=True),
+    job_table_oid(),
+    set_lock_timeout(),
+    transaction_start(),
+    has_written(),
+)
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 _LABELS: Final = {
     **dict.fromkeys(SETTLE_STATEMENTS, "(writing the outcome)"),

@@ -150,6 +150,7 @@ def worker_factory(target: Session | Connection, queue: Queue, engines: Sequence
     engine = get_engine(queue)
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running: stop it before running jobs in a test")
+    queue.database.check_sessions(has_transactional=queue.handler_registry.has_transactional)
     has_async_handlers = any(handler.is_async for handler in queue.handler_registry.handlers.values())
     if has_async_handlers and not in_greenlet() and running_loop() is not None:
         raise LifecycleError("cannot run async handlers from a running event loop: use the async test helpers")

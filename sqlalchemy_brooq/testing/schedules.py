@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.producer import ticks
+from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.session import get_connection
 from sqlalchemy_brooq.schedules import Declaration
 
@@ -52,4 +53,4 @@ def _declare(connection: Connection, declarations: Mapping[str, Declaration]) ->
 
 def _fire(connection: Connection, lock: Executable, names: list[str], ahead: timedelta) -> None:
     rows = connection.execute(lock, {"names": names}).all()
-    ticks.fire(connection, list(ticks.plan_ticks(connection, rows, ahead=ahead)))
+    ticks.fire(connection, list(ticks.plan_ticks(connection, rows, ahead=ahead)), JobChanges())

@@ -51,6 +51,11 @@ def add_quietly(session: Session, instance: object) -> None:
     session.add(instance, _warn=False)
 
 
+def fire_after_begin(session: Session, connection: Connection) -> None:
+    """Call the ``after_begin`` listeners of *session* for a transaction that was begun on *connection* directly."""
+    session.dispatch.after_begin(session, session.get_transaction(), connection)
+
+
 def register_persistent(session: Session, state: InstanceState[Any], primary_key: Any) -> None:
     """Make a pending object persistent: a faster ``expunge()``, ``make_transient_to_detached()`` and ``add()``."""
     values = state.dict

@@ -29,4 +29,12 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
                     traceback.print_exc()
 
 
+def late_logger(name: str) -> SafeLogger:
+    """Return a logger for a message that must not be missed. Call this when it is needed, not on import.
+
+    By default, ``dictConfig`` and ``fileConfig`` disable the loggers that exist by then.
+    """
+    return SafeLogger(logging.getLogger(name))
+
+
 log: Final = SafeLogger(logging.getLogger("sqlalchemy_brooq.worker"))

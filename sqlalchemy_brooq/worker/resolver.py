@@ -149,10 +149,10 @@ class Resolver(Service):
 
     def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
         try:
-            with self._connection.transaction() as connection:
+            with notify.transaction(self._connection.transaction) as (connection, changes):
                 batch = ResolverBatch(connection)
                 next_cursor = batch.run(cursor, lost, isolate=isolate)
-                notify.send_unthrottled(connection, notify.PendingChanges(), batch.topics)
+                changes.topics |= batch.topics
         except DBAPIError as error:
             if isolate or not is_row_rejected(error):
                 raise

@@ -188,7 +188,7 @@ class Runner:
         if (engine := self._batch_engine) is None or engine.dispatch.begin or engine.pool.dispatch.checkout:
             return False
         with self._async_sessions().sync_session if self._async_sessions else self._sessions() as session:
-            has_setup = session.in_transaction() or len(session.dispatch.after_begin) > 1  # one listener is ours
+            has_setup = session.in_transaction() or len(session.dispatch.after_begin) > 2  # noqa: PLR2004 - ours
             return not (has_setup or session.connection_callable) and session.get_bind(**BIND_ARGUMENTS) is engine
 
     def _commit_alone(self, context: Context, attempt: Attempt) -> None:

@@ -82,7 +82,7 @@ class Scheduler(Service):
         return CHECK_INTERVAL
 
     def _fire_batch(self) -> None:
-        with self._connection.transaction() as connection:
+        with notify.transaction(self._connection.transaction) as (connection, changes):
             rows = connection.execute(sql.lock_due(BATCH_SIZE), self._names).all()
             deadline = time.monotonic() + MAX_PLANNING_TIME
             plans = []
@@ -90,5 +90,4 @@ class Scheduler(Service):
                 plans.append(plan)
                 if time.monotonic() > deadline:
                     break
-            changes = ticks.fire(connection, plans)
-        notify.publish(changes)
+            ticks.fire(connection, plans, changes)

@@ -240,28 +240,33 @@ class JobStore:
         if request is not None:
             parameters |= {"lease": self.lease, "want": request.want, **request_parameters(request)}
         chains = {n: settlement.chained for n, settlement in enumerate(settlements, 1) if settlement.chained}
-        execute = partial(self._execute_and_chain, chains) if chains else self.execute
-        rows = execute(statement, worker=self._worker, **parameters)
+        if chains:
+            rows, sent_at = self._execute_and_chain(chains, statement, worker=self._worker, **parameters)
+        else:
+            rows, sent_at = self.execute(statement, worker=self._worker, **parameters), self._connection.sent_at
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
         awaited = bool(settlements) and rows[0].awaited
         # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
-        return DispatchResult(unwritten, *self._load_claims(rows), self._connection.sent_at, awaited)
+        return DispatchResult(unwritten, *self._load_claims(rows), sent_at, awaited)
 
     def _execute_and_chain(
         self, chains: Mapping[int, Sequence[insert.InsertParams]], settle: Executable, **parameters: Any
-    ) -> Rows:
-        """Run *settle*, and insert the chained jobs of the outcomes that it wrote. *chains* is keyed by position."""
-        changes = notify.PendingChanges()
-        with self._connection.transaction(timeout=self._timeout) as connection:
+    ) -> tuple[Rows, float | None]:
+        """Run *settle*, and insert the chained jobs of the outcomes that it wrote. *chains* is keyed by position.
+
+        Returns:
+            The rows of *settle*, and the monotonic time at which its transaction began.
+        """
+        transactions = partial(self._connection.transaction, timeout=self._timeout)
+        with notify.transaction(transactions, throttle=True) as (connection, changes):
+            sent_at = self._connection.sent_at
             connection.execute(configure_transaction(BATCH_LOCK_TIMEOUT))
             rows = connection.execute(settle, parameters).all()
             missing = set(rows[0].missing)
             insert.insert_transient(connection, [job for n in chains if n not in missing for job in chains[n]], changes)
-            notify.send(connection, changes)
-        notify.publish(changes)
-        return rows
+        return rows, sent_at
 
     def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
         if topic.keys is not None:

@@ -25,10 +25,9 @@ from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LO
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, conflict_key
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
-from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.util.compat import is_flushing, listening
 from sqlalchemy_brooq.util.forks import ExitIfForked
@@ -206,7 +205,7 @@ class AttemptTransaction:
             self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
         jobs = chained_jobs(self._claim)
-        if any(job.idempotency_key or job.debounce_key for job in jobs):
+        if any(map(conflict_key, jobs)):
             self._enqueue_keyed(jobs)
         elif jobs:
             api.enqueue_many(session, jobs)
@@ -214,7 +213,6 @@ class AttemptTransaction:
             savepoint.commit()  # left open by the handler
         session.flush()
         self._guarded.check_other_binds()
-        start_notifying(session)
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
         """Enqueue jobs whose idempotency or debounce keys another transaction may be writing.

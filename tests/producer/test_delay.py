@@ -35,7 +35,7 @@ def test_maximum_delay_is_stored(
     session.commit()
 
     found = job_row(engine, job.id)
-    assert found["available_at"] == found["created_at"] + CENTURY
+    assert found["available_at"] == found["updated_at"] + CENTURY
 
 
 @pytest.mark.parametrize("delay", ["36501d", "999999999d", "876000h1ms", CENTURY + MICROSECOND, timedelta.max])

@@ -73,12 +73,9 @@ def test_available_at_uses_database_clock(engine: Engine, session: Session, entr
     ids = [entry_point(session, job).id for job in jobs]
     session.commit()
 
-    assert [job_row(engine, job_id)["available_at"] for job_id in ids] == [
-        now,
-        now + timedelta(minutes=5),
-        timestamp,
-        now,
-    ]
+    written_at = job_row(engine, ids[1])["updated_at"]
+    expected = [now, written_at + timedelta(minutes=5), timestamp, now]
+    assert [job_row(engine, job_id)["available_at"] for job_id in ids] == expected
 
 
 def test_session_binds_are_respected(engine: Engine) -> None:
@@ -114,12 +111,13 @@ def test_all_entry_points_insert_same_row(session: Session) -> None:
         session.flush()
     session.commit()
 
-    written = [
-        session.scalars(
-            text("SELECT to_jsonb(job) - 'id' - 'topic' FROM job WHERE topic = :topic ORDER BY id"), {"topic": topic}
-        ).all()
-        for topic in ("single", "added", "many", "bare", "late")
-    ]
+    # A delay counts from the statement that wrote it, whose time is in updated_at.
+    row = """
+        SELECT to_jsonb(job) - 'id' - 'topic' - 'available_at' - 'updated_at', available_at - updated_at
+        FROM job WHERE topic = :topic ORDER BY id
+    """
+    topics = ("single", "added", "many", "bare", "late")
+    written = [session.execute(text(row), {"topic": topic}).all() for topic in topics]
     assert len(written[0]) == 6
     assert all(row == written[0] for row in written)
 
@@ -210,7 +208,8 @@ def test_job_options_work_with_each_driver(database_url: URL, driver: str) -> No
 
     first, _, third, again = committed_jobs(engine)
     assert first.payload == again.payload == tricky
-    assert first.available_at == first.created_at + timedelta(seconds=90)
+    assert timedelta(seconds=90) <= first.available_at - first.created_at
+    assert first.available_at - first.updated_at <= timedelta(seconds=90)
     assert third.idempotency_key == "% 'k' :x"
     engine.dispose()
 

@@ -99,8 +99,9 @@ def test_bulk_delays_use_database_clock(engine: Engine, session: Session) -> Non
     brooq.enqueue_many(session, jobs)
     session.commit()
 
-    expected = [now, now + timedelta(minutes=5), timestamp, now]
-    assert [row.available_at for row in committed_jobs(engine)] == expected * 250
+    found = committed_jobs(engine)
+    expected = [now, found[1].updated_at + timedelta(minutes=5), timestamp, now]
+    assert [row.available_at for row in found] == expected * 250
 
 
 def test_delay_ignores_daylight_saving_time(engine: Engine, session: Session) -> None:
@@ -111,11 +112,11 @@ def test_delay_ignores_daylight_saving_time(engine: Engine, session: Session) ->
     single = brooq.enqueue(session, Job("t", delay=timedelta(days=182)))
     session.commit()
 
-    assert [job_row(engine, job.id)["available_at"] - job_row(engine, job.id)["created_at"] for job in days] == [
+    assert [job_row(engine, job.id)["available_at"] - job_row(engine, job.id)["updated_at"] for job in days] == [
         timedelta(days=n) for n in range(0, 366, 30)
     ]
     found = job_row(engine, single.id)
-    assert found["available_at"] - found["created_at"] == timedelta(days=182)
+    assert found["available_at"] - found["updated_at"] == timedelta(days=182)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])

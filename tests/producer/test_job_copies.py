@@ -134,4 +134,4 @@ def test_bulk_methods_do_not_notify(engine: Engine) -> None:
 def test_copy_keeps_delay(session: Session, copier: Callable[[Job], Job]) -> None:
     brooq.enqueue(session, job := copier(Job("t", delay="1h")))
 
-    assert job.available_at - job.created_at == timedelta(hours=1)
+    assert job.available_at - job.updated_at == timedelta(hours=1)

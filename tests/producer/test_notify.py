@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.producer.notify import CommittedChanges, subscribe
+from sqlalchemy_brooq.producer.notify import JobChanges, subscribe
 from tests.support.entry_points import create_job_in_state
 from tests.support.producer_app import Base, Order, listen_once
 from tests.support.recording import (
@@ -32,17 +32,17 @@ def notifications(database_url: URL) -> Iterator[Notifications]:
 
 
 @pytest.fixture
-def commits() -> Iterator[list[CommittedChanges]]:
+def commits() -> Iterator[list[JobChanges]]:
     with capture_commits() as commits:
         yield commits
 
 
-def counts(commits: list[CommittedChanges]) -> list[dict[tuple[str, bool], int]]:
+def counts(commits: list[JobChanges]) -> list[dict[tuple[str, bool], int]]:
     return [dict(changes.counts) for changes in commits]
 
 
 def test_commit_notifies_each_topic_once(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
     brooq.enqueue(session, Job("enqueued"))
     brooq.enqueue_many(session, [Job("enqueued"), Job("many"), Job("many", idempotency_key="K")])
@@ -54,7 +54,7 @@ def test_commit_notifies_each_topic_once(
     with capture_statements(engine) as statements:
         session.commit()
 
-    assert len([sql for sql in statements if "pg_notify" in sql]) == 2  # before and after the final flush
+    assert len([sql for sql in statements if "pg_notify" in sql]) == 1
     assert sorted(notifications()) == ["added", "enqueued", "many"]
     assert counts(commits) == [{("enqueued", True): 2, ("many", True): 2, ("many", False): 1, ("added", True): 2}]
     assert commits[0].topics == {"enqueued", "many", "added"}
@@ -74,9 +74,7 @@ def test_duplicate_key_does_not_notify(engine: Engine, session: Session, notific
     assert (counts(commits), commits[0].topics) == ([{("t", False): 1}], frozenset())
 
 
-def test_rollback_does_not_notify(
-    session: Session, notifications: Notifications, commits: list[CommittedChanges]
-) -> None:
+def test_rollback_does_not_notify(session: Session, notifications: Notifications, commits: list[JobChanges]) -> None:
     brooq.enqueue(session, Job("a"))
     session.rollback()
     brooq.enqueue(session, Job("b"))
@@ -94,7 +92,7 @@ def test_rollback_does_not_notify(
 
 
 def test_released_savepoint_defers_notification(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
     with capture_statements(engine) as statements:
         with session.begin_nested():
@@ -114,7 +112,7 @@ def test_job_added_during_final_flush_notifies(
     engine: Engine,
     session: Session,
     notifications: Notifications,
-    commits: list[CommittedChanges],
+    commits: list[JobChanges],
     name: str,
     has_earlier_job: bool,
     key: str | None,
@@ -133,7 +131,7 @@ def test_job_added_during_final_flush_notifies(
 
 
 def test_failed_commit_does_not_notify(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
     session.execute(text("CREATE TABLE probe (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
     session.commit()
@@ -182,7 +180,7 @@ def test_savepoint_released_during_commit_notifies(session: Session, notificatio
     assert sorted(notifications()) == ["seen", "t"]
 
 
-def test_job_of_failed_flush_is_not_reported(engine: Engine, session: Session, commits: list[CommittedChanges]) -> None:
+def test_job_of_failed_flush_is_not_reported(engine: Engine, session: Session, commits: list[JobChanges]) -> None:
     Base.metadata.create_all(engine)
     job = Job("t")
     session.add(Order(id=1))
@@ -200,7 +198,7 @@ def test_job_of_failed_flush_is_not_reported(engine: Engine, session: Session, c
 
 
 def test_replay_notifies(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
     brooq.replay(session, create_job_in_state(engine, "dead"))
     session.commit()
@@ -209,7 +207,7 @@ def test_replay_notifies(
 
 
 def test_cancel_of_waiting_job_does_not_notify(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[CommittedChanges]
+    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
     brooq.cancel(session, create_job_in_state(engine, "pending"))
     session.commit()
@@ -218,7 +216,7 @@ def test_cancel_of_waiting_job_does_not_notify(
 
 
 def test_cancel_notifies_lease_holder_on_commit(
-    session: Session, notifications: Notifications, commits: list[CommittedChanges]
+    session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
     longest, too_long = "x" * 7_992, "x" * 7_993  # with its prefix, a notification has less than 8,000 bytes
     holders = ['h\\o",st', 'h\\o",st', longest, too_long]
@@ -240,9 +238,7 @@ def test_cancel_notifies_lease_holder_on_commit(
     assert commits[0].holders == set(holders)
 
 
-def test_connection_reports_on_commit(
-    engine: Engine, notifications: Notifications, commits: list[CommittedChanges]
-) -> None:
+def test_connection_reports_on_commit(engine: Engine, notifications: Notifications, commits: list[JobChanges]) -> None:
     with engine.connect() as connection:
         brooq.enqueue(connection, Job("a"))
         with capture_statements(engine) as statements:
@@ -262,12 +258,12 @@ def test_connection_reports_on_commit(
                 brooq.enqueue(connection, Job("d"))
         brooq.enqueue(connection, Job("closed"))
 
-    assert len(statements) == 2
+    assert len(statements) == 1
     assert sorted(notifications()) == ["c", "d"]
     assert counts(commits[1:]) == [{("c", True): 1, ("d", True): 1}]
 
 
-def test_rollback_of_savepoint_opened_before_first_job(engine: Engine, commits: list[CommittedChanges]) -> None:
+def test_rollback_of_savepoint_opened_before_first_job(engine: Engine, commits: list[JobChanges]) -> None:
     with engine.begin() as connection:
         savepoint = connection.begin_nested()
         for _ in range(2):
@@ -278,7 +274,7 @@ def test_rollback_of_savepoint_opened_before_first_job(engine: Engine, commits: 
     assert counts(commits) == [{("t", True): 1}]
 
 
-def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[CommittedChanges]) -> None:
+def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[JobChanges]) -> None:
     with engine.begin() as connection:
         brooq.enqueue(connection, Job("root"))
         with connection.begin_nested():
@@ -303,9 +299,7 @@ def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[Commi
     assert counts(commits) == [{("root", True): 1, ("released", True): 1}, {("first", True): 1}]
 
 
-def test_connection_mixes_regular_and_two_phase_transactions(
-    two_phase_url: URL, commits: list[CommittedChanges]
-) -> None:
+def test_connection_mixes_regular_and_two_phase_transactions(two_phase_url: URL, commits: list[JobChanges]) -> None:
     engine = create_engine(two_phase_url)
     with engine.connect() as connection:
         with connection.begin():
@@ -327,7 +321,7 @@ def test_connection_mixes_regular_and_two_phase_transactions(
 @pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only", "conditional_savepoint"])
 @pytest.mark.parametrize("should_commit", [True, False])
 def test_joined_session_reports_on_outer_commit(
-    engine: Engine, notifications: Notifications, commits: list[CommittedChanges], mode: Any, should_commit: bool
+    engine: Engine, notifications: Notifications, commits: list[JobChanges], mode: Any, should_commit: bool
 ) -> None:
     with engine.connect() as connection:
         transaction = connection.begin()
@@ -341,7 +335,7 @@ def test_joined_session_reports_on_outer_commit(
     assert (notifications(), counts(commits), len(committed_jobs(engine))) == expected
 
 
-def test_session_bound_to_idle_connection_reports_on_commit(engine: Engine, commits: list[CommittedChanges]) -> None:
+def test_session_bound_to_idle_connection_reports_on_commit(engine: Engine, commits: list[JobChanges]) -> None:
     with engine.connect() as connection, Session(connection) as session:
         brooq.enqueue(session, Job("t"))
         session.commit()
@@ -349,8 +343,8 @@ def test_session_bound_to_idle_connection_reports_on_commit(engine: Engine, comm
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_two_phase_transaction_does_not_notify(
-    two_phase_url: URL, commits: list[CommittedChanges], driver: str
+def test_only_session_notifies_after_two_phase_commit(
+    two_phase_url: URL, commits: list[JobChanges], driver: str
 ) -> None:
     many = [Job("t") for _ in range(200)]
     engine = create_engine(two_phase_url.set(drivername=f"postgresql+{driver}"))
@@ -360,7 +354,9 @@ def test_two_phase_transaction_does_not_notify(
             session.add(Job("t", idempotency_key="K"))
             brooq.enqueue_many(session, many)
             session.prepare()
+            assert notifications() == []
             session.commit()
+        assert notifications() == ["t"]
         with Session(engine, twophase=True) as session:
             brooq.enqueue_many(session, [Job("t")])
             session.rollback()
@@ -375,9 +371,9 @@ def test_two_phase_transaction_does_not_notify(
 
 
 def test_subscriber_error_is_logged(
-    engine: Engine, session: Session, commits: list[CommittedChanges], caplog: pytest.LogCaptureFixture
+    engine: Engine, session: Session, commits: list[JobChanges], caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(_note: CommittedChanges) -> None:
+    def broken(*_: object) -> None:
         raise RuntimeError("broken subscriber")
 
     unsubscribe = subscribe(broken)
@@ -393,7 +389,7 @@ def test_subscriber_error_is_logged(
     assert caplog.text.count("a subscriber failed") == 1
 
 
-def test_commit_without_jobs_is_not_reported(session: Session, commits: list[CommittedChanges]) -> None:
+def test_commit_without_jobs_is_not_reported(session: Session, commits: list[JobChanges]) -> None:
     brooq.enqueue(session, Job("t"))
     session.commit()
     session.execute(text("SELECT 1"))
@@ -404,7 +400,7 @@ def test_commit_without_jobs_is_not_reported(session: Session, commits: list[Com
 
 def test_subscriber_sees_committed_rows(engine: Engine, session: Session) -> None:
     row_counts: list[int] = []
-    unsubscribe = subscribe(lambda _note: row_counts.append(len(committed_jobs(engine))))
+    unsubscribe = subscribe(lambda *_: row_counts.append(len(committed_jobs(engine))))
     brooq.enqueue(session, Job("t"))
     session.commit()
     unsubscribe()

@@ -82,7 +82,7 @@ def test_job_inserted_by_commit_is_readable(shop: Engine, expires: bool) -> None
     seen: list[tuple[timedelta, Job]] = []
 
     def record_delays(*_: object) -> None:
-        seen.extend((job.available_at - job.created_at, job) for job in [late, *many])
+        seen.extend((job.available_at - job.updated_at, job) for job in [late, *many])
 
     with Session(shop, expire_on_commit=expires) as session:
         event.listen(session, "after_flush_postexec", record_delays, once=True)
@@ -91,7 +91,7 @@ def test_job_inserted_by_commit_is_readable(shop: Engine, expires: bool) -> None
         session.add_all(many)
         session.commit()
         with capture_statements(shop) as statements:
-            values = [(job.available_at - job.created_at, job) for job in [late, *many]]
+            values = [(job.available_at - job.updated_at, job) for job in [late, *many]]
 
     hour, none = timedelta(hours=1), timedelta(0)
     assert seen == values == [(hour, late), *((none, job) for job in many)]
@@ -116,7 +116,7 @@ def test_job_is_readable_after_prepare(two_phase_url: URL) -> None:
         job = Job("t", delay="1h")
         session.add(job)
         session.prepare()
-        assert job.available_at - job.created_at == timedelta(hours=1)
+        assert job.available_at - job.updated_at == timedelta(hours=1)
         session.commit()
     engine.dispose()
 
@@ -270,19 +270,29 @@ def test_replacing_many_duplicates_is_not_quadratic(session: Session) -> None:
     assert [order.job for order in orders] == [loaded[str(n)] for n in range(2_000)]
 
 
-def test_duplicate_of_job_marked_for_deletion_is_rejected(shop: Engine, session: Session) -> None:
+def test_key_of_job_marked_for_deletion_is_free(shop: Engine, session: Session) -> None:
     existing = commit_keyed_job(shop)
     session.delete(session.get_one(Job, existing))
-    new = keyed_job()
-    session.add(new)
+    session.add(new := keyed_job())
+    session.commit()
+
+    assert [row.id for row in committed_jobs(shop)] == [new.id] != [existing]
+
+
+def test_referenced_duplicate_of_job_marked_for_deletion_is_rejected(shop: Engine, session: Session) -> None:
+    existing = commit_keyed_job(shop)
+    session.delete(session.get_one(Job, existing))
+    order = Order(job=(new := keyed_job()))
+    session.add(order)
 
     for _ in range(2):
         with pytest.raises(InvalidJob, match="marked for deletion; flush the deletion first"):
             session.commit()
 
+    session.expunge(order)
     session.expunge(new)
     session.flush()
-    session.add(new)
+    session.add(order)
     session.commit()
     assert [row.id for row in committed_jobs(shop)] == [new.id]
     assert new.id != existing

@@ -176,7 +176,7 @@ def test_delay_in_listener_ignores_daylight_saving_time(shop: Engine, session: S
     session.add(Order())
     session.commit()
 
-    assert [row.available_at - row.created_at for row in committed_jobs(shop)] == delays
+    assert [row.available_at - row.updated_at for row in committed_jobs(shop)] == delays
 
 
 def test_cancel_in_listener_does_not_flush_pending_job(shop: Engine, session: Session) -> None:

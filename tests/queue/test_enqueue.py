@@ -132,23 +132,18 @@ def test_enqueue_uses_read_committed_and_one_statement(
         assert set(connection.scalars(text("SELECT name FROM level"))) == {"read committed"}
 
 
-def test_throttled_enqueue_uses_autocommit(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)
+def test_enqueue_uses_autocommit(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     in_transaction: list[bool] = []
 
     def record(connection: Connection, *_: Any) -> None:
         in_transaction.append(not connection.connection.dbapi_connection.autocommit)  # type: ignore[union-attr]
 
+    queue.enqueue(brooq.Job("first"))  # also asks for the server's isolation level
     event.listen(engine, "before_cursor_execute", record)
-    for _ in range(3):
-        queue.enqueue(brooq.Job("t"))
-    queue.enqueue(brooq.Job("other"))
+    queue.enqueue(brooq.Job("t"))
 
-    first_enqueue = [True, True, True]  # the insert, the notification, and a one-time query of the isolation level
-    assert in_transaction == [*first_enqueue, False, False, True, True]
+    assert in_transaction == [False, False]  # the insert and the notification
 
 
 def test_wrong_engine_type_error_names_right_method(database_url: URL, make_queue: MakeQueue) -> None:

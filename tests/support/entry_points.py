@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Enqueued, Job
 from sqlalchemy_brooq.producer import api
+from tests.support.host import host_application
 from tests.support.rows import insert_jobs
 
 EntryPoint = Callable[[Any, Job], Enqueued]
@@ -32,7 +33,7 @@ def via_enqueue_many(session: Any, job: Job) -> Enqueued:
 ENTRY_POINTS = [brooq.enqueue, via_enqueue_many]
 """The entry points that also accept a ``Connection``."""
 SESSION_ENTRY_POINTS = [via_add, *ENTRY_POINTS]
-TRANSACTION_KINDS = ["session", "savepoint", "scoped_session", "connection", "autocommit"]
+TRANSACTION_KINDS = ["session", "savepoint", "scoped_session", "connection", "autocommit", "host"]
 
 
 @contextmanager
@@ -45,6 +46,9 @@ def open_transaction(kind: str, engine: Engine) -> Iterator[Any]:
         with engine.begin() as connection, Session(connection, join_transaction_mode="create_savepoint") as session:
             yield session
             session.commit()
+    elif kind == "host":
+        with host_application(engine) as host, host.request() as session:
+            yield session
     elif kind == "savepoint":
         with Session(engine) as session, session.begin(), session.begin_nested():
             yield session
@@ -64,7 +68,7 @@ def commit(session_like: Any) -> None:
     if isinstance(session_like, Connection):
         session_like.get_transaction().commit()  # type: ignore[union-attr]
     else:
-        session_like.commit()
+        session_like.info.get("manager", session_like).commit()
 
 
 def create_probe_table(engine: Engine) -> Engine:

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from sqlalchemy import URL, Engine, Row, event, text
 
-from sqlalchemy_brooq.producer.notify import CommittedChanges, subscribe
+from sqlalchemy_brooq.producer.notify import JobChanges, subscribe
 from sqlalchemy_brooq.states import CHANNEL
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -32,10 +32,10 @@ def capture_statements(engine: Engine) -> Iterator[list[str]]:
 
 
 @contextmanager
-def capture_commits() -> Iterator[list[CommittedChanges]]:
+def capture_commits() -> Iterator[list[JobChanges]]:
     """Collect the changes that are published to subscribers."""
-    commits: list[CommittedChanges] = []
-    unsubscribe = subscribe(commits.append)
+    commits: list[JobChanges] = []
+    unsubscribe = subscribe(lambda changes, _schema: commits.append(changes))
     try:
         yield commits
     finally:

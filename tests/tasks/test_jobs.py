@@ -68,7 +68,7 @@ def test_using_overrides_defaults(session: Session) -> None:
     session.commit()
 
     assert (default.priority, default.idempotency_key, default.payload) == (1, "eu:2030", {"day": "2030-05-17"})
-    assert default.available_at - default.created_at == timedelta(minutes=1)
+    assert default.available_at - default.updated_at == timedelta(minutes=1)
     assert (scheduled.priority, scheduled.idempotency_key, scheduled.available_at) == (-1, "{day}", start)
     assert (immediate.idempotency_key, immediate.available_at) == (None, immediate.created_at)
     assert immediate.headers == {"tenant": "a"}

@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
 import pytest
 from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
@@ -50,16 +50,16 @@ class FakeCommits:
     """A fake source of commit notifications."""
 
     def __init__(self) -> None:
-        self.callbacks: list[Callable[[Any], object]] = []
+        self.callbacks: list[Callable[..., object]] = []
 
-    def subscribe(self, callback: Callable[[Any], object]) -> Callable[[], None]:
+    def subscribe(self, callback: Callable[..., object]) -> Callable[[], None]:
         self.callbacks.append(callback)
         return lambda: self.callbacks.remove(callback)
 
     def commit(self, **counts: int) -> None:
         changes = SimpleNamespace(counts={("t", name == "created"): count for name, count in counts.items()})
         for callback in self.callbacks:
-            callback(changes)
+            callback(changes, None)
 
 
 def test_metric_names_types_and_labels(registry: CollectorRegistry) -> None:

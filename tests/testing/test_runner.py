@@ -434,7 +434,7 @@ def test_advance_makes_jobs_ready(engine: Engine, make_queue: MakeQueue) -> None
         assert drain(session, queue) == []
         advance(session, "1m")
         assert outcomes(drain(session, queue)) == [("t", "done")]
-        assert job.updated_at - job.created_at == timedelta(hours=1)
+        assert job.available_at - job.created_at == timedelta(hours=1)
 
 
 def test_advance_expires_leases(engine: Engine, make_queue: MakeQueue) -> None:

@@ -22,7 +22,7 @@ def test_missed_ticks(engine: Engine, session: Session) -> None:
         "all": {"missed": "all"},
         "recent": {"missed": "all", "catch_up": "20m"},
         "none": {"catch_up": "1m"},
-        "skip": {"missed": "all", "overlap": "skip"},
+        "skip": {"overlap": "skip"},
         "paused": {"paused": True},
     }
     session.add_all(Schedule(name, "t", cron="*/10 * * * *", **each) for name, each in options.items())

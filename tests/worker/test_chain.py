@@ -47,7 +47,7 @@ def test_chained_jobs_are_enqueued_on_success(
     jobs = harness.jobs("next")
     assert [(job.payload, job.priority) for job in jobs] == [(1, 0), (2, 1), (3, 0)]
     assert {job.meta["chained_by"] for job in jobs} == {str(row["id"])}
-    assert jobs[2].available_at - jobs[2].created_at == timedelta(hours=1)
+    assert jobs[2].available_at - jobs[2].updated_at == timedelta(hours=1)
 
 
 @pytest.mark.parametrize(

@@ -16,12 +16,11 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.producer.notify import SentNotifications
 from sqlalchemy_brooq.worker.planner import FAST_POLL_WINDOW
 from tests.support.entry_points import create_job_in_state, open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
-from tests.support.recording import Notifications, capture_notifications, committed_jobs
+from tests.support.recording import Notifications, capture_commits, capture_notifications, committed_jobs
 from tests.support.waiting import eventually
 
 Enqueue = Callable[[Job], Any]
@@ -159,25 +158,27 @@ def break_notify(_connection: Any, _cursor: Any, statement: str, parameters: Any
     return "SELECT 1 / 0" if "pg_notify" in statement else statement, parameters
 
 
-@pytest.mark.parametrize("already_aborted", [False, True])
-def test_failed_notification_leaves_no_open_transaction(
-    engine: Engine, expire_throttle: Callable[..., None], already_aborted: bool
-) -> None:
+def test_commit_of_aborted_connection_reports_nothing(engine: Engine, notifications: Notifications) -> None:
+    with engine.connect() as connection, capture_commits() as commits:
+        brooq.enqueue(connection, Job("t"))
+        with pytest.raises(DataError):
+            connection.execute(text("SELECT 1 / 0"))
+        connection.commit()
+
+    assert (committed_jobs(engine), notifications(), commits) == ([], [], [])
+
+
+def test_failed_savepoint_of_notification_fails_commit(engine: Engine) -> None:
+    def break_release(_connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+        return "SELECT 1 / 0" if statement.startswith("RELEASE") else statement, parameters
+
     with engine.connect() as connection:
         brooq.enqueue(connection, Job("t"))
-        connection.commit()
-        brooq.enqueue(connection, Job("t"))
-        expire_throttle()
-        if already_aborted:
-            with pytest.raises(DataError):
-                connection.execute(text("SELECT 1 / 0"))
+        event.listen(connection, "before_cursor_execute", break_release, retval=True)
+        with pytest.raises(DataError):
             connection.commit()
-        else:
-            event.listen(connection, "before_cursor_execute", break_notify, retval=True)
-            with pytest.raises(DataError):
-                connection.commit()
 
-    assert len(committed_jobs(engine)) == 1
+    assert committed_jobs(engine) == []
 
 
 def test_slow_handler_commit_notifies(
@@ -218,22 +219,21 @@ def test_rollback_does_not_start_throttle(
     assert notifications() == ["a"]
 
 
-@pytest.mark.parametrize("kind", ["session", "connection"])
 def test_failed_commit_does_not_start_throttle(
-    engine: Engine, notifications: Notifications, long_throttle: None, kind: str
+    engine: Engine, notifications: Notifications, long_throttle: None
 ) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE probe (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
 
-    with pytest.raises(IntegrityError), open_transaction(kind, engine) as target:
+    with pytest.raises(IntegrityError), open_transaction("session", engine) as target:
         brooq.enqueue(target, Job("a"))
         target.execute(text("INSERT INTO probe VALUES (1), (1)"))
-    with pytest.raises(IntegrityError), open_transaction(kind, engine) as target:
+    with pytest.raises(IntegrityError), open_transaction("session", engine) as target:
         target.execute(text("INSERT INTO probe VALUES (1), (1)"))
         brooq.enqueue(target, Job("a"))
     assert notifications() == []
 
-    with open_transaction(kind, engine) as target:
+    with open_transaction("session", engine) as target:
         brooq.enqueue(target, Job("a"))
     assert notifications() == ["a"]
 
@@ -278,29 +278,6 @@ def test_cancel_is_never_throttled(session: Session, notifications: Notification
         session.commit()
 
     assert notifications() == ["cancel:w"] * 3
-
-
-def test_slow_commit_does_not_start_throttle(engine: Engine) -> None:
-    throttle, now = notify._Throttle(), time.monotonic()
-    throttle.record(SentNotifications(engine.dialect, frozenset({"quick"}), sent_at=now))
-    throttle.record(SentNotifications(engine.dialect, frozenset({"slow"}), sent_at=now - 1))
-
-    assert throttle.due(engine.dialect, {"quick", "slow", "other"}, now) == {"slow", "other"}
-
-
-@pytest.mark.slow
-def test_throttle_evicts_only_expired_topics(
-    engine: Engine, long_throttle: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    throttle, now = notify._Throttle(), time.monotonic()
-    topics = {f"topic.{n}" for n in range(3_000)}
-    for topic in topics:
-        throttle.record(SentNotifications(engine.dialect, frozenset({topic}), sent_at=now))
-    assert throttle.due(engine.dialect, topics, now) == set()
-
-    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
-    throttle.record(SentNotifications(engine.dialect, frozenset({"another"}), sent_at=now))
-    assert len(throttle._sent[engine.dialect]) == 1
 
 
 # -- bursts and wake-ups

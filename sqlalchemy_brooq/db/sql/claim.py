@@ -89,6 +89,7 @@ LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "skip_probe": Boolean
 
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
 _SECOND: Final = literal_column("interval '1 second'", Interval())
+_ENDED_AT: Final = func.statement_timestamp()  # for a transactional handler, now() is when it began
 _MIN_UUID: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
 _MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 
@@ -135,7 +136,7 @@ def mark_done() -> Executable:
     fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     job = select(JOB.c.id).where(fence, JOB.c.awaited.is_not(true()))
     locked = select(job.with_for_update(skip_locked=True, key_share=True).cte("locked")).scalar_subquery()
-    return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=func.now())
+    return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=_ENDED_AT)
 
 
 def claim(picked: AnySelect | None = None) -> Executable:
@@ -259,7 +260,7 @@ def _settle_cte(*, only_done: bool) -> tuple[AnySelect, CTE]:
 
 def _done_values(outcome: Any) -> dict[str, Any]:
     result = func.coalesce(cast(outcome["result"], JSONB), JOB.c.result)
-    return {"state": entering(Event.DONE), "result": result, "updated_at": func.now()}
+    return {"state": entering(Event.DONE), "result": result, "updated_at": _ENDED_AT}
 
 
 def _settle_values(outcome: Any) -> dict[str, Any]:
@@ -273,6 +274,7 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
         "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
         "available_at": per_row(func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at)),
+        "updated_at": per_row(case((runs_again, func.now()), else_=_ENDED_AT)),  # the delay counts from now()
         "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
         "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),

@@ -99,7 +99,7 @@ def update_keeping_timestamp(*conditions: ColumnElement[bool]) -> Update:
 
 def cancel_where(*conditions: ColumnElement[bool]) -> Update:
     """Cancel the jobs that meet *conditions*, which must exclude finished jobs."""
-    return update(JOB).where(*conditions).values(state=entering(Event.CANCELED), updated_at=func.now())
+    return update(JOB).where(*conditions).values(state=entering(Event.CANCELED), updated_at=func.statement_timestamp())
 
 
 def skip_locked(*conditions: ColumnElement[bool], name: str = "locked") -> ColumnElement[bool]:

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy import ColumnElement, Executable, Insert, Text, Uuid, cast, column, func, select
 from sqlalchemy import bindparam as bind
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB, insert
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB, OID, insert
 from sqlalchemy.sql.selectable import TableValuedAlias
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -29,6 +29,8 @@ from sqlalchemy_brooq.db.sql.common import (
     cancel_where,
     leaving,
     materialized,
+    not_paused,
+    update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
@@ -57,10 +59,14 @@ _PACKED_ARRAYS: Final = {
     **dict.fromkeys(("idempotency_key", "meta", "concurrency_key"), TEXT_ARRAY),
 }
 DURATION_PARAMETERS: Final = {"available_at": "delay", "expires_at": "expires_in"}
-"""The parameter that sets each of these columns relative to ``now()``."""
+"""The parameter that sets each of these columns relative to the start of the statement."""
 DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at")
 """The columns that `debounce_job` replaces."""
-_ID_AND_TIMESTAMPS: Final = (JOB.c.id, JOB.c.available_at, JOB.c.created_at, JOB.c.expires_at)
+NOTIFY_LOCK_TIMEOUT: Final = "100ms"
+"""How long a notification waits for other transactions that notify."""
+_TABLE_OID: Final = sa.literal_column("tableoid", OID).label("table_oid")
+_TIMESTAMPS: Final = (JOB.c.available_at, JOB.c.created_at, JOB.c.updated_at, JOB.c.expires_at)
+_STATEMENT_TIME: Final = func.statement_timestamp(type_=TIMESTAMP)
 LOOKUP_COLUMNS: Final = ("id", "topic", "idempotency_key")
 """The parameters of `find_jobs`."""
 
@@ -71,38 +77,65 @@ def insert_job(*names: str, timestamps: bool) -> Insert:
 
     Args:
         names: The parameters: entries of `PARAMETER_TYPES`, or other columns.
-        timestamps: Whether to return the same columns as `insert_jobs`. Without them only the row count is available,
-            which is faster.
+        timestamps: As for `insert_jobs`, whose result it has.
     """
     values = _single_job_values(names)
-    statement = _insert(values, select(*values.values()))
-    return (
-        statement.returning(*_ID_AND_TIMESTAMPS) if timestamps else statement.execution_options(preserve_rowcount=True)
-    )
+    return _insert(values, select(*values.values()), timestamps=timestamps)
 
 
 @cache
 def debounce_job(*names: str) -> Executable:
-    """Insert one job, or update the never-claimed job with its debounce key; returns the row.
+    """Insert one job, or update the never-claimed job with its debounce key; returns the row and ``table_oid``.
 
     The update locks the row, so workers skip it until the commit. If a worker has claimed it first, a new job is
-    inserted. Nothing is written or returned if the id exists. Parameters: those of `insert_job`, and ``max_delay``.
+    inserted. Nothing is written or returned if the id exists.
+
+    Parameters: those of `insert_job`; ``max_delay``; and ``is_new``, whether the object was never enqueued.
     """
     values = _single_job_values(names)
     # A literal, because Citus does not pass on parameters in ON CONFLICT.
     max_delay = cast(bind("max_delay", type_=sa.Interval, literal_execute=True), sa.Interval)
-    values["available_at"] = func.least(values.get("available_at", func.now()), _add(func.now(), max_delay))
-    row = select(*values.values()).where(~sa.exists().where(JOB.c.id == values["id"]))
+    values["available_at"] = func.least(values.get("available_at", func.now()), _add(_STATEMENT_TIME, max_delay))
+    # Under SERIALIZABLE, the lookup would lock the index page into which all other producers insert.
+    skip_lookup = bind("is_new", type_=sa.Boolean) & _has_isolation("serializable")
+    row = select(*values.values()).where(skip_lookup | ~sa.exists().where(JOB.c.id == values["id"]))
     statement = insert(JOB).from_select(list(values), materialized(row), include_defaults=False)
     changes: dict[str, Any] = {name: statement.excluded[name] for name in DEBOUNCED_COLUMNS}
     changes["available_at"] = func.least(changes["available_at"], _add(JOB.c.created_at, max_delay))
     key = [JOB.c.topic, JOB.c.debounce_key]
-    return statement.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes).returning(JOB)
+    upsert = statement.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes)
+    return upsert.returning(JOB, _TABLE_OID)
+
+
+@cache
+def find_starved_job() -> Executable:
+    """Select the id of the waiting job with a debounce key, if it is overdue and another transaction has locked it.
+
+    Parameters: ``topic``; ``debounce_key``; and ``max_age``, the interval after which the job is overdue.
+    """
+    topic = _parameter("topic")
+    is_overdue = (
+        _has_isolation("read committed"),  # at a stricter level, producers fail instead of taking turns
+        not_paused(topic),
+        JOB.c.topic == topic,
+        JOB.c.debounce_key == _parameter("debounce_key"),
+        DEBOUNCING,
+        _add(JOB.c.created_at, cast(bind("max_age", type_=sa.Interval), sa.Interval)) <= _STATEMENT_TIME,
+    )
+    overdue = select(JOB.c.id).where(*is_overdue)
+    unlocked = overdue.with_for_update(skip_locked=True, key_share=True).cte("unlocked")
+    return overdue.where(~sa.exists(select(unlocked.c.id)))
+
+
+@cache
+def release_debounce_key() -> Executable:
+    """Remove the debounce key from the job ``job_id``, so that the next producer creates another job."""
+    return update_keeping_timestamp(JOB.c.id == JOB_ID).values(debounce_key=sa.null())
 
 
 @cache
 def insert_jobs(*names: str, timestamps: bool) -> Insert:
-    """Insert the jobs whose id and key don't exist yet; returns the ids of the inserted rows, in any order.
+    """Insert the jobs whose id and key don't exist yet; returns (id, table_oid) of the new rows, in any order.
 
     If another transaction has inserted the same key and not committed yet, the statement waits for it.
     ``ON CONFLICT`` names no index, so it skips existing keys as well as existing ids. Jobs are inserted in the given
@@ -110,13 +143,13 @@ def insert_jobs(*names: str, timestamps: bool) -> Insert:
 
     Args:
         names: The entries of `PARAMETER_TYPES` that are passed as arrays, besides the JSON array ``payloads``.
-        timestamps: Whether to return ``available_at``, ``created_at`` and ``expires_at`` as well.
+        timestamps: Whether to return ``available_at``, ``created_at``, ``updated_at`` and ``expires_at`` as well.
     """
     given = _unnest(names, numbered=True)
     documents = _unnest_payloads()
     values = _column_values({**given.c, "payload": documents.c.payload})
     rows = select(*values.values()).where(given.c.n == documents.c.n).order_by(given.c.n)
-    return _insert(values, rows).returning(*(_ID_AND_TIMESTAMPS if timestamps else _ID_AND_TIMESTAMPS[:1]))
+    return _insert(values, rows, timestamps=timestamps)
 
 
 def copy_jobs(schema: str | None) -> str:
@@ -173,24 +206,38 @@ def find_job() -> Executable:
     return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == JOB_ID)
 
 
-def schema_channel() -> ColumnElement[str]:
-    """Return the channel of the job table: ``brooq.SCHEMA``, or ``brooq`` in ``public``.
+@cache
+def job_table_oid() -> Executable:
+    """Select the OID of the job table. Parameter: ``schema``; by default the ``search_path`` decides."""
+    name = func.concat_ws(_constant("."), func.quote_ident(bind("schema", None, Text)), _constant(JOB.name))
+    return select(cast(func.to_regclass(name), OID))
 
-    Parameter: ``schema``; by default the one in which the ``search_path`` finds the table.
+
+def schema_channel() -> ColumnElement[str]:
+    """Return the channel of a job table: ``brooq.SCHEMA``, or ``brooq`` in ``public``.
+
+    The schema is that of the parameter ``table``, an OID. If that is missing, or belongs to a partition or a Citus
+    shard, it is the parameter ``schema``, or else the one in which the ``search_path`` finds the table.
     """
-    # Unlike a join of the catalogs, this function needs no planning.
-    catalog, table = func.to_regclass(_constant("pg_class")), func.to_regclass(_constant(JOB.name))
-    address = func.pg_identify_object_as_address(catalog, table, _constant(0))
-    visible = select(column("object_names", ARRAY(Text))[_constant(1)]).select_from(address).scalar_subquery()
-    schema = func.nullif(func.coalesce(bind("schema", None, Text), visible), _constant("public"))
+    written = _schema_of(cast(bind("table", None, sa.BigInteger), OID))
+    visible = _schema_of(func.to_regclass(_constant(JOB.name)))
+    schema = func.nullif(func.coalesce(written, bind("schema", None, Text), visible), _constant("public"))
     return func.name(func.concat_ws(_constant("."), _constant(CHANNEL), schema))  # truncates, as LISTEN does
 
 
 @cache
-def notify() -> Executable:
-    """Notify the workers on commit, and select ``channel``. Parameters: ``schema``; ``wakeups``, the payloads."""
-    channel, wakeups = schema_channel(), bind("wakeups", type_=TEXT_ARRAY)
-    return select(func.pg_notify(channel, func.unnest(wakeups)), channel.label("channel"))
+def notify(*, limit_wait: bool = False) -> Executable:
+    """Notify the workers on commit. Parameters: those of `schema_channel`, and ``wakeups``, the payloads.
+
+    Args:
+        limit_wait: Let the commit fail after `NOTIFY_LOCK_TIMEOUT`. The transaction must contain nothing else.
+    """
+    statement = select(func.pg_notify(schema_channel(), func.unnest(bind("wakeups", type_=TEXT_ARRAY))))
+    if limit_wait:
+        return statement.add_columns(
+            func.set_config(_constant("lock_timeout"), _constant(NOTIFY_LOCK_TIMEOUT), sa.true())
+        )
+    return statement
 
 
 @cache
@@ -202,12 +249,25 @@ def default_isolation() -> Executable:
 @cache
 def statement_time() -> Executable:
     """Select the current time, which unlike ``now()`` advances within a transaction."""
-    return select(func.statement_timestamp(type_=TIMESTAMP))
+    return select(_STATEMENT_TIME)
 
 
 def _constant(value: str | int) -> ColumnElement[Any]:
     """Return a literal that needs no escaping. Unlike a parameter, it costs nothing per execution."""
     return sa.literal_column(repr(value))
+
+
+def _has_isolation(level: str) -> ColumnElement[bool]:
+    return func.current_setting(_constant("transaction_isolation")) == _constant(level)
+
+
+def _schema_of(table: ColumnElement[Any]) -> ColumnElement[str]:
+    """Return the schema of the table with this OID, or NULL unless it is a job table."""
+    # Unlike a join of the catalogs, this function needs no planning.
+    address = func.pg_identify_object_as_address(func.to_regclass(_constant("pg_class")), table, _constant(0))
+    names = column("object_names", ARRAY(Text))
+    schema, name = names[_constant(1)], names[_constant(2)]
+    return select(schema).select_from(address).where(name == _constant(JOB.name)).scalar_subquery()
 
 
 def _parameter(name: str) -> ColumnElement[Any]:
@@ -237,7 +297,7 @@ def _unnest_payloads() -> TableValuedAlias:
 
 
 def _single_job_values(names: Collection[str]) -> dict[str, ColumnElement[Any]]:
-    return _column_values({name: _parameter(name) for name in names if name != "max_delay"})
+    return _column_values({name: _parameter(name) for name in names if name not in ("max_delay", "is_new")})
 
 
 def _column_values(given: Mapping[str, ColumnElement[Any]]) -> dict[str, ColumnElement[Any]]:
@@ -246,12 +306,15 @@ def _column_values(given: Mapping[str, ColumnElement[Any]]) -> dict[str, ColumnE
     values.update({name: cast(given[name], JSONB) for name in ("payload", "meta") if name in given})
     for name, duration in DURATION_PARAMETERS.items():
         if duration in given:
-            values[name] = func.coalesce(given.get(name), _add(func.now(), given[duration]))
+            values[name] = func.coalesce(given.get(name), _add(_STATEMENT_TIME, given[duration]))
     for name in values.keys() & {"available_at", "created_at"}:
         values[name] = func.coalesce(values[name], func.now())
-    if "concurrency_key" in given:
-        values.setdefault("created_at", func.statement_timestamp())  # defines the FIFO order
+    if "concurrency_key" in given or "debounce_key" in given:
+        values.setdefault("created_at", _STATEMENT_TIME)  # defines the FIFO order, and max_delay counts from it
         values.setdefault("updated_at", values["created_at"].label("updated_at"))
+    elif durations := [given[name].is_not(None) for name in DURATION_PARAMETERS.values() if name in given]:
+        # So that a row tells from when its durations count, which `advance_time` needs.
+        values.setdefault("updated_at", sa.case((sa.or_(*durations), _STATEMENT_TIME), else_=func.now()))
     return values
 
 
@@ -260,7 +323,9 @@ def _add(timestamp: ColumnElement[Any], duration: ColumnElement[Any]) -> ColumnE
     return func.timezone(UTC_ZONE, func.timezone(UTC_ZONE, timestamp) + duration)
 
 
-def _insert(columns: Iterable[str], rows: AnySelect) -> Insert:
+def _insert(columns: Iterable[str], rows: AnySelect, *, timestamps: bool) -> Insert:
     """Insert *rows*, skipping those whose id or key exists."""
     # With on_conflict_do_nothing(), SQLAlchemy 2.0 would compile the statement for every execution.
-    return sa.insert(JOB).from_select(list(columns), rows.suffix_with("ON CONFLICT DO NOTHING"), include_defaults=False)
+    rows = rows.suffix_with("ON CONFLICT DO NOTHING")
+    statement = sa.insert(JOB).from_select(list(columns), rows, include_defaults=False)
+    return statement.returning(JOB.c.id, _TABLE_OID, *(_TIMESTAMPS if timestamps else ()))

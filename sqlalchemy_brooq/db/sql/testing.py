@@ -9,7 +9,7 @@ from sqlalchemy import bindparam, case, cast, column, func, literal, select, tab
 from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, leaving, per_row, processing, skip_locked
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving, per_row, processing, skip_locked
 from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import Event
 
@@ -30,10 +30,20 @@ def advance_time() -> Executable:
 
     Leases lose an extra microsecond, so that a lease of exactly that length expires. Running jobs keep their
     ``claimed_at``, because it is part of the fence.
+
+    A test's clock is ``now()``, which stands still in its transaction. Durations count from the statement that wrote
+    the row, so they also lose the time that the test had taken until then.
     """
     by = bindparam("by", type_=Interval)
     timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
-    timestamps["available_at"] = case((JOB.c.waits_for.is_(None), timestamps["available_at"]), else_=JOB.c.available_at)
+    elapsed = func.greatest(JOB.c.updated_at, func.now(), type_=TIMESTAMP) - func.now()
+    timestamps["updated_at"] -= elapsed
+    timestamps["expires_at"] -= elapsed
+    timestamps["available_at"] = case(
+        (JOB.c.waits_for.is_not(None), JOB.c.available_at),
+        (JOB.c.available_at > func.now(), timestamps["available_at"] - elapsed),
+        else_=timestamps["available_at"],
+    )
     timestamps["claimed_at"] = case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - by)
     timestamps["locked_until"] = JOB.c.locked_until - by - _MICROSECOND
     values = {name: per_row(value) for name, value in timestamps.items()}

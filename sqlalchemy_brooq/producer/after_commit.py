@@ -1,0 +1,112 @@
+"""Enqueue the jobs that an ``after_commit`` listener adds, as is usual with a broker.
+
+The session cannot write them any more, so they get a transaction of their own. It runs on the connection that the
+session still holds: that has the session's options, and the pool may have no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import groupby
+from typing import Final, TypeGuard
+from weakref import WeakSet
+
+from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, use_tables
+from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.states import Enqueued
+from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer
+from sqlalchemy_brooq.util.log import late_logger
+
+_CONNECTIONS: Final = "_brooq_connections"
+"""The attribute of a session with the connections of its transaction, by engine."""
+_COMMITTED: Final = "_brooq_committed"
+"""The attribute that a session has between the commit of a transaction or savepoint and its end."""
+
+_warned: Final[WeakSet[Dialect]] = WeakSet()
+
+
+def is_running(target: Session | Connection) -> TypeGuard[Session]:
+    """Return whether *target* is a session that is calling its ``after_commit`` listeners."""
+    return isinstance(target, Session) and _COMMITTED in vars(target)
+
+
+def add(session: Session, job: Job) -> None:
+    """Take *job* out of *session* and `enqueue` it. An error is logged, because the session's commit has succeeded."""
+    if job in session:
+        session.expunge(job)
+    try:
+        enqueue(session, [job])
+    except Exception as error:  # noqa: BLE001 - the application's listeners may raise anything
+        message = "%r was added after the commit, and could not be enqueued: %s"
+        late_logger(__name__).error(message, job, format_error(error))
+
+
+def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
+    """Enqueue *jobs* without the transaction of *session*. The objects stay transient."""
+    results = []
+    for bind, group in groupby(jobs, partial(_get_bind, session)):
+        use_tables(bind.dialect)
+        rows = [insert.prepare(job, json_serializer(bind.dialect)) for job in group]
+        changes = notify.JobChanges()
+        with _connect(session, bind) as connection:
+            with _begin(session, connection, rows[0].topic):
+                results += insert.insert_transient(connection, rows, changes)[: len(rows)]
+                changes.find_table(connection)
+            notify.report(connection, changes)
+    return results
+
+
+def _get_bind(session: Session, job: Job) -> Engine | Connection:
+    is_sharded = session.connection_callable is not None
+    return session.get_bind(MAPPER, instance=job) if is_sharded else session.get_bind(**BIND_ARGUMENTS)
+
+
+@contextmanager
+def _connect(session: Session, bind: Engine | Connection) -> Iterator[Connection]:
+    with ExitStack() as stack:
+        connection = bind if isinstance(bind, Connection) else vars(session).get(_CONNECTIONS, {}).get(bind)
+        if connection is None or connection.closed:
+            connection = stack.enter_context(bind.engine.connect())
+            connection.execution_options(**getattr(session, "execution_options", {}))  # since SQLAlchemy 2.1
+        yield connection
+
+
+@contextmanager
+def _begin(session: Session, connection: Connection, topic: str) -> Iterator[None]:
+    if connection.in_transaction():  # the session has committed a savepoint, or has joined this transaction
+        with insert.savepoint(connection):
+            yield
+        return
+    if connection.dialect not in _warned:
+        _warned.add(connection.dialect)
+        late_logger(__name__).warning(
+            "a job of topic %s was enqueued after the commit, which is not atomic: a crash in between loses it;"
+            " add it before the commit, or in a before_commit listener",
+            topic,
+        )
+    with connection.begin():
+        fire_after_begin(session, connection)  # a listener may select the tenant's schema or role with SET LOCAL
+        yield
+
+
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
+    vars(session).setdefault(_CONNECTIONS, {})[connection.engine] = connection
+
+
+@event.listens_for(Session, "after_commit", insert=True)
+def _after_commit(session: Session) -> None:
+    vars(session)[_COMMITTED] = True
+
+
+@event.listens_for(Session, "after_transaction_end", insert=True)
+def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
+    vars(session).pop(_COMMITTED, None)
+    if ended.parent is None:
+        vars(session).pop(_CONNECTIONS, None)
