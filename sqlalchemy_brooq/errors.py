@@ -46,7 +46,7 @@ class InvalidJob(BrooqError, ValueError):
 
 
 class PayloadError(InvalidJob):
-    """PostgreSQL's ``jsonb`` can't store a payload; no SQL was sent."""
+    """A payload can't be stored in ``jsonb``, or would not arrive unchanged; no SQL was sent."""
 
 
 class InvalidPayload(BrooqError, ValueError):
@@ -103,6 +103,20 @@ class JobUnsuccessful(BrooqError):
     def __init__(self, job_id: UUID, state: str, last_error: str | None) -> None:
         super().__init__(f"job {job_id} is {state}" + (f": {last_error}" if last_error else ""))
         self.job_id, self.state, self.last_error = job_id, state, last_error
+
+
+class ResultUnavailable(BrooqError):
+    """The job is done, but its return value could not be stored."""
+
+    job_id: UUID
+    """The job's id."""
+
+    def __init__(self, job_id: UUID) -> None:
+        super().__init__(
+            f"job {job_id} is done, but its result was not stored: it was too large, not JSON,"
+            " or rejected by the database; see the worker's log"
+        )
+        self.job_id = job_id
 
 
 class SchemaMismatch(BrooqError, RuntimeError):

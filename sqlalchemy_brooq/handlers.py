@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
-from sqlalchemy_brooq.payload import is_payload_type, make_loader, union_classes
+from sqlalchemy_brooq.payload import ReturnType, is_payload_type, make_loader, union_classes
 from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util import suggest
@@ -78,7 +78,9 @@ class Registry:
         except TypeError as error:
             raise RegistrationError(f"invalid handler for {topic!r}: {error}") from error.__cause__
         is_async = _is_async(vars(call)["__wrapped__"] if is_task else function)
-        handler = _with_middleware(Handler(topic, call, resolved, is_async, is_task), self._middleware)
+        return_type = ReturnType(functools.partial(_evaluate_return_annotation, function))
+        handler = Handler(topic, call, resolved, is_async, is_task, return_type=return_type)
+        handler = _with_middleware(handler, self._middleware)
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:
             timing = {name: getattr(options, name) for name in SCHEDULE_OPTIONS}
@@ -279,6 +281,13 @@ def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
         return get_type_hints(holder, getattr(function, "__globals__", {}), {}, include_extras=True)["value"]
     except Exception as error:  # noqa: BLE001 - an annotation can be any expression
         return error
+
+
+def _evaluate_return_annotation(function: Callable[..., Any]) -> Any:
+    try:
+        return evaluate_annotation(get_signature(function).return_annotation, function)
+    except ValueError:  # a builtin without a signature
+        return Any
 
 
 def describe_unresolved(name: str, error: Exception) -> str:

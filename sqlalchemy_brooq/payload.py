@@ -21,13 +21,24 @@ from dataclasses import fields, is_dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
-from functools import cache, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
 from sqlalchemy_brooq.util.compat import dump_json
+from sqlalchemy_brooq.util.values import (
+    JSON_SCALARS,
+    REDACTED_KEY,
+    Change,
+    find_change,
+    find_unset,
+    get_members,
+    is_pydantic,
+    is_struct,
+    walk,
+)
 
 MAX_DEPTH: Final = 500
 """The maximum nesting depth. Python's JSON decoder, which workers use, fails just below 1,000 levels."""
@@ -39,20 +50,22 @@ EMPTY: Final = object()
 _NUL_ESCAPE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
 _SURROGATE_ESCAPE: Final = re.compile(r"(?<!\\)(?:\\\\)*\\u[dD][89a-fA-F]")
 _STRING_OR_BRACKET: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|([\[\]{}])')
+_STRING_OR_EXPONENT: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|(?<![\d.])([\d.]++[eE]\+?\d++)')
 _CONVERTED: Final = (UUID, date, Decimal, Enum)
 """The types that are converted to JSON in any payload. ``date`` includes ``datetime``."""
 _SCALARS: Final = (str, int, float, NoneType, *_CONVERTED)
-_SECRET_MASK: Final = '"**********"'  # noqa: S105 - what pydantic writes for a SecretStr
+_SECRET_MASK: Final = "**********"  # noqa: S105 - what pydantic writes for a SecretStr
 _DUMP_OPTIONS: Final[dict[str, Any]] = {"mode": "json", "by_alias": True, "round_trip": True, "warnings": False}
+_TASK_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64", "ser_json_inf_nan": "constants"}
 _MAX_FLAT_CHARS: Final = 1_000
 _MAX_FLAT_BITS: Final = 64
 _MAX_PROBLEMS: Final = 20
-_REDACTED_KEY: Final = "[…]"
 _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
 """The placeholders with which pydantic's messages quote a part of the input."""
 
 Serializer = Callable[[Any], str | bytes]
 Loader = Callable[[Any], Any]
+Dumper = Callable[[Any], Any]
 
 _raw_decode: Final = json.JSONDecoder().raw_decode  # json.loads() would also search for surrounding whitespace
 
@@ -72,11 +85,16 @@ def copy_payload(payload: Any) -> Any:
     if _is_flat(payload):  # the usual case, and several times faster
         return payload.copy()
     try:
-        return _raw_decode(_encode(payload, None, "the payload"))[0]
+        text = _encode(payload, None, "the payload")
     except TypeError:
         leaves = list(_iter_leaves(payload, "the payload"))
+    else:
+        decoded = _raw_decode(text)[0]
+        if decoded != payload:
+            _check_keys(text, "the payload")
+        return decoded
     if any(map(_is_convertible, leaves)):
-        return copy_payload(_convert(payload, "the payload"))
+        return copy_payload(_convert(payload, "the payload", _dump_payload_model))
     for leaf in leaves:
         if isinstance(leaf, str) or type(leaf) is float:  # a serializer may handle subclasses of float itself
             encode_payload(leaf)
@@ -97,11 +115,15 @@ def encode_payload(payload: Any, serializer: Serializer | None = None, what: str
     Raises:
         PayloadError: ``jsonb`` cannot store the value, or the serializer rejects it.
     """
+    return _convert_and_encode(payload, serializer, what, _dump_payload_model)
+
+
+def _convert_and_encode(payload: Any, serializer: Serializer | None, what: str, dump_model: Dumper) -> str:
     try:
         return _encode(payload, serializer, what)
     except TypeError as error:
         if any(map(_is_convertible, _iter_leaves(payload, what))):
-            return encode_payload(_convert(payload, what), serializer, what)
+            return _convert_and_encode(_convert(payload, what, dump_model), serializer, what, dump_model)
         path = ".".join(_find_unserializable(payload, serializer or dump_json))
         culprit = f"the value at {path!r}" if path else "it"
         raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
@@ -129,7 +151,32 @@ def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:
         raise _too_deep(what) from error
     except Exception as error:
         raise PayloadError(f"{what} is not JSON: {error}") from error
+    if serializer or "e+" in text:
+        text = _STRING_OR_EXPONENT.sub(_expand_exponent, text)
     return _check_jsonb(text, what)
+
+
+def _expand_exponent(match: re.Match[str]) -> str:
+    """Write a large float with a decimal point. ``jsonb`` would return ``1e+23`` as an integer of another value."""
+    if match[1] is None:
+        return match[0]
+    digits = f"{Decimal(match[1]):f}"
+    return digits if "." in digits else f"{digits}.0"
+
+
+def _check_keys(text: str, what: str) -> None:
+    """Raise `PayloadError` if an object in the JSON *text* has a key twice, because ``jsonb`` keeps only one."""
+
+    def check(pairs: list[tuple[str, Any]]) -> None:
+        if len(dict(pairs)) < len(pairs):
+            raise _duplicate_keys(what)
+
+    if "{" in text:
+        json.loads(text, object_pairs_hook=check, parse_int=str)
+
+
+def _duplicate_keys(what: str) -> PayloadError:
+    return PayloadError(f"{what} has keys that are the same in JSON, such as 1 and '1': use keys of one type")
 
 
 def _check_serializer_output(output: object) -> str:
@@ -231,15 +278,7 @@ def _is_convertible(value: Any) -> bool:
 
 def _is_model(cls: Any) -> bool:
     # typing.is_typeddict() does not recognize the TypedDict of typing_extensions.
-    return is_dataclass(cls) or hasattr(cls, "__required_keys__") or _is_pydantic(cls) or _is_struct(cls)
-
-
-def _is_pydantic(cls: Any) -> bool:
-    return hasattr(cls, "__pydantic_validator__")
-
-
-def _is_struct(cls: Any) -> bool:
-    return hasattr(cls, "__struct_fields__")
+    return is_dataclass(cls) or hasattr(cls, "__required_keys__") or is_pydantic(cls) or is_struct(cls)
 
 
 def _is_mapped(value: Any) -> bool:
@@ -248,15 +287,15 @@ def _is_mapped(value: Any) -> bool:
 
 def _is_sqlmodel_table(cls: Any) -> bool:
     """Such a model skips validation, and serializes as empty once a commit has expired it."""
-    return _is_pydantic(cls) and _is_mapped(cls)
+    return is_pydantic(cls) and _is_mapped(cls)
 
 
 # Converting models to JSON
 
 
-def _convert(payload: Any, what: str) -> Any:
+def _convert(payload: Any, what: str, dump_model: Dumper) -> Any:
     try:
-        return _dump(payload, _dump_scalar)
+        return _dump(payload, dump_model, _dump_scalar)
     except RecursionError:
         raise _too_deep(what) from None
 
@@ -269,25 +308,73 @@ def _dump_scalar(value: Any) -> Any:
     return str(value) if isinstance(value, UUID | Decimal) else value
 
 
-def _dump(value: Any, scalar: Callable[[Any], Any] = lambda value: value) -> Any:
+def _dump(value: Any, dump_model: Dumper, scalar: Dumper = lambda value: value) -> Any:
+    """Convert the models in *value* with *dump_model*, and the keys and other values with *scalar*."""
     cls: Any = type(value)
     if isinstance(value, dict):
-        return {scalar(key): _dump(item, scalar) for key, item in value.items()}
+        dumped = {scalar(key): _dump(item, dump_model, scalar) for key, item in value.items()}
+        if len(dumped) < len(value):
+            raise _duplicate_keys("a dict")
+        return dumped
     if isinstance(value, list | tuple):
-        return [_dump(item, scalar) for item in value]
+        return [_dump(item, dump_model, scalar) for item in value]
     if not _is_model(cls):
         return scalar(value)
     if _is_sqlmodel_table(cls):
         raise PayloadError(f"{cls.__name__} is a table model: enqueue its primary key instead")
-    if is_dataclass(value) and not _is_pydantic(cls):
-        return {name: _dump_field(getattr(value, name)) for name in _stored_fields(cls)}
     try:
-        if _is_struct(cls):
-            return sys.modules["msgspec"].to_builtins(value, str_keys=True)
-        return _pydantic_dumper()(value)
+        return dump_model(value)
+    except PayloadError:
+        raise
     except (TypeError, ValueError) as error:
         reason = type(error).__name__  # its message, like pydantic's warnings, may quote a value
     raise PayloadError(f"{cls.__name__} cannot be converted to JSON: {reason}")
+
+
+def _dump_json_form(model: Any) -> Any:
+    """Convert a model that nothing will rebuild, so with the fields that it computes."""
+    if is_struct(type(model)):
+        return sys.modules["msgspec"].to_builtins(model, str_keys=True)
+    if is_pydantic(type(model)):
+        return _pydantic_dumper()(model, round_trip=False)
+    return {name: _dump_field(value, _dump_json_form) for name, value in get_members(model)}
+
+
+def _dump_payload_model(model: Any) -> Any:
+    """Convert a model, or raise `PayloadError` if a typed handler would silently get other values.
+
+    The handler may instead read the JSON itself, so defaults are stored, except for an unset ``None``.
+    """
+    cls: Any = type(model)
+    if is_struct(cls):
+        forms = [_dump_json_form(model)]
+    elif is_pydantic(cls):
+        forms = [_pydantic_dumper()(model)]
+        if unset := find_unset(model, only_none=True):
+            forms.insert(0, _pydantic_dumper()(model, exclude=unset))
+    else:
+        forms = [{name: _dump_field(getattr(model, name), _dump_payload_model) for name in _stored_fields(cls)}]
+
+    if (load := _find_checking_loader(cls)) is None:
+        return forms[-1]
+    change = None
+    for form in forms:
+        with contextlib.suppress(InvalidPayload):  # a typed handler reports that, and other readers do not mind
+            if (change := find_change(model, load(form), _json_forms)) is None:
+                return form
+    if change is not None:
+        raise _changed(cls.__name__, change)
+    return forms[-1]
+
+
+@lru_cache
+def _find_checking_loader(cls: Any) -> Loader | None:
+    """Return the loader of a model, unless it has none, or a new instance would only copy the stored fields."""
+    has_unstored_fields = is_dataclass(cls) and not all(field.init for field in fields(cls))
+    if is_pydantic(cls) or has_unstored_fields or hasattr(cls, "__post_init__"):
+        with contextlib.suppress(TypeError):
+            return make_loader(cls)
+    return None
 
 
 @lru_cache
@@ -301,16 +388,71 @@ def _stored_fields(cls: Any) -> tuple[str, ...]:
     return names
 
 
-def _dump_field(value: Any) -> Any:
-    value = _dump(value)
+def _dump_field(value: Any, dump_model: Dumper) -> Any:
+    if type(value) in JSON_SCALARS:
+        return value
+    value = _dump(value, dump_model)
     try:
-        return _pydantic_dumper()(value)
+        dumped = _pydantic_dumper()(value)
     except (TypeError, ValueError):
         return value  # the engine's serializer may support it
+    _check_lossless(value, dumped, "a dataclass")
+    return dumped
+
+
+def _check_lossless(value: Any, dumped: Any, what: str) -> None:
+    """Raise `PayloadError` if pydantic has silently replaced or merged parts of *value* in *dumped*."""
+    secrets = False
+    for part in walk(value):
+        secrets = secrets or _is_secret(part)
+        if isinstance(part, float) and not math.isfinite(part):
+            raise PayloadError(f"{what} is not JSON: it contains NaN or infinity")
+        if isinstance(part, Mapping) and len(set(map(type, part))) > 1:
+            keys = dict.fromkeys(key for key in part if isinstance(key, _SCALARS))
+            if len(_pydantic_dumper()(keys)) < len(keys):
+                raise _duplicate_keys(what)
+    if secrets and _SECRET_MASK in repr(dumped):
+        raise _masked_secret(what)
+
+
+def _is_secret(value: Any) -> bool:
+    return hasattr(type(value), "get_secret_value")
+
+
+def _masked_secret(what: str) -> PayloadError:
+    return PayloadError(f"{what} has a secret that would be stored as asterisks: use a str instead")
+
+
+def _json_forms(value: Any) -> Iterator[Any]:
+    """Yield the JSON for a model or one of the `_CONVERTED` types, which arrives where no annotation restores it."""
+    if not _is_convertible(value):
+        return
+    # pydantic has forms of its own, such as "Z" for UTC.
+    for dump in (partial(_dump, dump_model=_dump_json_form, scalar=_dump_scalar), _pydantic_dumper()):
+        with contextlib.suppress(TypeError, ValueError):
+            form = json.loads(_convert_and_encode(dump(value), None, "a value", _dump_json_form))
+            if _is_model(type(value)):
+                _check_lossless(value, form, "a value")
+            yield form
+
+
+def _changed(what: str, change: Change) -> PayloadError:
+    if any(map(_is_secret, walk(change.original))):
+        return _masked_secret(what)
+    old, new = type(change.original).__name__, type(change.copy).__name__
+    if isinstance(change.original, Mapping) and isinstance(change.copy, Mapping):
+        problem = "its keys would change or be reordered; use str keys, annotate their type, or pass a list of pairs"
+    elif old == new or change.copy is None:
+        problem = "its value would change; check for an alias, exclusion, serializer or validator that works one way"
+    else:
+        subject = old if type(change.original) in JSON_SCALARS else f"{old} is not JSON and"
+        problem = f"{subject} would arrive as {new}; annotate it with one type, or use a tagged union"
+    where = f" at {change.path.removeprefix('.')}" if change.path else ""
+    return PayloadError(f"{what} would not arrive unchanged{where}: {problem}")
 
 
 @cache
-def _pydantic_dumper() -> Callable[[Any], Any]:
+def _pydantic_dumper() -> Callable[..., Any]:
     import pydantic
 
     # NaN is kept so that it is rejected; by default it would silently become null.
@@ -342,7 +484,7 @@ def _make_adapter(annotation: Any, root: str = "", **config: Any) -> _PydanticAd
     if table := next(filter(_is_sqlmodel_table, classes), None):
         raise TypeError(f"{table.__name__} is a table model: enqueue its primary key and load the row in the handler")
     try:
-        if classes and all(map(_is_struct, classes)):
+        if classes and all(map(is_struct, classes)):
             return _MsgspecAdapter(annotation, root)
         return _PydanticAdapter(annotation, root, {"strict": True, **config})
     except Exception as error:
@@ -363,6 +505,7 @@ class _PydanticAdapter:
             adapter.rebuild()  # raises for the undefined name, which pydantic 2.10+ would report only on first use
         _check_loadable(adapter.core_schema, {})
         self._declared = frozenset(_iter_declared_names(adapter.core_schema))
+        self._annotation, self._config = annotation, config
         self._root = root
         self._core = pydantic_core
 
@@ -377,14 +520,50 @@ class _PydanticAdapter:
         # Strict mode accepts a string for a date only in JSON.
         return self._validate(self._adapter.validator.validate_json, text)
 
-    def dump(self, value: Any, *, is_plain: bool) -> Any:
-        """Validate *value*, and convert it to what `encode_payload` accepts, unless it *is_plain* already."""
-        self._validate(self._adapter.validate_python, [value])  # not the result: validators run again in the worker
-        if not is_plain:
-            # The message may quote a value. `encode_payload` reports the type that is not JSON.
-            with contextlib.suppress(TypeError, ValueError):
-                return self._adapter.dump_python([value], **_DUMP_OPTIONS)[0]
-        return value
+    def validate(self, value: Any) -> Any:
+        """Return what the annotation makes of the Python object *value*, or raise `InvalidPayload`."""
+        return self._validate(self._object_adapter.validate_python, [value])
+
+    @cached_property
+    def _object_adapter(self) -> Any:
+        """The adapter for Python objects. It rejects the unknown keys of a TypedDict, which a worker would drop."""
+        if "typed-dict" not in self._declared:
+            return self._adapter
+        return type(self._adapter)(list[self._annotation], config={**self._config, "extra": "forbid"})
+
+    @cached_property
+    def _discriminators(self) -> frozenset[str]:
+        return frozenset(_iter_discriminators(self._adapter.core_schema))
+
+    def iter_dumps(self, value: Any) -> Iterator[Any]:
+        """Yield the ways to convert *value* to what `encode_payload` accepts, those with fewer unset fields first."""
+        excludes = [find_unset([value], self._discriminators)]
+        if excludes[0]:
+            excludes += [find_unset([value], self._discriminators, only_none=True), {}]
+        for by_alias in (True, False):  # a model does not read its serialization aliases
+            for exclude in excludes:
+                try:
+                    dumped = self._dump(value, by_alias=by_alias, exclude=exclude or None)
+                except (TypeError, ValueError):
+                    dumped = value  # the message may quote a value; `encode_payload` reports the type that is not JSON
+                yield dumped
+
+    def dump_result(self, value: Any) -> Any:
+        """Return the JSON form of *value*, or *value* itself if it does not match the annotation."""
+        if any(_is_model(type(part)) and type(part).__name__ not in self._declared for part in walk(value)):
+            return value  # it may be an instance of a subclass, whose own fields would be lost
+        try:
+            return self._dump(value, round_trip=False, warnings="error")
+        except (TypeError, ValueError):
+            return value
+
+    @property
+    def has_serializers(self) -> bool:
+        """Whether the annotation may convert even a value that is JSON already."""
+        return "serialization" in self._declared
+
+    def _dump(self, value: Any, **options: Any) -> Any:
+        return self._adapter.dump_python([value], **_DUMP_OPTIONS | options)[0]
 
     def _validate(self, validate: Callable[[Any], Any], values: Any) -> Any:
         try:
@@ -403,7 +582,7 @@ def _check_loadable(schema: Any, definitions: dict[str, Any]) -> None:
     match schema:
         case {"type": "function-before" | "function-wrap"} | {"init": False}:
             pass  # converted by a validator, or not loaded
-        case {"type": "model" | "dataclass", "cls": cls} if _is_pydantic(cls):
+        case {"type": "model" | "dataclass", "cls": cls} if is_pydantic(cls):
             pass  # pydantic's own models follow their own rules
         case {"type": "callable" | "is-instance" | "is-subclass"}:
             raise TypeError("a function or class cannot be loaded from JSON")
@@ -430,6 +609,13 @@ def _iter_declared_names(schema: Any) -> Iterator[str]:
             yield leaf if isinstance(leaf, str) else leaf.__name__
 
 
+def _iter_discriminators(schema: Any) -> Iterator[str]:
+    """Yield the names of the fields by which the tagged unions in a pydantic schema choose a member."""
+    for part in walk(schema):
+        if isinstance(part, dict) and part.get("type") == "tagged-union":
+            yield from (name for name in walk(part.get("discriminator")) if isinstance(name, str))
+
+
 def _format_error(error: Mapping[str, Any], declared: frozenset[str], path: str) -> str:
     """Format a pydantic error as ``path: message``. A key that the model does not declare is data, and is redacted."""
     for step in error["loc"][1:]:
@@ -438,7 +624,7 @@ def _format_error(error: Mapping[str, Any], declared: frozenset[str], path: str)
         elif step == "[key]":
             path += step
         else:
-            path += f".{step}" if step in declared else _REDACTED_KEY
+            path += f".{step}" if step in declared else REDACTED_KEY
 
     message, context = error["msg"], error.get("ctx", {})
     if error["type"] == "union_tag_invalid":
@@ -462,11 +648,18 @@ class _MsgspecAdapter:
             problem = _format_msgspec_error(str(error), self._root)
         raise InvalidPayload(problem)
 
+    def validate(self, value: Any) -> Any:
+        """Return *value* as a Struct, which only `load` can check."""
+        return value if is_struct(type(value)) else self.load(copy_payload(value))
+
+    def iter_dumps(self, value: Any) -> Iterator[Any]:
+        yield value  # `encode_payload` converts a Struct
+
 
 def _format_msgspec_error(text: str, path: str) -> str:
     """Reformat a message such as "Expected `int`, got `str` - at `$.items[0].price`" as ``path: message``."""
     if match := re.fullmatch(r"(.*) - at (`key` in )?`\$(.*)`", text, re.DOTALL):
-        text, path = match[1], path + match[3].replace("[...]", _REDACTED_KEY) + ("[key]" if match[2] else "")
+        text, path = match[1], path + match[3].replace("[...]", REDACTED_KEY) + ("[key]" if match[2] else "")
     quoting_input = re.match("Invalid (enum )?value|Object contains unknown field", text)
     return f"{path.removeprefix('.') or 'payload'}: {quoting_input[0] if quoting_input else text}"
 
@@ -485,11 +678,11 @@ class ArgumentCodec:
         if mapped := next(filter(_is_mapped, union_classes(annotation)), None):
             raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
         self._what = f"argument {name!r}"
-        self._adapter = _make_adapter(
-            annotation, name, ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
-        )
+        self._adapter = _make_adapter(annotation, name, **_TASK_CONFIG)
         # Shortcuts for the most common arguments.
         self._scalar_type = annotation if annotation in (int, str, bool, UUID) else None
+        if annotation in (str | UUID, str | UUID | None):
+            self._scalar_type = str  # pydantic would turn a string that looks like a UUID into one
         self._parse_uuid = _make_uuid_parser() if annotation is UUID else None
 
     def load(self, value: Any) -> Any:
@@ -504,24 +697,106 @@ class ArgumentCodec:
         return self._adapter.load(value)
 
     def dump(self, value: Any) -> Any:
-        """Return *value* as JSON, or raise `PayloadError` if a worker could not restore it."""
+        """Return *value* as JSON, or raise `PayloadError` if a worker would not restore it."""
         if type(value) is self._scalar_type:
             return _dump_scalar(value)
         objects = self._find_objects(value)
         if any(map(_is_mapped, objects)):
             raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")
         try:
-            adapter = self._adapter
-            dumped = adapter.dump(value, is_plain=not objects) if isinstance(adapter, _PydanticAdapter) else value
-            text = encode_payload(dumped, what=self._what)
-            loaded = self.load(stored := json.loads(text))
+            return self._dump_checked(value, is_plain=not objects)
         except InvalidPayload as error:
             raise PayloadError(f"invalid argument {error}") from None
-        if objects and _SECRET_MASK in text and loaded != value:
-            raise PayloadError(f"{self._what} has a secret that would be stored as asterisks: pass a str instead")
-        if objects and len(self._find_objects(loaded)) < len(objects):
-            encode_payload(value, what=self._what)  # no annotation restores them, so the rules of any payload apply
-        return stored
+        except RecursionError:
+            raise _too_deep(self._what) from None
+
+    def _dump_checked(self, value: Any, *, is_plain: bool) -> Any:
+        """Return the best JSON from which a worker rebuilds *value*: exactly, or else with a documented conversion."""
+        expected = self._adapter.validate(value)  # not stored, because validators run again in the worker
+        converted: list[Any] = []
+        errors: list[Exception] = []
+        for dumped in [value] if is_plain else self._adapter.iter_dumps(value):
+            text = _convert_and_encode(dumped, None, self._what, _dump_json_form)
+            stored = _decode_like_jsonb(text) if "{" in text else json.loads(text)
+            try:
+                loaded = self.load(stored)
+            except InvalidPayload as error:
+                errors.append(error)
+                continue
+            if is_plain and loaded == expected:  # the usual case, and much faster
+                return stored
+            if change := find_change(expected, loaded, _json_forms):
+                errors.append(_changed(self._what, change))
+                if find_change(expected, self._adapter.validate(value), _json_forms):
+                    converted.append(stored)  # validation generates a value, such as the id of a model given as a dict
+            elif find_change(loaded, expected, _json_forms):
+                converted.append(stored)
+            else:
+                return stored
+        if not converted:
+            raise errors[0]
+        return converted[0]
 
     def _find_objects(self, value: Any) -> list[Any]:
         return [leaf for leaf in _iter_leaves(value, self._what) if not isinstance(leaf, _SCALARS)]
+
+
+def _sort_like_jsonb(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    return dict(sorted(pairs, key=lambda pair: (len(pair[0].encode()), pair[0])))
+
+
+_decode_like_jsonb: Final = json.JSONDecoder(object_pairs_hook=_sort_like_jsonb).decode
+
+
+# Results and the values of steps
+
+
+class ReturnType:
+    """Converts the results of a function to JSON, by its return annotation.
+
+    Args:
+        evaluate: Returns the annotation, or an exception. It is first called for a result, when more names exist.
+    """
+
+    def __init__(self, evaluate: Callable[[], Any]) -> None:
+        self._evaluate = evaluate
+
+    def dump(self, value: Any, *, is_json: bool) -> Any:
+        """Return *value* in its JSON form, or unchanged if the annotation is unusable or does not match."""
+        adapter = self._adapter
+        if adapter is None or (is_json and not adapter.has_serializers):
+            return value
+        return adapter.dump_result(value)
+
+    @cached_property
+    def _adapter(self) -> _PydanticAdapter | None:
+        annotation = self._evaluate()
+        if isinstance(annotation, Exception) or annotation in (Any, object, NoneType, str, int, float, bool):
+            return None
+        try:
+            adapter = _make_adapter(annotation, **_TASK_CONFIG)
+        except TypeError:
+            return None
+        return adapter if isinstance(adapter, _PydanticAdapter) else None  # a Struct needs no annotation
+
+
+def encode_result(value: Any, serializer: Serializer | None, return_type: ReturnType | None = None) -> str:
+    """Return the JSON form of what a handler or a step has returned, as a string that ``jsonb`` accepts.
+
+    Raises:
+        PayloadError: The value cannot be stored, or only with the loss of a part.
+    """
+    what = "the result"
+    try:
+        plain = _encode(value, None, what)
+    except (TypeError, PayloadError):
+        plain = None
+    dumped = value if return_type is None else return_type.dump(value, is_json=plain is not None)
+    if plain is not None and dumped is value and serializer is None:
+        text = plain
+    else:
+        text = _convert_and_encode(dumped, serializer, what, _dump_json_form)
+    if plain is None:
+        _check_lossless(value, text, what)
+    _check_keys(plain or text, what)
+    return text

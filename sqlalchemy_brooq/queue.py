@@ -407,6 +407,7 @@ class Queue:
 
         Raises:
             JobUnsuccessful: The job is dead or canceled.
+            ResultUnavailable: The job is done, but its return value could not be stored.
             JobNotFound: There is no such job, or it is not committed yet.
             TimeoutError: The job has not ended in time. It is not canceled.
             LifecycleError: The queue has an ``AsyncEngine``: use `aresult`.

@@ -99,6 +99,8 @@ MAX_ERRORS: Final = 10
 """How many failed attempts ``errors`` lists."""
 PAYLOAD_CLEARED: Final = "payload_cleared"
 """The key in ``meta`` that marks a job whose payload was removed because of ``keep_payload=False``."""
+RESULT_DROPPED: Final = "result_dropped"
+"""The key in ``meta`` that marks a job whose return value could not be stored."""
 REPLAY_KEY_PREFIX: Final = "replay:"
 """The prefix of the idempotency key of a replay. The id of the replayed job follows."""
 CHANNEL: Final = "brooq"
@@ -130,7 +132,10 @@ class Parent(NamedTuple):
     state: JobState
     """``done``; for a parent in ``after``, also ``dead`` or ``canceled``."""
     result: Any
-    """The JSON form of the handler's return value; ``None`` without ``keep_result``."""
+    """The JSON form of the handler's return value; ``None`` without ``keep_result``.
+
+    Reading it raises `ResultUnavailable` if the value could not be stored.
+    """
     last_error: str | None
     """The job's ``last_error``."""
 
@@ -197,12 +202,14 @@ class Outcome:
     progress: Progress | None = None
     """The new ``progress``; ``None`` keeps the old one."""
     clear_payload: bool = False
+    result_dropped: bool = False
+    """Whether the handler returned a value that could not be stored."""
 
     def simplified(self) -> Outcome | None:
         """Return this outcome without the least important data that the database may reject, if it has any."""
         if self.traceback or self.progress:
             return replace(self, traceback=None, progress=None)
-        return None if self.result is None else replace(self, result=None)
+        return None if self.result is None else replace(self, result=None, result_dropped=True)
 
     @property
     def state(self) -> JobState:

@@ -80,7 +80,7 @@ class JobFactory(Generic[P]):
 
         Raises:
             TypeError: An argument is missing or unknown.
-            PayloadError: A value does not match its annotation, cannot be stored, or is an ORM instance.
+            PayloadError: A value does not match its annotation, would not arrive unchanged, or is an ORM instance.
             InvalidJob: A key or another keyword of the job is invalid.
         """
         arguments = self.parameters.bind(args, kwargs)

@@ -128,6 +128,7 @@ class JobDetails(JobView):
     schedule: str | None
     scheduled_at: datetime | None
     payload_cleared: bool
+    result_dropped: bool
     headers: dict[str, Any]
     errors: list[FailedAttempt]
     progress: Progress | None

@@ -257,6 +257,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "headers": _join_lines(f"{name}: {value}" for name, value in job.headers.items()),
         **job.private,
         **({"payload": "(cleared, because keep_payload is off)"} if job.payload_cleared else {}),
+        **({"result": "(could not be stored; see the worker's log)"} if job.result_dropped else {}),
         "steps": _join_lines(_step_lines(job)),
         "parents": _join_lines(_relative_lines(job.parents)),
         "children": _join_lines(_relative_lines(job.children)),

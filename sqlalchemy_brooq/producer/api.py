@@ -25,7 +25,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful
+from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable
 from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer import session as orm
@@ -313,6 +313,8 @@ class ResultPoller:
         if row is None:
             raise JobNotFound(self._job_id)
         if row.state == JobState.DONE:
+            if row.result_dropped:
+                raise ResultUnavailable(self._job_id)
             self.result = row.result
             return None
         if row.state in TERMINAL:

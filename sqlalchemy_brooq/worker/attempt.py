@@ -20,6 +20,7 @@ from typing import Any, Final
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
+from sqlalchemy_brooq.payload import ReturnType
 from sqlalchemy_brooq.producer.insert import InsertParams
 from sqlalchemy_brooq.states import Event, JobState, Outcome, Progress
 from sqlalchemy_brooq.telemetry.logs import format_traceback
@@ -47,6 +48,7 @@ class Handler:
     is_task: bool = False
     middleware: tuple[Middleware, ...] = ()
     """The middleware that matches the topic, outermost first."""
+    return_type: ReturnType | None = None
 
 
 class Stage(Enum):

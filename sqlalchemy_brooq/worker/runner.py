@@ -227,7 +227,7 @@ class Runner:
         return self._outcome_for(attempt, result)
 
     def _outcome_for(self, attempt: Attempt, result: Any) -> Outcome:
-        """Return the outcome for a handler's return value. A value that cannot be stored is logged and dropped."""
+        """Return the outcome for a handler's return value. A value that cannot be stored is dropped, with a mark."""
         if (steps := claim_state(attempt.claim).steps) and steps.suspended:
             raise steps.suspended  # it was swallowed, for example by gather(return_exceptions=True)
         if result is None and attempt.handler.is_task:
@@ -237,13 +237,14 @@ class Runner:
             raise TypeError("the handler returned a coroutine that was never awaited; declare it with 'async def'")
         if attempt.handler.options.keep_result:
             try:
-                return Outcome(Event.DONE, result=self._encode(result))
+                return Outcome(Event.DONE, result=self._encode(result, attempt.handler.return_type))
             except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything
                 self._tracker.reporter.result_dropped(attempt.claim, error)
+                return Outcome(Event.DONE, result_dropped=True)
         return SUCCESS
 
-    def _encode(self, result: Any) -> str:
-        encoded = payload.encode_payload(result, self._serializer, "the result")
+    def _encode(self, result: Any, return_type: payload.ReturnType | None = None) -> str:
+        encoded = payload.encode_result(result, self._serializer, return_type)
         if len(encoded) > _MAX_RESULT_CHARS:
             raise PayloadError(f"the result must be at most {_MAX_RESULT_CHARS} characters of JSON, got {len(encoded)}")
         return encoded

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.connection import reconnect_delays
 from sqlalchemy_brooq.db.errors import is_transient
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql.steps import load_steps, save_step
-from sqlalchemy_brooq.errors import LeaseLost, LifecycleError, Suspended
+from sqlalchemy_brooq.errors import LeaseLost, LifecycleError, ResultUnavailable, Suspended
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH, JobState, Parent
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
@@ -75,7 +75,7 @@ class AttemptSteps:
     def parents(self) -> list[Parent]:
         """Implement `Claim.parents`."""
         rows = self._retry(partial(self._store.execute, dependencies_sql.parents(), job_id=self._claim.id))
-        return [Parent(id_, topic, JobState(state), result, error) for id_, topic, state, result, error in rows]
+        return [_to_parent(row) for row in rows]
 
     async def aparents(self) -> list[Parent]:
         """Implement `Claim.aparents`."""
@@ -209,6 +209,22 @@ class AttemptSteps:
             if stop is not None:
                 attempt.stop = stop
                 self._claim.check()
+
+
+class _ParentWithoutResult(Parent):
+    """A parent whose result was dropped. The tuple holds the error, so that unpacking it does not give ``None``."""
+
+    __slots__ = ()
+
+    @property
+    def result(self) -> NoReturn:
+        raise ResultUnavailable(self.id)
+
+
+def _to_parent(row: Any) -> Parent:
+    if row.result_dropped:
+        return _ParentWithoutResult(row.id, row.topic, JobState(row.state), ResultUnavailable(row.id), row.last_error)
+    return Parent(row.id, row.topic, JobState(row.state), row.result, row.last_error)
 
 
 def _time_left(row: Any) -> timedelta:

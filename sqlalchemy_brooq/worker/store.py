@@ -380,7 +380,7 @@ def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -
         "outcome_claimed_at": [settlement.claim.claimed_at for settlement in settlements],
         "outcome_result": [outcome.result for outcome in outcomes],
     }
-    if all(outcome.event is Event.DONE and not (outcome.progress or outcome.clear_payload) for outcome in outcomes):
+    if all(map(_is_plain_success, outcomes)):
         return SETTLE_DONE_AND_CLAIM if claim else SETTLE_DONE, parameters
     parameters |= {
         "outcome_state": [outcome.state.value for outcome in outcomes],
@@ -390,8 +390,13 @@ def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -
         "outcome_traceback": [_stored_traceback(outcome) for outcome in outcomes],
         "outcome_progress": [outcome.progress and _encode_progress(outcome.progress) for outcome in outcomes],
         "outcome_clear_payload": [outcome.clear_payload for outcome in outcomes],
+        "outcome_result_dropped": [outcome.result_dropped for outcome in outcomes],
     }
     return SETTLE_AND_CLAIM if claim else SETTLE, parameters
+
+
+def _is_plain_success(outcome: Outcome) -> bool:
+    return outcome.event is Event.DONE and not (outcome.progress or outcome.clear_payload or outcome.result_dropped)
 
 
 def _reaped_jobs(rows: Rows) -> list[ReapedJob]:

@@ -21,7 +21,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
-from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
+from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, is_row_rejected, sqlstate
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
@@ -271,11 +271,12 @@ class AttemptTransaction:
             with connection.begin_nested():
                 return store.settle_one(connection, self._claim, outcome)
         except DBAPIError as error:
-            if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
+            if not is_row_rejected(error):
                 raise
+            written = self._write(simpler)
             if simpler.result != outcome.result:
                 self._tracker.reporter.result_dropped(self._claim, error)
-            return self._write(simpler)
+            return written
 
     def _close(self) -> None:
         self._attempt.watch_connection(self._guarded.abort)

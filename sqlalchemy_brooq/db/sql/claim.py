@@ -14,6 +14,7 @@ from sqlalchemy import (
     case,
     cast,
     exists,
+    false,
     func,
     literal_column,
     null,
@@ -57,7 +58,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_joined,
 )
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, Event, JobState
+from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
 
 DONE_OUTCOME: Final[dict[str, Any]] = {**CLAIM_KEY, "result": Text()}
 """The columns of an outcome in a batch that has only successes, with nothing but results to write."""
@@ -71,6 +72,7 @@ OUTCOME: Final[dict[str, Any]] = {
     "traceback": Text(),
     "progress": Text(),
     "clear_payload": Boolean(),
+    "result_dropped": Boolean(),
 }
 """The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
 
@@ -268,7 +270,8 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
     errors = append_error(outcome["error"], outcome["traceback"])
     meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
-    cleared = json_object(**{PAYLOAD_CLEARED: true()})
+    flags = {PAYLOAD_CLEARED: outcome["clear_payload"], RESULT_DROPPED: outcome["result_dropped"]}
+    set_flags = func.jsonb_strip_nulls(json_object(**{key: func.nullif(flag, false()) for key, flag in flags.items()}))
     return _done_values(outcome) | {
         "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
@@ -279,7 +282,7 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
         "errors": per_row(case((outcome["traceback"].is_(None), JOB.c.errors), else_=errors)),
         "progress": func.coalesce(cast(outcome["progress"], JSONB), JOB.c.progress),
         "payload": per_row(case((outcome["clear_payload"], json_object()), else_=JOB.c.payload)),
-        "meta": per_row(case((outcome["clear_payload"], meta.concat(cleared)), else_=JOB.c.meta)),
+        "meta": per_row(case((or_(*flags.values()), meta.concat(set_flags)), else_=JOB.c.meta)),
     }
 
 

@@ -16,7 +16,7 @@ from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executab
 from sqlalchemy.types import DateTime, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
 from sqlalchemy_brooq.models import JOB, PAUSE
-from sqlalchemy_brooq.states import MAX_ERRORS, TERMINAL, TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import MAX_ERRORS, RESULT_DROPPED, TERMINAL, TRANSITIONS, Event, JobState
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
@@ -137,6 +137,11 @@ def json_object(**fields: ColumnElement[Any]) -> ColumnElement[Any]:
 def is_json(value: ColumnElement[Any], kind: str) -> ColumnElement[bool]:
     """Match if *value* is a JSON ``array`` or ``object``. Plain SQL can write any JSON to a column."""
     return func.jsonb_typeof(value) == literal_column(f"'{kind}'")
+
+
+def result_dropped() -> ColumnElement[bool]:
+    """Return the column ``result_dropped``: whether the job's return value could not be stored."""
+    return func.jsonb_extract_path(JOB.c.meta, literal_column(f"'{RESULT_DROPPED}'")).is_not(None).label(RESULT_DROPPED)
 
 
 def not_paused(topic: ColumnElement[str]) -> ColumnElement[bool]:

@@ -31,6 +31,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_states,
     job_column,
     per_row,
+    result_dropped,
     skip_locked,
     state_literal,
     unnest_params,
@@ -87,10 +88,10 @@ def with_edges(insert_jobs: Insert, edges: AnySelect) -> Executable:
 
 @cache
 def parents() -> Executable:
-    """Select (id, topic, state, result, last_error) of the parents of the job ``job_id``."""
+    """Select (id, topic, state, result, last_error, result_dropped) of the parents of the job ``job_id``."""
     ids = select(_EDGE.parent_id).where(_EDGE.job_id == JOB_ID)
     columns = JOB.c["id", "topic", "state", "result", "last_error"]
-    return select(*columns).where(in_array(JOB.c.id, ids)).order_by(JOB.c.id)
+    return select(*columns, result_dropped()).where(in_array(JOB.c.id, ids)).order_by(JOB.c.id)
 
 
 def is_needed() -> ColumnElement[bool]:

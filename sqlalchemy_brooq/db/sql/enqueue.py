@@ -29,6 +29,7 @@ from sqlalchemy_brooq.db.sql.common import (
     cancel_where,
     leaving,
     materialized,
+    result_dropped,
 )
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import DEBOUNCING, JOB
@@ -163,8 +164,8 @@ def cancel_job() -> Executable:
 
 @cache
 def find_outcome() -> Executable:
-    """Select (state, result, last_error) of a job. Parameter: ``job_id``."""
-    return select(JOB.c.state, JOB.c.result, JOB.c.last_error).where(JOB.c.id == JOB_ID)
+    """Select (state, result, last_error, result_dropped) of a job. Parameter: ``job_id``."""
+    return select(JOB.c.state, JOB.c.result, JOB.c.last_error, result_dropped()).where(JOB.c.id == JOB_ID)
 
 
 @cache

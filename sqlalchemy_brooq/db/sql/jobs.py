@@ -26,6 +26,7 @@ from sqlalchemy_brooq.db.sql.common import (
     json_object,
     leased,
     materialized,
+    result_dropped,
     skip_locked,
     update_keeping_timestamp,
 )
@@ -115,7 +116,7 @@ def job_details(
     return (
         _select_jobs(private, pretty=pretty, max_bytes=max_bytes)
         .add_columns(*JOB.c["concurrency_key", "debounce_key", "waits_for"], IS_CLEARED.label("payload_cleared"))
-        .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"))
+        .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"), result_dropped())
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(_REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))

@@ -1,0 +1,229 @@
+"""Inspection of the application's values: what they contain, which fields are unset, and whether a copy differs.
+
+Models are recognized by their attributes, so that neither pydantic nor msgspec has to be imported.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from datetime import datetime, time
+from enum import Enum
+from types import NoneType
+from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
+
+REDACTED_KEY: Final = "[…]"
+"""Stands for the key of a mapping in a path, because keys are data."""
+JSON_SCALARS: Final = frozenset({str, int, float, bool, NoneType})
+
+JsonForms = Callable[[Any], Iterable[Any]]
+"""Returns the JSON values that may arrive instead of a value."""
+
+_Parts = list[tuple[str, Any, Any]]
+_SEQUENCES: Final = (list, tuple, deque)
+_MISSING: Final = dataclasses.MISSING
+
+
+def is_pydantic(cls: Any) -> bool:
+    """Return whether *cls* is a pydantic model or a pydantic dataclass."""
+    return hasattr(cls, "__pydantic_validator__")
+
+
+def is_struct(cls: Any) -> bool:
+    """Return whether *cls* is a msgspec ``Struct``."""
+    return hasattr(cls, "__struct_fields__")
+
+
+def _is_base_model(value: Any) -> bool:
+    return is_pydantic(type(value)) and not dataclasses.is_dataclass(value)
+
+
+def _get_fields(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a model by name, or ``None`` for another value."""
+    cls = type(value)
+    if dataclasses.is_dataclass(cls):
+        names: Iterable[str] = [field.name for field in dataclasses.fields(cls) if field.init or field.compare]
+    elif is_struct(cls):
+        names = cls.__struct_fields__
+    elif is_pydantic(cls):
+        declared = {name: vars(value).get(name, _MISSING) for name in cls.model_fields}
+        return declared | (value.model_extra or {})
+    else:
+        return None
+    return {name: getattr(value, name, _MISSING) for name in names}
+
+
+def get_members(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the items of a container or the fields of a model, each with its key, index or name."""
+    if type(value) in JSON_SCALARS:
+        return ()
+    if isinstance(value, Mapping):
+        return value.items()
+    if isinstance(value, (*_SEQUENCES, AbstractSet)):
+        return enumerate(value)
+    return (_get_fields(value) or {}).items()
+
+
+def walk(value: Any) -> Iterator[Any]:
+    """Yield *value* and everything in its containers and models, each object once."""
+    stack, seen = [value], {}
+    while stack:
+        current = stack.pop()
+        if id(current) not in seen:
+            seen[id(current)] = current  # the reference keeps the id from being reused
+            yield current
+            stack.extend(member for _, member in get_members(current))
+
+
+# Unset fields
+
+
+def find_unset(value: Any, discriminators: Collection[str] = (), *, only_none: bool = False) -> dict[Any, Any]:
+    """Return the unset fields of the pydantic models in *value* that validation would restore from their defaults.
+
+    Args:
+        value: A model, or any value that contains models.
+        discriminators: The names of fields to leave out of the result. So is a field with only one possible value.
+        only_none: Return only the fields that are ``None``.
+
+    Returns:
+        A nested dict in the format of pydantic's ``exclude`` argument.
+    """
+    if isinstance(value, AbstractSet):  # pydantic cannot address their items
+        return {}
+    is_model = _is_base_model(value)
+    if is_model and value.__pydantic_root_model__:
+        return find_unset(value.root, discriminators, only_none=only_none)
+    unset: dict[Any, Any] = {}
+    for key, member in get_members(value):
+        is_candidate = is_model and key not in discriminators and (member is None or not only_none)
+        if is_candidate and _has_default(value, key):
+            unset[key] = True
+        elif nested := find_unset(member, discriminators, only_none=only_none):
+            unset[key] = nested
+    return unset
+
+
+def _has_default(model: Any, name: str) -> bool:
+    """Return whether the field *name* is unset, and would get the same value in another process."""
+    field = type(model).model_fields.get(name)
+    if field is None or name in model.model_fields_set:
+        return False
+    if get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1:
+        return False  # it tells the members of a union apart
+    value = vars(model).get(name, _MISSING)
+    if field.default_factory is None:
+        return _is_equal(field.default, value)  # an unset list may have been changed in place
+    # A factory may read the clock or the current request, so calling it again here would prove nothing.
+    if field.default_factory is type(value) and _is_base_model(value):
+        return all(_has_default(value, nested) for nested, _ in get_members(value))
+    return isinstance(value, (*_SEQUENCES, dict, AbstractSet)) and not value
+
+
+# Comparison
+
+
+class Change(NamedTuple):
+    """A part of a value that differs in a copy."""
+
+    path: str
+    """Where it is, such as ``.items[0].price``. It contains no data."""
+    original: Any
+    copy: Any
+
+
+def find_change(original: Any, copy: Any, json_forms: JsonForms) -> Change | None:
+    """Return a difference between a value and the *copy* that was rebuilt from its JSON, if there is one.
+
+    Unlike ``==``, this looks inside models that define no equality, and allows the conversions that the tasks guide
+    lists: to a base class, between lists and tuples, to a fixed UTC offset, and to one of the *json_forms*.
+    """
+    stack, seen = [Change("", original, copy)], {}
+    while stack:
+        pair = stack.pop()
+        identity = id(pair.original), id(pair.copy)
+        if identity in seen:  # a private attribute may refer back to its owner
+            continue
+        seen[identity] = pair
+        parts = _pair_parts(pair.original, pair.copy, json_forms)
+        if parts is not None:
+            stack.extend(Change(pair.path + step, *part) for step, *part in parts if not _is_same_scalar(*part))
+        elif not any(_is_equal(form, pair.copy) for form in json_forms(pair.original)):
+            return pair
+    return None
+
+
+def _pair_parts(original: Any, copy: Any, json_forms: JsonForms) -> _Parts | None:
+    """Return the parts of two values that remain to be compared, each with its path, or ``None`` if they differ."""
+    if isinstance(original, _SEQUENCES) and isinstance(copy, _SEQUENCES) and len(original) == len(copy):
+        return [(f"[{index}]", *items) for index, items in enumerate(zip(original, copy, strict=True))]
+    if isinstance(original, Mapping) and isinstance(copy, Mapping):
+        return _pair_items(original, copy, json_forms)
+    if isinstance(original, AbstractSet) and isinstance(copy, AbstractSet):
+        return None if _match_keys(original, copy, json_forms) is None else []
+    if (parts := _pair_attributes(original, copy)) is not None:
+        return parts
+    return [] if _is_equal(original, copy) else None
+
+
+def _pair_items(original: Mapping[Any, Any], copy: Mapping[Any, Any], json_forms: JsonForms) -> _Parts | None:
+    keys = _match_keys(original, copy, json_forms)
+    if keys is None or (isinstance(copy, OrderedDict) and keys != list(copy)):
+        return None
+    return [(REDACTED_KEY, item, copy[key]) for key, item in zip(keys, original.values(), strict=True)]
+
+
+def _pair_attributes(original: Any, copy: Any) -> _Parts | None:
+    """Pair the attributes of two objects, if the class of *copy* is that of *original* or a base class."""
+    old, new = _get_state(original), _get_state(copy)
+    if old is None or new is None or not isinstance(original, _get_class(copy)):
+        return None
+    names = old | new if _get_class(original) is _get_class(copy) else new
+    return [(_format_field(original, name), old.get(name, _MISSING), new.get(name, _MISSING)) for name in names]
+
+
+def _match_keys(original: Collection[Any], copy: Collection[Any], json_forms: JsonForms) -> list[Any] | None:
+    """Return the key of *copy* for each key of *original*, or ``None`` unless they correspond one to one."""
+    keys = []
+    for key in original:
+        forms = [key] if key in copy else [form for form in json_forms(key) if type(form) in JSON_SCALARS]
+        keys += [form for form in forms if form in copy][:1]
+    return keys if len(original) == len(set(keys)) == len(copy) else None
+
+
+def _get_state(value: Any) -> dict[str, Any] | None:
+    """Return the attributes to compare for a model or an object without equality, or ``None`` for other values."""
+    if (fields := _get_fields(value)) is not None:
+        return fields | (getattr(value, "__pydantic_private__", None) or {})
+    if value is None or isinstance(value, Enum) or type(value).__eq__ is not object.__eq__:
+        return None
+    return dict(getattr(value, "__dict__", {}))
+
+
+def _get_class(value: Any) -> Any:
+    """Return the class of *value* without type arguments: pydantic creates a subclass for ``Page[int]``."""
+    return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+
+
+def _format_field(model: Any, name: str) -> str:
+    is_extra = _is_base_model(model) and name in (model.model_extra or ())
+    return REDACTED_KEY if is_extra else f".{name}"
+
+
+def _is_same_scalar(original: Any, copy: Any) -> bool:
+    return original is copy or (type(original) in JSON_SCALARS and type(copy) is type(original) and original == copy)
+
+
+def _is_equal(original: Any, copy: Any) -> bool:
+    if isinstance(original, datetime | time) and isinstance(copy, datetime | time):
+        # With ==, a time in the repeated hour at the end of daylight saving equals none in another zone.
+        return original.utcoffset() == copy.utcoffset() and original.replace(tzinfo=None) == copy.replace(tzinfo=None)
+    if isinstance(original, float) and isinstance(copy, float) and math.isnan(original):
+        return math.isnan(copy)
+    try:
+        return bool(original == copy)
+    except (ArithmeticError, TypeError, ValueError):  # an array compares item by item
+        return repr(original) == repr(copy)

@@ -1,0 +1,367 @@
+"""An argument, a result or the value of a step arrives equal, or changed as the tasks guide lists, or not at all."""
+
+from __future__ import annotations
+
+import json
+import traceback
+from collections import OrderedDict, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
+from sqlalchemy import URL, Engine, NullPool, create_engine
+from sqlalchemy.orm import Session
+from typing_extensions import TypedDict
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.testing import run_job
+from tests.tasks.test_arguments import PRIVATE, task_for
+
+T = TypeVar("T")
+ID = UUID(int=7)
+REPEATED_HOUR = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
+
+
+class Address(BaseModel):
+    city: str | None = None
+    street: str | None = None
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+    active: bool = True
+    role: Literal["user", "admin"] = "user"
+    tags: list[str] = Field(default_factory=list)
+    address: Address = Field(default_factory=Address)
+
+
+class Event(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    day: date = Field(default_factory=lambda: date(2030, 5, 17))
+    note: str | None = None
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+    lives: int = 9
+
+
+class Reptile(BaseModel):
+    kind: Literal["lizard", "snake"] = "lizard"
+    legs: int = 4
+
+
+class Patches(pydantic.RootModel[list[Patch]]):
+    pass
+
+
+@pydantic.dataclasses.dataclass
+class Request:
+    patch: Patch
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Placed(BaseModel):
+    order: int
+
+
+class Shipped(BaseModel):
+    order: int
+
+
+class Canceled(Placed):
+    reason: str = "late"
+
+
+class ReadAlias(BaseModel):
+    dry_run: bool = Field(False, validation_alias="dryRun")
+
+
+class PathAlias(BaseModel):
+    dry_run: bool = Field(False, validation_alias=AliasPath("options", 0))
+
+
+class ChoiceAlias(BaseModel):
+    dry_run: bool = Field(False, validation_alias=AliasChoices("dryRun", "dry_run"))
+
+
+class WriteAlias(BaseModel):
+    dry_run: bool = Field(False, serialization_alias="dryRun")
+
+
+class Excluded(BaseModel):
+    token: str = Field("", exclude=True)
+
+
+class Private(BaseModel):
+    _token: str = ""
+
+    def with_token(self) -> Private:
+        self._token = PRIVATE
+        return self
+
+
+class Open(BaseModel, extra="allow"):
+    data: Any = None
+
+
+class Square(BaseModel, extra="forbid"):
+    side: int
+
+    @pydantic.computed_field  # type: ignore[prop-decorator]
+    @property
+    def area(self) -> int:
+        return self.side**2
+
+
+class Rounded(BaseModel):
+    price: Annotated[float, pydantic.PlainSerializer(lambda price: round(price, 1))]
+
+
+class Cents(BaseModel):
+    amount: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)]
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+class Sparse(msgspec.Struct, rename="camel", omit_defaults=True):
+    full_name: str | msgspec.UnsetType | None = msgspec.UNSET
+    retries: int = 3
+    data: Any = None
+
+
+@dataclass(eq=False)
+class Ticket:
+    title: str
+    id: UUID = field(init=False, default_factory=uuid4)
+
+
+@dataclass
+class Doubled:
+    amount: int
+
+    def __post_init__(self) -> None:
+        self.amount *= 2
+
+
+@dataclass(eq=False)
+class Line:
+    quantity: int
+    total: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.total = self.quantity * 5
+
+
+class Named(TypedDict):
+    name: str
+
+
+class Color(Enum):
+    RED = "red"
+
+
+class Deliveries:
+    """Sends values through the database to tasks and typed handlers."""
+
+    def __init__(self, engine: Engine, session: Session) -> None:
+        self._queue, self._session = brooq.Queue(engine), session
+        self._received: list[Any] = []
+
+    def to_task(self, annotation: Any, value: Any) -> Any:
+        return self._run(task_for(annotation, self._queue, self._received.append).job(value))
+
+    def to_handler(self, annotation: Any, value: Any) -> Any:
+        def handle(claim: brooq.Claim, payload: Any) -> None:
+            self._received.append(payload)
+
+        handle.__annotations__ = {"payload": annotation}
+        topic = f"t{len(self._queue.topics)}"
+        self._queue.register(topic, handle)
+        return self._run(brooq.Job(topic, value))
+
+    def _run(self, job: brooq.Job) -> Any:
+        assert run_job(self._session, self._queue, job).error is None
+        return self._received.pop()
+
+
+@pytest.fixture
+def deliver(engine: Engine, session: Session) -> Deliveries:
+    return Deliveries(engine, session)
+
+
+def test_unset_fields_stay_unset(deliver: Deliveries) -> None:
+    patch = Patch(name="Ada", address=Address(city=None))
+    for annotation, value, unwrap in [
+        (Patch, patch, lambda received: received),
+        (Patch | Placed | None, patch, lambda received: received),
+        (list[Patch], [Patch(), patch], lambda received: received[1]),
+        (Sequence[Patch], (Patch(), patch), lambda received: received[1]),
+        (deque[Patch], deque([Patch(), patch]), lambda received: received[1]),
+        (tuple[int, Patch], (1, patch), lambda received: received[1]),
+        (Mapping[UUID, Patch], {ID: patch}, lambda received: received[ID]),
+        (Patches, Patches([patch]), lambda received: received.root[0]),
+        (Request, Request(patch), lambda received: received.patch),
+        (Page[Patch], Page(items=[patch]), lambda received: received.items[0]),
+    ]:
+        received = unwrap(deliver.to_task(annotation, value))
+
+        assert received == patch
+        assert received.model_dump(exclude_unset=True) == {"name": "Ada", "address": {"city": None}}, annotation
+
+
+def test_unset_fields_are_stored_if_the_worker_needs_them(deliver: Deliveries) -> None:
+    event, patch = Event(), Patch()
+    patch.tags.append("new")
+    pets = list[Annotated[Cat | Reptile, Field(discriminator="kind")]]
+
+    assert deliver.to_task(Event, event).model_dump(exclude_unset=True) == {"id": event.id, "day": event.day}
+    assert deliver.to_task(Patch, patch).model_dump(exclude_unset=True) == {"tags": ["new"]}
+    assert [pet.model_dump(exclude_unset=True) for pet in deliver.to_task(pets, [Cat(), Reptile()])] == [
+        {"kind": "cat"},
+        {"kind": "lizard"},
+    ]
+    assert deliver.to_task(Placed | Canceled, Canceled(order=1)) == Canceled(order=1)
+
+
+def test_typed_handler_does_not_get_unset_none(deliver: Deliveries) -> None:
+    event = Event()
+
+    assert deliver.to_handler(Address, Address(city=None)).model_fields_set == {"city"}
+    assert deliver.to_handler(Event, event).model_dump(exclude_unset=True) == {"id": event.id, "day": event.day}
+    assert deliver.to_handler(Cat | Reptile, Reptile()) == Reptile()
+
+
+def test_values_arrive_equal(deliver: Deliveries) -> None:
+    for annotation, value in [
+        (ChoiceAlias, ChoiceAlias(dry_run=True)),
+        (WriteAlias, WriteAlias(dry_run=True)),
+        (ReadAlias, ReadAlias()),
+        (Excluded, Excluded()),
+        (Private, Private()),
+        (Open, Open.model_validate({"more": [1.5]})),
+        (Square, Square(side=2)),
+        (Rounded, Rounded(price=1.5)),
+        (Sparse, Sparse()),
+        (Sparse | None, Sparse(None, 1)),
+        (Named, {"name": "Ada"}),
+        (OrderedDict[str, int], OrderedDict(z=1, aa=2)),
+        (date | datetime, datetime(2030, 5, 17, 8, tzinfo=UTC)),
+        (UUID | str | None, str(ID)),
+        (int | float, 1e22),
+        (int | float, 10**22),
+        (Any, -1.2345e300),
+        (Any, ["1e+23", 1e23, {"1e+23": 1e-23}]),
+    ]:
+        received = deliver.to_task(annotation, value)
+
+        assert (type(received), received) == (type(value), value)
+    assert vars(deliver.to_task(Line, Line(2))) == vars(deliver.to_handler(Line, Line(2))) == vars(Line(2))
+
+
+def test_annotation_decides(deliver: Deliveries) -> None:
+    for annotation, value, expected in [
+        (Placed, Canceled(order=1), Placed(order=1)),
+        (Placed, {"order": 1}, Placed(order=1)),
+        (Sparse, {"retries": 1}, Sparse(retries=1)),
+        (str | UUID, ID, str(ID)),
+        (float, 1, 1.0),
+        (Sequence[int], (1, 2), [1, 2]),
+        (Any, (1, {ID: Color.RED}), [1, {str(ID): "red"}]),
+        (Any, [Address(), Decimal("1.50")], [{"city": None, "street": None}, "1.50"]),
+        (Any, [Address(), Sparse(retries=1)], [{"city": None, "street": None}, {"retries": 1}]),
+        (Any, Line(2), {"quantity": 2, "total": 10}),
+        (Open, Open(data=datetime(2030, 5, 17, tzinfo=UTC)), Open(data="2030-05-17T00:00:00Z")),
+    ]:
+        assert deliver.to_task(annotation, value) == expected
+    assert deliver.to_task(datetime, REPEATED_HOUR).isoformat() == "2030-10-27T02:30:00+01:00"
+    assert deliver.to_task(Event, {"note": "a"}).note == "a"
+
+
+CHANGING_MODELS: dict[str, Any] = {
+    "validation alias": ReadAlias.model_validate({"dryRun": True}),
+    "alias path": PathAlias.model_validate({"options": [True]}),
+    "excluded field": Excluded(token=PRIVATE),
+    "private attribute": Private().with_token(),
+    "extra that is not JSON": Open.model_validate({PRIVATE: {1}}),
+    "bytes for Any": Open(data=PRIVATE.encode()),
+    "NaN for Any": Open(data=float("nan")),
+    "lossy serializer": Rounded(price=1.25),
+    "validator that is not idempotent": Cents(amount=1),
+    "secret": Login(password=SecretStr(PRIVATE)),
+    "generated field without init": Ticket(PRIVATE),
+    "post_init that is not idempotent": Doubled(1),
+}
+CHANGING: dict[str, tuple[Any, Any]] = {
+    **{name: (type(model), model) for name, model in CHANGING_MODELS.items()},
+    "nested": (dict[str, list[Excluded]], {PRIVATE: [Excluded(token=PRIVATE)]}),
+    "other member of a union": (Placed | Shipped, Shipped(order=1)),
+    "set for a union with a list": (list[int] | set[int], {1}),
+    "string for a union with a number": (Decimal | str, "1"),
+    "integer key": (Any, {1: PRIVATE}),
+    "integer key for a union": (dict[str | int, str], {1: PRIVATE}),
+    "colliding keys": (dict[int | str, str], {1: PRIVATE, "1": PRIVATE}),
+    "ordered keys": (OrderedDict[str, int], OrderedDict(aa=1, z=2)),
+    "unknown key of a TypedDict": (Named, {"name": "Ada", PRIVATE: PRIVATE}),
+    "set in a Struct": (Sparse, Sparse(data={1})),
+    "secret for Any": (Any, Login(password=SecretStr(PRIVATE))),
+    "path for Any": (Any, Path(PRIVATE)),
+    "time for Any": (Any, [time(1), timedelta(1)]),
+}
+
+
+@pytest.mark.parametrize(("annotation", "value"), CHANGING.values(), ids=CHANGING)
+def test_argument_that_would_change_is_rejected(annotation: Any, value: Any) -> None:
+    with pytest.raises(brooq.PayloadError) as caught:
+        task_for(annotation, brooq.Queue()).job(value)
+
+    assert PRIVATE not in "".join(traceback.format_exception(caught.value))
+
+
+def test_error_names_the_field() -> None:
+    with pytest.raises(brooq.PayloadError, match=r"argument 'value' would not arrive unchanged at \[0\]\.dry_run"):
+        task_for(list[ReadAlias], brooq.Queue()).job([CHANGING_MODELS["validation alias"]])
+
+
+CHANGING_PAYLOADS = CHANGING_MODELS | {
+    "serialization alias": WriteAlias(dry_run=True),
+    "colliding keys": {"a": {1: PRIVATE, "1": PRIVATE}},
+    "colliding converted keys": {ID: 1, str(ID): 2},
+}
+
+
+@pytest.mark.parametrize("payload", CHANGING_PAYLOADS.values(), ids=CHANGING_PAYLOADS)
+def test_payload_that_would_change_is_rejected(payload: Any) -> None:
+    with pytest.raises(brooq.PayloadError) as caught:
+        brooq.Job("t", payload)
+
+    assert PRIVATE not in "".join(traceback.format_exception(caught.value))
+
+
+def test_large_float_survives_any_serializer(database_url: URL) -> None:
+    engine = create_engine(
+        database_url, poolclass=NullPool, json_serializer=lambda value: json.dumps(value).replace("e+", "E")
+    )
+    queue, job = brooq.Queue(engine), brooq.Job("echo", [1e23])
+    queue.register("echo", lambda claim: claim.payload, keep_result=True)
+
+    with Session(engine) as session:
+        run_job(session, queue, job)
+
+        assert job.result == [1e23]
