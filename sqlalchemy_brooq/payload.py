@@ -23,7 +23,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property, lru_cache, partial
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
+from typing import Annotated, Any, Final, NamedTuple, NewType, Union, get_args, get_origin
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
@@ -32,11 +32,14 @@ from sqlalchemy_brooq.util.values import (
     JSON_SCALARS,
     REDACTED_KEY,
     Change,
+    ModelField,
     find_change,
     find_unset,
     get_members,
+    is_equal,
     is_pydantic,
     is_struct,
+    mark_as_set,
     walk,
 )
 
@@ -350,8 +353,8 @@ def _dump_payload_model(model: Any) -> Any:
         forms = [_dump_json_form(model)]
     elif is_pydantic(cls):
         forms = [_pydantic_dumper()(model)]
-        if unset := find_unset(model, only_none=True):
-            forms.insert(0, _pydantic_dumper()(model, exclude=unset))
+        if omit := [field for field in find_unset(model) if field.model.model_fields[field.name].default is None]:
+            forms.insert(0, _pydantic_dumper()(mark_as_set(model, omit), exclude_unset=True))
     else:
         forms = [{name: _dump_field(getattr(model, name), _dump_payload_model) for name in _stored_fields(cls)}]
 
@@ -359,7 +362,7 @@ def _dump_payload_model(model: Any) -> Any:
         return forms[-1]
     change = None
     for form in forms:
-        with contextlib.suppress(InvalidPayload):  # a typed handler reports that, and other readers do not mind
+        with contextlib.suppress(Exception):  # a typed handler fails with it too, and other readers do not mind
             if (change := find_change(model, load(form), _json_forms)) is None:
                 return form
     if change is not None:
@@ -529,24 +532,20 @@ class _PydanticAdapter:
         """The adapter for Python objects. It rejects the unknown keys of a TypedDict, which a worker would drop."""
         if "typed-dict" not in self._declared:
             return self._adapter
-        return type(self._adapter)(list[self._annotation], config={**self._config, "extra": "forbid"})
+        annotation, config = self._annotation, self._config | {"extra": "forbid"}
+        return type(self._adapter)(list[annotation], config=config)  # type: ignore[valid-type]
 
-    @cached_property
-    def _discriminators(self) -> frozenset[str]:
-        return frozenset(_iter_discriminators(self._adapter.core_schema))
+    def find_unset(self, value: Any) -> list[ModelField]:
+        """Return the fields in *value* that `dump` can omit."""
+        return find_unset(value) if "model" in self._declared else []
 
-    def iter_dumps(self, value: Any) -> Iterator[Any]:
-        """Yield the ways to convert *value* to what `encode_payload` accepts, those with fewer unset fields first."""
-        excludes = [find_unset([value], self._discriminators)]
-        if excludes[0]:
-            excludes += [find_unset([value], self._discriminators, only_none=True), {}]
-        for by_alias in (True, False):  # a model does not read its serialization aliases
-            for exclude in excludes:
-                try:
-                    dumped = self._dump(value, by_alias=by_alias, exclude=exclude or None)
-                except (TypeError, ValueError):
-                    dumped = value  # the message may quote a value; `encode_payload` reports the type that is not JSON
-                yield dumped
+    def dump(self, value: Any, omit: list[ModelField], *, by_alias: bool) -> Any:
+        """Convert *value* to what `encode_payload` accepts."""
+        try:
+            marked = mark_as_set(value, omit) if omit else value
+            return self._dump(marked, by_alias=by_alias, exclude_unset=bool(omit))
+        except (TypeError, ValueError):
+            return value  # the message may quote a value; `encode_payload` reports the type that is not JSON
 
     def dump_result(self, value: Any) -> Any:
         """Return the JSON form of *value*, or *value* itself if it does not match the annotation."""
@@ -609,13 +608,6 @@ def _iter_declared_names(schema: Any) -> Iterator[str]:
             yield leaf if isinstance(leaf, str) else leaf.__name__
 
 
-def _iter_discriminators(schema: Any) -> Iterator[str]:
-    """Yield the names of the fields by which the tagged unions in a pydantic schema choose a member."""
-    for part in walk(schema):
-        if isinstance(part, dict) and part.get("type") == "tagged-union":
-            yield from (name for name in walk(part.get("discriminator")) if isinstance(name, str))
-
-
 def _format_error(error: Mapping[str, Any], declared: frozenset[str], path: str) -> str:
     """Format a pydantic error as ``path: message``. A key that the model does not declare is data, and is redacted."""
     for step in error["loc"][1:]:
@@ -651,9 +643,6 @@ class _MsgspecAdapter:
     def validate(self, value: Any) -> Any:
         """Return *value* as a Struct, which only `load` can check."""
         return value if is_struct(type(value)) else self.load(copy_payload(value))
-
-    def iter_dumps(self, value: Any) -> Iterator[Any]:
-        yield value  # `encode_payload` converts a Struct
 
 
 def _format_msgspec_error(text: str, path: str) -> str:
@@ -704,41 +693,78 @@ class ArgumentCodec:
         if any(map(_is_mapped, objects)):
             raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")
         try:
-            return self._dump_checked(value, is_plain=not objects)
+            expected = self._adapter.validate(value)  # not stored, because validators run again in the worker
+            if objects and isinstance(self._adapter, _PydanticAdapter):
+                return self._dump_objects(self._adapter, value, expected).stored
+            trip = self._round_trip(value)
+            if objects or not is_equal(trip.loaded, expected):  # without models, equality is enough
+                self._check(trip, value, expected)
         except InvalidPayload as error:
             raise PayloadError(f"invalid argument {error}") from None
         except RecursionError:
             raise _too_deep(self._what) from None
+        return trip.stored
 
-    def _dump_checked(self, value: Any, *, is_plain: bool) -> Any:
-        """Return the best JSON from which a worker rebuilds *value*: exactly, or else with a documented conversion."""
-        expected = self._adapter.validate(value)  # not stored, because validators run again in the worker
-        converted: list[Any] = []
-        errors: list[Exception] = []
-        for dumped in [value] if is_plain else self._adapter.iter_dumps(value):
-            text = _convert_and_encode(dumped, None, self._what, _dump_json_form)
-            stored = _decode_like_jsonb(text) if "{" in text else json.loads(text)
+    def _dump_objects(self, adapter: _PydanticAdapter, value: Any, expected: Any) -> _RoundTrip:
+        """Convert *value* without the unset fields that make no difference to what the worker rebuilds."""
+
+        def without(omit: list[ModelField]) -> _RoundTrip:
             try:
-                loaded = self.load(stored)
-            except InvalidPayload as error:
-                errors.append(error)
-                continue
-            if is_plain and loaded == expected:  # the usual case, and much faster
-                return stored
-            if change := find_change(expected, loaded, _json_forms):
-                errors.append(_changed(self._what, change))
-                if find_change(expected, self._adapter.validate(value), _json_forms):
-                    converted.append(stored)  # validation generates a value, such as the id of a model given as a dict
-            elif find_change(loaded, expected, _json_forms):
-                converted.append(stored)
-            else:
-                return stored
-        if not converted:
-            raise errors[0]
-        return converted[0]
+                return self._check(self._round_trip(adapter.dump(value, omit, by_alias=True)), value, expected)
+            except (InvalidPayload, PayloadError):
+                with contextlib.suppress(InvalidPayload, PayloadError):  # a model does not read serialization aliases
+                    return self._check(self._round_trip(adapter.dump(value, omit, by_alias=False)), value, expected)
+                raise
+
+        def is_enough(omit: list[ModelField], goal: Any) -> bool:
+            with contextlib.suppress(InvalidPayload, PayloadError):
+                return _is_identical(without(omit).loaded, goal)
+            return False
+
+        unset = adapter.find_unset(value)
+        with contextlib.suppress(InvalidPayload, PayloadError):
+            shortest = without(unset)
+            if not unset or find_change(shortest.loaded, expected, _json_forms) is None:  # the usual case
+                return shortest
+        try:
+            goal = without([]).loaded
+        except (InvalidPayload, PayloadError):  # a default need not be valid, as in `name: str = None`
+            goal = without(unset).loaded
+        if is_enough(unset, goal):
+            return without(unset)
+        # The worker needs some of them, such as a discriminator.
+        omit: list[ModelField] = []
+        for field in unset:
+            if is_enough([*omit, field], goal):
+                omit.append(field)
+        return without(omit)
+
+    def _round_trip(self, dumped: Any) -> _RoundTrip:
+        text = _convert_and_encode(dumped, None, self._what, _dump_json_form)
+        stored = _decode_like_jsonb(text) if "{" in text else json.loads(text)
+        return _RoundTrip(stored, self.load(stored))
+
+    def _check(self, trip: _RoundTrip, value: Any, expected: Any) -> _RoundTrip:
+        """Return *trip*, or raise `PayloadError` if it has changed the *expected* argument."""
+        change = find_change(expected, trip.loaded, _json_forms)
+        # Validation itself may give another value each time, such as the generated id of a model given as a dict.
+        if change and not find_change(expected, self._adapter.validate(value), _json_forms):
+            raise _changed(self._what, change)
+        return trip
 
     def _find_objects(self, value: Any) -> list[Any]:
         return [leaf for leaf in _iter_leaves(value, self._what) if not isinstance(leaf, _SCALARS)]
+
+
+class _RoundTrip(NamedTuple):
+    stored: Any
+    loaded: Any
+    """What a worker rebuilds from `stored`."""
+
+
+def _is_identical(first: Any, second: Any) -> bool:
+    """Return whether two values are equal without any conversion, which would work in only one direction."""
+    return not (find_change(first, second, _json_forms) or find_change(second, first, _json_forms))
 
 
 def _sort_like_jsonb(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
+from copy import deepcopy
 from datetime import datetime, time
 from enum import Enum
 from types import NoneType
@@ -58,8 +59,6 @@ def _get_fields(value: Any) -> dict[str, Any] | None:
 
 def get_members(value: Any) -> Iterable[tuple[Any, Any]]:
     """Return the items of a container or the fields of a model, each with its key, index or name."""
-    if type(value) in JSON_SCALARS:
-        return ()
     if isinstance(value, Mapping):
         return value.items()
     if isinstance(value, (*_SEQUENCES, AbstractSet)):
@@ -68,11 +67,13 @@ def get_members(value: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def walk(value: Any) -> Iterator[Any]:
-    """Yield *value* and everything in its containers and models, each object once."""
+    """Yield *value* and everything in its containers and models, even if it contains itself."""
     stack, seen = [value], {}
     while stack:
         current = stack.pop()
-        if id(current) not in seen:
+        if type(current) in JSON_SCALARS:
+            yield current
+        elif id(current) not in seen:
             seen[id(current)] = current  # the reference keeps the id from being reused
             yield current
             stack.extend(member for _, member in get_members(current))
@@ -81,30 +82,41 @@ def walk(value: Any) -> Iterator[Any]:
 # Unset fields
 
 
-def find_unset(value: Any, discriminators: Collection[str] = (), *, only_none: bool = False) -> dict[Any, Any]:
-    """Return the unset fields of the pydantic models in *value* that validation would restore from their defaults.
+class ModelField(NamedTuple):
+    """A field of a pydantic model."""
 
-    Args:
-        value: A model, or any value that contains models.
-        discriminators: The names of fields to leave out of the result. So is a field with only one possible value.
-        only_none: Return only the fields that are ``None``.
+    model: Any
+    name: str
 
-    Returns:
-        A nested dict in the format of pydantic's ``exclude`` argument.
-    """
-    if isinstance(value, AbstractSet):  # pydantic cannot address their items
-        return {}
-    is_model = _is_base_model(value)
-    if is_model and value.__pydantic_root_model__:
-        return find_unset(value.root, discriminators, only_none=only_none)
-    unset: dict[Any, Any] = {}
-    for key, member in get_members(value):
-        is_candidate = is_model and key not in discriminators and (member is None or not only_none)
-        if is_candidate and _has_default(value, key):
-            unset[key] = True
-        elif nested := find_unset(member, discriminators, only_none=only_none):
-            unset[key] = nested
-    return unset
+
+def find_unset(value: Any) -> list[ModelField]:
+    """Return the fields that are unset in any model in *value*, and that validation would restore from a default."""
+    found = (ModelField(type(model), name) for model, name in _iter_unset(value) if _has_default(model, name))
+    return list(dict.fromkeys(found))
+
+
+def mark_as_set(value: Any, omit: Collection[ModelField]) -> Any:
+    """Return *value*, or a copy, from which pydantic's ``exclude_unset`` leaves out only the defaults of *omit*."""
+
+    def find_needed(root: Any) -> Iterator[tuple[Any, str]]:
+        for model, name in _iter_unset(root):
+            if (type(model), name) not in omit or not _has_default(model, name):
+                yield model, name
+
+    if not any(find_needed(value)):
+        return value
+    # Private attributes, such as a lock, may not support copying.
+    private = [getattr(part, "__pydantic_private__", None) or {} for part in walk(value)]
+    marked = deepcopy(value, {id(item): item for attributes in private for item in attributes.values()})
+    for model, name in list(find_needed(marked)):
+        model.model_fields_set.add(name)
+    return marked
+
+
+def _iter_unset(value: Any) -> Iterator[tuple[Any, str]]:
+    for model in filter(_is_base_model, walk(value)):
+        is_set = model.model_fields_set
+        yield from ((model, name) for name in type(model).model_fields if name not in is_set)
 
 
 def _has_default(model: Any, name: str) -> bool:
@@ -116,7 +128,7 @@ def _has_default(model: Any, name: str) -> bool:
         return False  # it tells the members of a union apart
     value = vars(model).get(name, _MISSING)
     if field.default_factory is None:
-        return _is_equal(field.default, value)  # an unset list may have been changed in place
+        return is_equal(field.default, value)  # an unset list may have been changed in place
     # A factory may read the clock or the current request, so calling it again here would prove nothing.
     if field.default_factory is type(value) and _is_base_model(value):
         return all(_has_default(value, nested) for nested, _ in get_members(value))
@@ -151,7 +163,7 @@ def find_change(original: Any, copy: Any, json_forms: JsonForms) -> Change | Non
         parts = _pair_parts(pair.original, pair.copy, json_forms)
         if parts is not None:
             stack.extend(Change(pair.path + step, *part) for step, *part in parts if not _is_same_scalar(*part))
-        elif not any(_is_equal(form, pair.copy) for form in json_forms(pair.original)):
+        elif not any(is_equal(form, pair.copy) for form in json_forms(pair.original)):
             return pair
     return None
 
@@ -166,7 +178,7 @@ def _pair_parts(original: Any, copy: Any, json_forms: JsonForms) -> _Parts | Non
         return None if _match_keys(original, copy, json_forms) is None else []
     if (parts := _pair_attributes(original, copy)) is not None:
         return parts
-    return [] if _is_equal(original, copy) else None
+    return [] if is_equal(original, copy) else None
 
 
 def _pair_items(original: Mapping[Any, Any], copy: Mapping[Any, Any], json_forms: JsonForms) -> _Parts | None:
@@ -198,7 +210,8 @@ def _get_state(value: Any) -> dict[str, Any] | None:
     """Return the attributes to compare for a model or an object without equality, or ``None`` for other values."""
     if (fields := _get_fields(value)) is not None:
         return fields | (getattr(value, "__pydantic_private__", None) or {})
-    if value is None or isinstance(value, Enum) or type(value).__eq__ is not object.__eq__:
+    cls: Any = type(value)
+    if value is None or isinstance(value, Enum) or cls.__eq__ is not object.__eq__:
         return None
     return dict(getattr(value, "__dict__", {}))
 
@@ -217,7 +230,8 @@ def _is_same_scalar(original: Any, copy: Any) -> bool:
     return original is copy or (type(original) in JSON_SCALARS and type(copy) is type(original) and original == copy)
 
 
-def _is_equal(original: Any, copy: Any) -> bool:
+def is_equal(original: Any, copy: Any) -> bool:
+    """Like ``==``, but also for NaN and arrays. Two times must also have the same UTC offset."""
     if isinstance(original, datetime | time) and isinstance(copy, datetime | time):
         # With ==, a time in the repeated hour at the end of daylight saving equals none in another zone.
         return original.utcoffset() == copy.utcoffset() and original.replace(tzinfo=None) == copy.replace(tzinfo=None)

@@ -586,6 +586,12 @@ def test_replay_counts_cleared_payloads(engine: Engine, database_url: URL) -> No
     assert invoke("replay", str(job_id), url=database_url).code == 1
 
 
+def test_show_reports_dropped_result(engine: Engine, database_url: URL) -> None:
+    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('result_dropped', true)")
+
+    assert "could not be stored" in invoke("show", str(job_id), url=database_url).out
+
+
 def test_replay_of_unfinished_job_fails(engine: Engine, database_url: URL) -> None:
     (pending,), (dead,) = insert_jobs(engine, "pending"), insert_jobs(engine, "dead")
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import threading
 import traceback
 from collections import OrderedDict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -60,6 +61,15 @@ class Cat(BaseModel):
 class Reptile(BaseModel):
     kind: Literal["lizard", "snake"] = "lizard"
     legs: int = 4
+
+
+class Label(BaseModel, frozen=True):
+    id: UUID = Field(default_factory=uuid4)
+    color: str | None = None
+
+
+class Tag(Label, frozen=True):
+    _lock: Any = pydantic.PrivateAttr(default_factory=threading.Lock)
 
 
 class Patches(pydantic.RootModel[list[Patch]]):
@@ -208,7 +218,7 @@ def deliver(engine: Engine, session: Session) -> Deliveries:
 
 def test_unset_fields_stay_unset(deliver: Deliveries) -> None:
     patch = Patch(name="Ada", address=Address(city=None))
-    for annotation, value, unwrap in [
+    cases: list[tuple[Any, Any, Callable[[Any], Patch]]] = [
         (Patch, patch, lambda received: received),
         (Patch | Placed | None, patch, lambda received: received),
         (list[Patch], [Patch(), patch], lambda received: received[1]),
@@ -218,8 +228,9 @@ def test_unset_fields_stay_unset(deliver: Deliveries) -> None:
         (Mapping[UUID, Patch], {ID: patch}, lambda received: received[ID]),
         (Patches, Patches([patch]), lambda received: received.root[0]),
         (Request, Request(patch), lambda received: received.patch),
-        (Page[Patch], Page(items=[patch]), lambda received: received.items[0]),
-    ]:
+        (Page[Patch], Page[Patch](items=[patch]), lambda received: received.items[0]),
+    ]
+    for annotation, value, unwrap in cases:
         received = unwrap(deliver.to_task(annotation, value))
 
         assert received == patch
@@ -232,12 +243,24 @@ def test_unset_fields_are_stored_if_the_worker_needs_them(deliver: Deliveries) -
     pets = list[Annotated[Cat | Reptile, Field(discriminator="kind")]]
 
     assert deliver.to_task(Event, event).model_dump(exclude_unset=True) == {"id": event.id, "day": event.day}
+    assert not event.model_fields_set
+    assert deliver.to_task(Tag, Tag()).model_fields_set == {"id"}
+    assert [label.model_fields_set for label in deliver.to_task(set[Label], {Label()})] == [{"id"}]
     assert deliver.to_task(Patch, patch).model_dump(exclude_unset=True) == {"tags": ["new"]}
     assert [pet.model_dump(exclude_unset=True) for pet in deliver.to_task(pets, [Cat(), Reptile()])] == [
         {"kind": "cat"},
         {"kind": "lizard"},
     ]
     assert deliver.to_task(Placed | Canceled, Canceled(order=1)) == Canceled(order=1)
+
+
+def test_field_that_the_worker_needs_does_not_affect_the_others(deliver: Deliveries) -> None:
+    annotation = tuple[Patch, Placed | Canceled, Any]
+
+    patch, order, anything = deliver.to_task(annotation, (Patch(name="Ada"), Canceled(order=1), Cat()))
+
+    assert patch.model_fields_set == {"name"}
+    assert (order, anything) == (Canceled(order=1), {"kind": "cat", "lives": 9})
 
 
 def test_typed_handler_does_not_get_unset_none(deliver: Deliveries) -> None:
@@ -252,8 +275,8 @@ def test_values_arrive_equal(deliver: Deliveries) -> None:
     for annotation, value in [
         (ChoiceAlias, ChoiceAlias(dry_run=True)),
         (WriteAlias, WriteAlias(dry_run=True)),
-        (ReadAlias, ReadAlias()),
-        (Excluded, Excluded()),
+        (ReadAlias, ReadAlias.model_validate({})),
+        (Excluded, Excluded.model_validate({})),
         (Private, Private()),
         (Open, Open.model_validate({"more": [1.5]})),
         (Square, Square(side=2)),

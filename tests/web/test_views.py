@@ -61,6 +61,13 @@ def test_locked_job_message(engine: Engine, client: FlaskClient, action: str, st
     assert LOCKED_MESSAGE not in submit(client, job_id, action)[1]
 
 
+def test_dropped_result_is_reported(engine: Engine, client: FlaskClient) -> None:
+    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('result_dropped', true)")
+
+    assert "Could not be stored" in client.get(f"/jobs/{job_id}").text
+    assert client.get(f"/api/jobs/{job_id}").get_json()["result_dropped"] is True
+
+
 def test_action_result_messages(engine: Engine, client: FlaskClient) -> None:
     (pending,), (done,) = insert_jobs(engine, "pending"), insert_jobs(engine, "done")
 
