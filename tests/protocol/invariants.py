@@ -79,8 +79,10 @@ def check_outcome(change: Change, outcome: Outcome) -> None:
     assert new.requeues == old.requeues
     assert new.available_at == (old.available_at if outcome.delay is None else change.at + outcome.delay)
     assert new.progress == (outcome.progress._asdict() if outcome.progress else old.progress)
-    cleared: Any = ({}, {**(old.meta or {}), "payload_cleared": True})
-    assert (new.payload, new.meta) == (cleared if outcome.clear_payload else (old.payload, old.meta))
+    flags = {"payload_cleared": outcome.clear_payload, "result_dropped": outcome.result_dropped}
+    added = {name: True for name, is_set in flags.items() if is_set}
+    assert new.payload == ({} if outcome.clear_payload else old.payload)
+    assert new.meta == ((old.meta or {}) | added if added else old.meta)
     assert new.last_error == (outcome.error or old.last_error)
     assert new.result == ({"n": 1} if outcome.result else old.result)
 
