@@ -30,6 +30,7 @@ from sqlalchemy_brooq.db.sql.common import (
     leaving,
     materialized,
     not_paused,
+    result_dropped,
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
@@ -196,8 +197,8 @@ def cancel_job() -> Executable:
 
 @cache
 def find_outcome() -> Executable:
-    """Select (state, result, last_error) of a job. Parameter: ``job_id``."""
-    return select(JOB.c.state, JOB.c.result, JOB.c.last_error).where(JOB.c.id == JOB_ID)
+    """Select (state, result, last_error, result_dropped) of a job. Parameter: ``job_id``."""
+    return select(JOB.c.state, JOB.c.result, JOB.c.last_error, result_dropped()).where(JOB.c.id == JOB_ID)
 
 
 @cache
