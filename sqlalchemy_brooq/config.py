@@ -603,8 +603,8 @@ def _find_ignored_options(values: Mapping[str, Any], given: Mapping[str, object]
         yield "rate_burst: has no effect without a rate_limit; add one, such as '100/s'"
     if values.get("fifo") and values.get("key_concurrency") not in (None, 1):
         yield "key_concurrency: has no effect with fifo, which runs one job per key at a time; remove one"
-    if values.get("backoff") and given.get("backoff_base") is not None:
-        yield "backoff_base: has no effect with backoff, which gives the exact delays; remove one"
+    if isinstance(values.get("backoff"), tuple) and given.get("backoff_base") is not None:
+        yield "backoff_base: has no effect with a list in backoff, which gives the exact delays; remove one"
 
 
 def find_ignored_timing(values: Mapping[str, Any]) -> Iterator[str]:

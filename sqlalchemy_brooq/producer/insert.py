@@ -147,11 +147,7 @@ def insert_graph(
         JobNotFound: A parent does not exist. Nothing was written.
     """
     if any("waits_for" in row.extra for row in rows):
-        ancestors, newest = graph.cascade(connection, [row.job for row in rows])
-        rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
-        graph.reject_cycles(row.job for row in rows)
-        if newest is not None:
-            rows = [_order_after(newest, row) for row in rows]
+        rows = complete_graph(connection, rows)
         results = _insert_parents_first(connection, rows, options)
         changes.has_blocked = True
     else:
@@ -164,6 +160,14 @@ def insert_graph(
         if result.is_due:  # workers skip a debounced job while it is locked
             changes.topics.add(row.topic)
     return inserted
+
+
+def complete_graph(connection: Connection, rows: Sequence[InsertParams]) -> list[InsertParams]:
+    """Return *rows* and their new ancestors, or raise the errors of `insert_graph`. Nothing is written."""
+    ancestors, newest = graph.cascade(connection, [row.job for row in rows])
+    rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
+    graph.reject_cycles(row.job for row in rows)
+    return rows if newest is None else [_order_after(newest, row) for row in rows]
 
 
 def insert_rows(

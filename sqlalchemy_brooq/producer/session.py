@@ -271,7 +271,7 @@ def _defer(session: Session, jobs: Collection[Job]) -> None:
     rows = dict(enumerate(map(get_preparer(session), jobs)))
     if any(map(parents_of, jobs)):
         for connection, group in group_by_connection(session, rows).items():
-            graph.cascade(connection, [row.job for row in group.values()])
+            insert.complete_graph(connection, list(group.values()))
     for job in jobs:
         session.expunge(job)
     get_state(session).deferred += jobs

@@ -20,7 +20,7 @@ from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.catalog import has_written, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
-from sqlalchemy_brooq.db.sql.enqueue import job_table_oid, notify
+from sqlalchemy_brooq.db.sql.enqueue import DURATION_PARAMETERS, job_table_oid, notify
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP, Job
 from sqlalchemy_brooq.producer import api
@@ -58,6 +58,7 @@ _ATTEMPT_COLUMNS: Final = frozenset(
 """The columns of the job itself that a retry changes."""
 _GENERATED_PLACEHOLDER: Final = "(new)"
 _TIMESTAMP_PLACEHOLDER: Final = "(now)"
+_LATER_PLACEHOLDER: Final = "(another time)"
 _MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
 _MAX_STATEMENT_LENGTH: Final = 100
 _MAX_VALUE_LENGTH: Final = 200
@@ -341,6 +342,8 @@ class _SnapshotComparator:
     def _normalize_row(self, name: _TableName, row: _Row, generated: Mapping[tuple[_TableName, str], set[Any]]) -> str:
         table = self._tables[name]
         is_tested_job = name[1] == JOB.name and row.get("id") == self._job_id
+        # A job's delay and expiry count from the statement that wrote it, which differs in each run.
+        is_written_job = name[1] == JOB.name and self._is_during_test(row.get("updated_at"))
         values = {}
         for column, value in row.items():
             if f"{name[1]}.{column}" in self._ignore or (is_tested_job and column in _ATTEMPT_COLUMNS):
@@ -350,6 +353,8 @@ class _SnapshotComparator:
                 values[column] = _GENERATED_PLACEHOLDER
             elif column in table.timestamps and self._is_during_test(value):
                 values[column] = _TIMESTAMP_PLACEHOLDER
+            elif is_written_job and column in DURATION_PARAMETERS and value is not None:
+                values[column] = _LATER_PLACEHOLDER
             else:
                 values[column] = value
         return json.dumps(values, sort_keys=True)

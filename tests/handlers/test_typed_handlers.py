@@ -128,7 +128,7 @@ def transactional_last(harness: QueueHarness, recorder: Recorder, **options: Any
 
 
 def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
-    non_transactional(harness, recorder, interrupt="raise", **options)
+    non_transactional(harness, recorder, interrupt="raise" if harness.kind == "sync" else "cooperative", **options)
 
 
 Kind = Callable[..., None]

@@ -291,10 +291,12 @@ def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> N
     assert session.scalars(select(Job.payload).filter_by(topic="t")).one() == 1
 
 
-def test_missing_parent_of_keyed_job_leaves_transaction_usable(shop: Engine, session: Session) -> None:
-    child = Job("t", idempotency_key="k", depends_on=[Job("unsaved").id])
+@pytest.mark.parametrize("error", [brooq.JobNotFound, brooq.InvalidJob])
+def test_invalid_graph_with_key_leaves_transaction_usable(shop: Engine, session: Session, error: Any) -> None:
+    parent = Job("t", idempotency_key="k")  # its child has the same key, so they are a cycle
+    child = Job("t", idempotency_key="k", depends_on=[parent.id if error is brooq.JobNotFound else parent])
     session.add_all([Order(), child])
-    with pytest.raises(brooq.JobNotFound):
+    with pytest.raises(error):
         session.flush()
 
     session.expunge(child)

@@ -40,6 +40,8 @@ class Change:
 
     at: datetime
     """The start time of the transaction."""
+    statement_at: datetime
+    """The start time of the statement."""
     old: Row
     new: Row
 

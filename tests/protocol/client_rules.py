@@ -61,7 +61,7 @@ class ClientRules(Invariants):
         for change in changes[ChangeKind.INSERT]:
             topic, key, priority, delay = created[change.id]
             assert (change.new.topic, change.new.idempotency_key, change.new.priority) == (topic, key, priority)
-            assert change.new.available_at == change.at + delay
+            assert change.new.available_at == (change.statement_at + delay if delay else change.at)
 
     def without_locked_key(self, spec: Spec) -> Spec:
         """Remove the idempotency key if its row is locked, because the insert would block."""

@@ -27,8 +27,10 @@ from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWo
 
 CHANGE_LOG_DDL: Final = """
 CREATE TABLE probe (job_id uuid, claimed_at timestamptz);
-CREATE TABLE change (n bigint GENERATED ALWAYS AS IDENTITY, at timestamptz DEFAULT now(), old job, new job)
-    WITH (autovacuum_enabled = off);
+CREATE TABLE change (
+    n bigint GENERATED ALWAYS AS IDENTITY, at timestamptz DEFAULT now(),
+    statement_at timestamptz DEFAULT statement_timestamp(), old job, new job
+) WITH (autovacuum_enabled = off);
 CREATE FUNCTION log_change() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     INSERT INTO change (old, new) VALUES (OLD, NEW);
@@ -124,7 +126,7 @@ class Harness:
 
     def observe(self) -> tuple[Snapshot, list[Change]]:
         """Return a snapshot, and the changes since the previous call."""
-        found = self._observer.execute("DELETE FROM change RETURNING n, at, old, new").fetchall()
+        found = self._observer.execute("DELETE FROM change RETURNING n, at, statement_at, old, new").fetchall()
         changes = [Change(*change) for _, *change in sorted(found, key=lambda row: row[0])]
         # Separate columns load much faster than a composite value.
         with self._observer.cursor(row_factory=namedtuple_row, binary=True) as cursor:

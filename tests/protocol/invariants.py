@@ -46,7 +46,7 @@ def check_change(change: Change) -> None:
         assert (new.state, new.attempts, new.requeues) == (JobState.PENDING, 0, 0)
         assert not any((new.claimed_at, new.locked_by, new.locked_until, new.last_error, new.result))
         return
-    assert new.updated_at == change.at
+    assert new.updated_at in (change.at, change.statement_at)
     if change.kind is ChangeKind.RENEWAL:
         assert change.changed() <= {"locked_until", "updated_at"}
         assert old.state == JobState.PROCESSING

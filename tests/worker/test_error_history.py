@@ -34,7 +34,7 @@ def test_last_ten_failures_are_kept(engine: Engine, session: Session, make_queue
     assert [(entry["attempt"], entry["error"]) for entry in job.errors] == [(n, f"KeyError: {n}") for n in range(3, 13)]
     last = job.errors[-1]
     assert last.keys() == {"attempt", "at", "worker", "error", "traceback"}
-    assert (last["worker"], datetime.fromisoformat(last["at"])) == (job.locked_by, job.updated_at)
+    assert (last["worker"], datetime.fromisoformat(last["at"])) == (job.locked_by, job.created_at)
     assert last["traceback"].splitlines()[1].endswith("in flaky")
 
 

@@ -159,7 +159,7 @@ def test_links_do_not_wait_for_a_poll(
     first = second = make_queue(engine, poll_interval="1h", wakeup=wakeup)
     if wakeup == "listen":  # as if they were separate processes
         second = make_queue(engine, poll_interval="1h")
-        monkeypatch.setattr(notify, "publish", lambda _: None)
+        monkeypatch.setattr(notify, "subscribe", lambda _: lambda: None)
     first.register("a", lambda _: None)
     second.register("b", lambda _claim, _session: None, transactional=True)
     first.start()

@@ -267,6 +267,7 @@ def _done_values(outcome: Any) -> dict[str, Any]:
 
 def _settle_values(outcome: Any) -> dict[str, Any]:
     """Return the values to write. A job that will run again loses its lease; a finished job keeps it as a record."""
+    state = func.coalesce(outcome["state"], state_literal(JobState.DONE))
     fails = outcome["state"] == state_literal(JobState.FAILED)
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
     errors = append_error(outcome["error"], outcome["traceback"])
@@ -274,10 +275,10 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     flags = {PAYLOAD_CLEARED: outcome["clear_payload"], RESULT_DROPPED: outcome["result_dropped"]}
     set_flags = func.jsonb_strip_nulls(json_object(**{key: func.nullif(flag, false()) for key, flag in flags.items()}))
     return _done_values(outcome) | {
-        "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
+        "state": state,
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
         "available_at": per_row(func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at)),
-        "updated_at": per_row(case((runs_again, func.now()), else_=_ENDED_AT)),  # the delay counts from now()
+        "updated_at": per_row(case((state == state_literal(JobState.DONE), _ENDED_AT), else_=func.now())),
         "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
         "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),

@@ -310,12 +310,14 @@ def _column_values(given: Mapping[str, ColumnElement[Any]]) -> dict[str, ColumnE
             values[name] = func.coalesce(given.get(name), _add(_STATEMENT_TIME, given[duration]))
     for name in values.keys() & {"available_at", "created_at"}:
         values[name] = func.coalesce(values[name], func.now())
+    updated_at = None
     if "concurrency_key" in given or "debounce_key" in given:
-        values.setdefault("created_at", _STATEMENT_TIME)  # defines the FIFO order, and max_delay counts from it
-        values.setdefault("updated_at", values["created_at"].label("updated_at"))
-    elif durations := [given[name].is_not(None) for name in DURATION_PARAMETERS.values() if name in given]:
+        updated_at = values.setdefault("created_at", _STATEMENT_TIME)  # the FIFO order, and the start of max_delay
+    if durations := [given[name].is_not(None) for name in DURATION_PARAMETERS.values() if name in given]:
         # So that a row tells from when its durations count, which `advance_time` needs.
-        values.setdefault("updated_at", sa.case((sa.or_(*durations), _STATEMENT_TIME), else_=func.now()))
+        updated_at = sa.case((sa.or_(*durations), _STATEMENT_TIME), else_=func.coalesce(updated_at, func.now()))
+    if updated_at is not None:
+        values.setdefault("updated_at", updated_at.label("updated_at"))
     return values
 
 

@@ -38,7 +38,10 @@ def advance_time() -> Executable:
     timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
     elapsed = func.greatest(JOB.c.updated_at, func.now(), type_=TIMESTAMP) - func.now()
     timestamps["updated_at"] -= elapsed
-    timestamps["expires_at"] -= elapsed
+    # An attempt overwrites updated_at, but began after the enqueue.
+    timestamps["expires_at"] -= (
+        func.greatest(JOB.c.updated_at, JOB.c.claimed_at, func.now(), type_=TIMESTAMP) - func.now()
+    )
     timestamps["available_at"] = case(
         (JOB.c.waits_for.is_not(None), JOB.c.available_at),
         (JOB.c.available_at > func.now(), timestamps["available_at"] - elapsed),
