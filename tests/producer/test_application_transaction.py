@@ -324,17 +324,15 @@ def test_failed_flush_discards_keyed_job(shop: Engine, session: Session) -> None
 @pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
 def test_different_debounce_keys_serialize(engine: Engine, enqueue: EntryPoint, exists: bool) -> None:
     if exists:
-        add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "ab"))
+        add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "abcd"))
     strict = engine.execution_options(isolation_level="SERIALIZABLE")
     with Session(strict) as first, Session(strict) as second:
-        for session in (first, second):
-            session.execute(text("SELECT 1"))
-        enqueue(first, Job("t", 1, debounce_key="a", delay="1m"))
-        enqueue(second, Job("t", 2, debounce_key="b", delay="1m"))
+        for number, (session, key) in enumerate(zip((first, second, first, second), "abcd", strict=True)):
+            enqueue(session, Job("t", number, debounce_key=key, delay="1m"))
         first.commit()
         second.commit()
 
-    assert [job.payload for job in committed_jobs(engine)] == [1, 2]
+    assert [job.payload for job in committed_jobs(engine)] == [0, 1, 2, 3]
 
 
 def test_same_debounced_object_is_enqueued_once_under_serializable(engine: Engine, make_queue: MakeQueue) -> None:
