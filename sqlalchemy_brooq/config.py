@@ -29,6 +29,8 @@ SCHEDULE_OPTIONS: Final = ("cron", "every", "timezone", "missed", "catch_up", "o
 """The handler options that are also arguments of `Schedule`."""
 ENV_PREFIX: Final = "QUEUE_"
 TOKEN_VARIABLE: Final = "QUEUE_API_TOKEN"  # noqa: S105 - the name of a variable
+MIN_TOKEN_LENGTH: Final = 16
+"""For a dashboard that other hosts may be able to reach."""
 
 _MAX_TOKEN_LENGTH: Final = 4_096  # HTTP servers reject longer headers
 _MAX_PORT: Final = 65_535

@@ -465,7 +465,8 @@ class _MsgspecAdapter:
 
 def _format_msgspec_error(text: str, path: str) -> str:
     """Reformat a message such as "Expected `int`, got `str` - at `$.items[0].price`" as ``path: message``."""
-    if match := re.fullmatch(r"(.*) - at (`key` in )?`\$(.*)`", text, re.DOTALL):
+    # Without the first test, a failing match would take quadratic time.
+    if text.endswith("`") and (match := re.fullmatch(r"(.*) - at (`key` in )?`\$(.*)`", text, re.DOTALL)):
         text, path = match[1], path + match[3].replace("[...]", _REDACTED_KEY) + ("[key]" if match[2] else "")
     quoting_input = re.match("Invalid (enum )?value|Object contains unknown field", text)
     return f"{path.removeprefix('.') or 'payload'}: {quoting_input[0] if quoting_input else text}"

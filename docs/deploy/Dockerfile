@@ -10,7 +10,7 @@ WORKDIR /srv/shop
 COPY requirements.txt .
 RUN pip install --no-cache-dir -r requirements.txt
 
-# The files belong to root, so the worker can't change them. Add .env to .dockerignore to keep it out of the image.
+# The files belong to root, so the worker can't change them. List .env and .brooq/ in .dockerignore: they have secrets.
 COPY . .
 USER 10001:10001
 

@@ -1,5 +1,5 @@
 # The migration and the workers of the shop. Create the secret first:
-#   kubectl create secret generic shop --from-file=DATABASE_URL=./database-url --from-file=QUEUE_API_TOKEN=./api-token
+#   kubectl create secret generic shop --from-file=DATABASE_URL=./database-url
 ---
 # Apply this Job and wait for it before you update the Deployment. Each version needs a new name, because you can't
 # change the image of a Job.
@@ -95,8 +95,6 @@ spec:
               value: "1"
             - name: DATABASE_URL_FILE
               value: /run/secrets/shop/DATABASE_URL
-            - name: QUEUE_API_TOKEN_FILE
-              value: /run/secrets/shop/QUEUE_API_TOKEN
           ports:
             - name: service
               containerPort: 8090

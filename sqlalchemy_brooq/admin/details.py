@@ -18,7 +18,7 @@ from uuid import UUID
 from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor, indent_json
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -163,7 +163,7 @@ def get_details(
     """
     fetch = partial(fetch_rows, transactions, timeout=timeout)
     private = [name for name in PRIVATE_FIELDS if payload or name not in JSON_FIELDS]
-    rows = fetch(jobs_sql.job_details(job_id, private, pretty=pretty, max_bytes=max_bytes))
+    rows = fetch(jobs_sql.job_details(job_id, private, max_bytes=max_bytes))
     if not rows:
         raise JobNotFound(job_id)
     (row,) = rows
@@ -174,7 +174,7 @@ def get_details(
 
     steps = fetch(jobs_sql.latest_steps(job_id, MAX_LISTED))
     parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
-    return JobDetails.from_row(
+    details = JobDetails.from_row(
         row,
         replayed_by=row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state)),
         reason=_explain(fetch, row, parents),
@@ -183,13 +183,19 @@ def get_details(
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
         progress=_to_progress(load("progress", dict)),
         steps=[
-            Step(name, created_at, redactor.redact(RawJson(value), *name.split(".")) if payload else None)
+            Step(name, created_at, redactor.redact(RawJson(value), "steps", *name.split(".")) if payload else None)
             for name, created_at, value, _ in reversed(steps)
         ],
         step_count=steps[0].total if steps else 0,
         parents=parents,
         children=_get_relatives(fetch, partial(jobs_sql.children, job_id)),
-    ).redacted(redactor)
+    )
+    details = redactor.redact_fields(details)
+    if pretty:
+        for name in JSON_FIELDS:
+            if isinstance(document := getattr(details, name), RawJson):
+                setattr(details, name, indent_json(document))
+    return details
 
 
 def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> Relatives:

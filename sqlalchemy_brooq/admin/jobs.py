@@ -19,7 +19,7 @@ from uuid import UUID
 from sqlalchemy import Executable
 from sqlalchemy.exc import DataError, OperationalError
 
-from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, Redactor, format_iso
+from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, format_iso
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
@@ -203,11 +203,6 @@ class JobView:
         # A job that was canceled while waiting has no lease, and plain SQL may finish a job without setting updated_at.
         settled = self.state == JobState.FAILED or (self.state in TERMINAL and self.lease is not None)
         return self.updated_at - self.claimed_at if settled and self.updated_at >= self.claimed_at else None
-
-    def redacted(self, redactor: Redactor) -> Self:
-        """Return a copy in which the payload and the result are masked."""
-        masked = {name: redactor.redact(value) for name, value in self.private.items() if isinstance(value, RawJson)}
-        return replace(self, **masked)  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,11 +5,18 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass, replace
 from datetime import UTC, datetime
 from secrets import token_hex
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from uuid import UUID
+
+from sqlalchemy_brooq.errors import ConfigError
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+_View = TypeVar("_View", bound="DataclassInstance")
 
 HIDDEN: Final = "•••"
 """The placeholder for a redacted value."""
@@ -21,6 +28,16 @@ NOT_IN_JSON: Final = {"exclude": True}
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
 _TOKEN: Final = re.compile(r'(?P<string>"(?:[^"\\]++|\\.)*+")(?P<colon>\s*+:\s*+)?|[{}\[\]]|[^\s{}\[\],:"]++')
 """An object key with its colon, a bracket or a scalar, in valid JSON."""
+_PUNCTUATION: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|\{\}|\[\]|(?P<open>[{\[])|(?P<close>[}\]])|(?P<comma>, ?)')
+"""A bracket or a comma, in valid JSON. Strings and empty containers match without a group, to skip them."""
+_MAX_INDENTED_DEPTH: Final = 10
+_INDENT: Final = "    "
+_UNSUPPORTED_MASK: Final = re.compile(r"[*,]|\[\d*\]|^\$\.|\.\d+(\.|$)|(^|\.)(\s|\.|$)|\s(\.|$)")
+"""Wildcards, lists, JSONPath, array indexes, and names that are empty or surrounded by spaces."""
+_TEXT_FIELDS: Final = ("last_error", "idempotency_key", "concurrency_key", "debounce_key")
+"""The columns other than JSON documents that can hold application data."""
+_ERROR_MASKS: Final = frozenset({("last_error",), ("errors", "error"), ("errors", "traceback")})
+"""The fields that repeat the message of an exception."""
 _ARRAY_INDEX: Final = re.compile(r"\s*[+-]?\d+\s*")
 """A superset of the path elements that PostgreSQL accepts as an array index."""
 
@@ -37,13 +54,14 @@ class Redactor:
 
     Args:
         masks: Field names, matched case-insensitively at any depth. A dotted path such as ``card.number`` only matches
-            a field below the given parents; arrays in between are ignored.
+            a field below the given parents; arrays in between are ignored. A path may begin with the name of its
+            document, as in ``payload.password``. Masking an error's message hides it wherever it is repeated.
     """
 
     def __init__(self, masks: Iterable[str] = ()) -> None:
-        if isinstance(masks, str):
-            raise TypeError(f"masks must be a list of names, such as [{masks!r}], not a string")
-        self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in masks)
+        self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in _to_list(masks))
+        if self.covers(["last_error"]) or self.covers(["errors", "error"]):
+            self._masks |= _ERROR_MASKS
         self._lengths = {len(mask) for mask in self._masks}
 
     def __bool__(self) -> bool:
@@ -66,6 +84,16 @@ class Redactor:
             position = end
         return RawJson("".join([*parts, document.text[position:]]))
 
+    def redact_fields(self, view: _View) -> _View:
+        """Return a copy of the dataclass *view* in which the documents and the `_TEXT_FIELDS` are masked."""
+        masked: dict[str, object] = {}
+        for name, value in ((field.name, getattr(view, field.name)) for field in fields(view)):
+            if isinstance(value, RawJson):
+                masked[name] = self.redact(value, name)
+            elif name in _TEXT_FIELDS and isinstance(value, str) and self.covers([name]):
+                masked[name] = HIDDEN
+        return replace(view, **masked)
+
     def _masked_spans(self, text: str, parents: Sequence[str]) -> Iterator[tuple[int, int]]:
         # Iterative, because JSON can be nested more deeply than the recursion limit.
         path = [name.casefold() for name in parents]
@@ -73,13 +101,43 @@ class Redactor:
         tokens = _TOKEN.finditer(text)
         for token in tokens:
             if token["colon"]:
-                path[stack[-1] :] = [json.loads(token["string"]).casefold()]
+                path[stack[-1] :] = json.loads(token["string"]).casefold().split(".")
                 if any(tuple(path[-length:]) in self._masks for length in self._lengths):
                     yield token.end(), _skip_value(tokens)
             elif token[0] in ("{", "["):
                 stack.append(len(path))
             elif token[0] in ("}", "]"):
                 del path[stack.pop() :]
+
+
+def validate_masks(masks: Iterable[str]) -> list[str]:
+    """Return *masks* as a list, or raise `ConfigError` for a syntax with which one would hide nothing."""
+    masks = _to_list(masks)
+    hint = "use one name or dotted path per mask, without wildcards or array indexes, such as items.price"
+    if problems := [f"mask {mask!r} is not supported: {hint}" for mask in masks if _UNSUPPORTED_MASK.search(mask)]:
+        raise ConfigError(problems)
+    return masks
+
+
+def indent_json(document: RawJson) -> RawJson:
+    """Indent a single-line *document*.
+
+    The deepest levels stay on one line. Otherwise, as with ``jsonb_pretty``, the size of the output would be that of
+    the input times its depth.
+    """
+    depth = 0
+
+    def break_line(token: re.Match[str]) -> str:
+        nonlocal depth
+        depth += bool(token["open"])
+        is_indented = depth <= _MAX_INDENTED_DEPTH
+        depth -= bool(token["close"])
+        if not (token.lastgroup and is_indented):
+            return token[0]
+        newline = "\n" + _INDENT * depth
+        return newline + token[0] if token["close"] else token[0].rstrip() + newline
+
+    return RawJson(_PUNCTUATION.sub(break_line, document.text))
 
 
 def to_json(value: Any, *, indent: int | None = None) -> str:
@@ -105,6 +163,12 @@ def format_iso(timestamp: datetime | None) -> str | None:
 def escape_character(character: str) -> str:
     """Return the JSON escape sequence for *character*."""
     return json.dumps(character)[1:-1]
+
+
+def _to_list(masks: Iterable[str]) -> list[str]:
+    if isinstance(masks, str):
+        raise TypeError(f"masks must be a list of names, such as [{masks!r}], not a string")
+    return list(masks)
 
 
 def _to_json_type(value: object) -> object:

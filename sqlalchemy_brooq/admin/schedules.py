@@ -12,7 +12,7 @@ from uuid import UUID
 from sqlalchemy import Connection
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
-from sqlalchemy_brooq.admin.redact import OMITTED, RawJson, Redactor
+from sqlalchemy_brooq.admin.redact import OMITTED, RawJson
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
@@ -79,16 +79,16 @@ def list_schedules(
     prefix: str,
     after: str | None,
     limit: int,
-    redactor: Redactor | None = None,
     *,
+    payload: bool = False,
     timeout: timedelta,
 ) -> SchedulePage:
-    """Return up to *limit* schedules whose name starts with *prefix* and follows *after*. *redactor* adds payloads."""
-    rows = fetch_rows(transactions, sql.page(prefix, after, limit + 1, payload=redactor is not None), timeout)
+    """Return up to *limit* schedules whose name starts with *prefix* and follows *after*."""
+    rows = fetch_rows(transactions, sql.page(prefix, after, limit + 1, payload=payload), timeout)
     schedules = [ScheduleView(**row._asdict()) for row in rows[:limit]]
-    if redactor is not None:
+    if payload:
         for schedule in schedules:
-            schedule.payload = redactor.redact(RawJson(schedule.payload))
+            schedule.payload = RawJson(schedule.payload)
     return SchedulePage(schedules, rows[limit - 1].name if len(rows) > limit else None)
 
 

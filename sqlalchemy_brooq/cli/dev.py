@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import sys
 import threading
@@ -135,6 +136,7 @@ def _run_postgres() -> Iterator[URL]:
     initial = f"postgresql+psycopg://postgres:{secrets.token_hex(16)}@{_HOST}:{secrets.choice(_PORTS)}/postgres"
     url = make_url(_read_or_create("url", initial))
     settings, data = {"listen_addresses": _HOST}, _STATE_DIRECTORY / "data"
+    _require_password(url, data)
     try:
         with EmbeddedPostgres(settings=settings, port=url.port or 5432, data_directory=data, password=url.password):
             yield url
@@ -142,6 +144,17 @@ def _run_postgres() -> Iterator[URL]:
         if "could not bind" in str(error):
             raise UsageError(f"port {url.port} is in use: free it, or change it in {_STATE_DIRECTORY}/url") from None
         raise
+
+
+def _require_password(url: URL, data: Path) -> None:
+    """Raise `UsageError` if every local user could connect as the superuser, and so run commands as this user."""
+    if not url.password:
+        raise UsageError(
+            f"{_STATE_DIRECTORY}/url has no password: restore it, or delete {_STATE_DIRECTORY} to start over"
+        )
+    rules = data / "pg_hba.conf"
+    if rules.exists() and re.search(r"^\s*host[^#\n]*\strust\b", rules.read_text(), re.MULTILINE):
+        raise UsageError(f"{rules} allows TCP connections without a password: delete {_STATE_DIRECTORY} to start over")
 
 
 def _create_demo_database(url: URL) -> URL:
@@ -165,12 +178,13 @@ def _migrate(url: URL, schema: str | None) -> Engine:
 
 def _start_dashboard(engine: Engine, listen: tuple[str, int] | None) -> None:
     from sqlalchemy_brooq.web import create_app
+    from sqlalchemy_brooq.web.auth import LoopbackToken
 
     config = Config.from_env()
     token = config.api_token or _read_or_create("token", secrets.token_hex(16))
     host, port = listen or host_and_port(DEFAULT_ADDRESS)
     check_access(host, replace(config, api_token=token))
-    app = create_app(engine, token=token)
+    app = create_app(engine, token=LoopbackToken(token))
     try:
         server = bind_server(app, host, port)
     except UsageError:

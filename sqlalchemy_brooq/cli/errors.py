@@ -15,10 +15,13 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy_brooq.cli.logs import discard_stdout
 from sqlalchemy_brooq.db.errors import server_message
 from sqlalchemy_brooq.errors import BrooqError, ConfigError
+from sqlalchemy_brooq.util.log import escape_line
 
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
 
+_CREDENTIALS: Final = re.compile(r"(?<!\S)\S*@")
+"""A word up to its last "@". On other text, `_URL_PASSWORD` would take quadratic time."""
 _URL_PASSWORD: Final = re.compile(r":(?!//[^\s:@]*@)(//[^\s:@]*:)?\S*@")
 """Also matches in a malformed URL that lacks "//" or has "@" in the password."""
 _PASSWORD_PARAMETER: Final = re.compile(r"\b((?:ssl)?password|passwd)=('[^']*'|[^\s&]+)", re.IGNORECASE)
@@ -38,7 +41,8 @@ class CommandError(click.ClickException):
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the problems to stderr."""
         for problem in self.problems:
-            click.echo(f"Error: {mask_secrets(' '.join(problem.split()))}", file=file, err=file is None)
+            line = escape_line(mask_secrets(" ".join(problem.split())))
+            click.echo(f"Error: {line}", file=file, err=file is None)
 
 
 class UsageError(CommandError):
@@ -99,4 +103,5 @@ def mask_secrets(text: str) -> str:
         secret = os.environ.get(name, "").strip()
         if len(secret) >= _MIN_SECRET_LENGTH:
             text = text.replace(secret, f"<{name}>")
-    return _PASSWORD_PARAMETER.sub(r"\1=***", _URL_PASSWORD.sub(r":\1***@", text))
+    text = _CREDENTIALS.sub(lambda word: _URL_PASSWORD.sub(r":\1***@", word[0]), text)
+    return _PASSWORD_PARAMETER.sub(r"\1=***", text)

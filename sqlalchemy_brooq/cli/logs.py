@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from sqlalchemy_brooq.telemetry.server import HealthServer
+from sqlalchemy_brooq.util.log import escape_block
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
@@ -76,12 +77,12 @@ class TextFormatter(logging.Formatter):
             record.exc_text = cached
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """Prefix the message with the job's topic, ID and attempt, unless it already contains the ID."""
+        """Escape the message, and prefix it with the job's topic, ID and attempt unless it already contains the ID."""
         job_id = getattr(record, "job_id", None)
         if job_id is not None and str(job_id) not in record.message:
             topic, attempt = (getattr(record, name, "?") for name in ("topic", "attempt"))
             record.message = f"[{topic} {job_id} attempt {attempt}] {record.message}"
-        return super().formatMessage(record)
+        return escape_block(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:  # noqa: N802
         """Format a traceback without the values that database errors contain."""

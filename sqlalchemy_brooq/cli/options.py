@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import os
+import stat
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -30,6 +31,7 @@ from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
+from sqlalchemy_brooq.util.platforms import IS_POSIX
 
 URL_VARIABLE: Final = "DATABASE_URL"
 URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
@@ -275,12 +277,15 @@ def read_overrides(config: Config, options: Mapping[str, str | None]) -> dict[st
 def load_dotenv(directory: Path) -> dict[str, Path]:
     """Load the nearest ``.env`` file in or above *directory*, without overriding the environment.
 
+    A file that another user may have planted is skipped, because it could select the database or the code to import.
+
     Returns:
         The variables that were set, each mapped to the path of the file.
     """
     directory = directory.absolute()
     candidates = (parent / ".env" for parent in (directory, *directory.parents))
-    path = next(filter(os.path.isfile, candidates), None)  # unlike Path.is_file, this ignores permission errors
+    files = filter(os.path.isfile, candidates)  # unlike Path.is_file, this ignores permission errors
+    path = next((file for file in files if _check_dotenv_owner(file, directory)), None)
     if path is None:
         return {}
     try:
@@ -293,6 +298,17 @@ def load_dotenv(directory: Path) -> dict[str, Path]:
     except ValueError as error:
         raise UsageError(f"invalid .env file: {error}") from None
     return dict.fromkeys(missing, path)
+
+
+def _check_dotenv_owner(path: Path, app_dir: Path) -> bool:
+    """Return whether the file can be trusted, and otherwise print a note."""
+    if not IS_POSIX or {path.lstat().st_uid, path.stat().st_uid} <= {0, os.geteuid()}:
+        return True
+    # The application's own directory is trusted like its code, unless it is a shared one such as /tmp.
+    if path.parent == app_dir and not app_dir.stat().st_mode & stat.S_IWOTH:
+        return True
+    click.echo(f"Note: ignoring {path} because it belongs to another user", err=True)
+    return False
 
 
 def _parse_dotenv(path: Path) -> Mapping[str, str | None]:

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.cli.options import (
     log_options,
     read_secret,
 )
-from sqlalchemy_brooq.config import SECRET, Config, host_and_port, is_loopback
+from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, SECRET, Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql
@@ -35,7 +35,6 @@ from sqlalchemy_brooq.telemetry.server import format_address
 DEFAULT_ADDRESS: Final = "127.0.0.1:8091"
 
 _THREADS: Final = 8
-_MIN_PUBLIC_TOKEN_LENGTH: Final = 16
 _PROXY_HEADERS: Final = frozenset({"x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"})
 _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
     "threads": _THREADS,
@@ -43,6 +42,7 @@ _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
     "asyncore_use_poll": True,  # select() rejects a descriptor above 1023
     # Limit what unauthenticated clients can consume.
     "max_request_body_size": 2 << 20,
+    "max_request_header_size": 64 << 10,
     "connection_limit": 1_000,
     "channel_timeout": 20,
     # The application needs these headers to distinguish proxied requests from local ones.
@@ -112,8 +112,12 @@ def web_command(
     log_to_stderr(log_level, log_format)
     with requires_extra("web"):
         from sqlalchemy_brooq.web import Role, create_app
+        from sqlalchemy_brooq.web.auth import LoopbackToken
 
-    app_options.update(token=config.api_token, anonymous=anonymous and Role(anonymous))
+    # check_access has enforced the minimum length, unless the server is only reachable locally.
+    tokens = {"token": config.api_token, "read_token": app_options["read_token"]}
+    app_options.update({name: token and LoopbackToken(token) for name, token in tokens.items()})
+    app_options.update(anonymous=anonymous and Role(anonymous))
     with ExitStack() as stack:
         if queue is not None and url is None:
             ensure_bound(queue)
@@ -141,9 +145,9 @@ def check_access(
         raise UsageError("--anonymous requires a loopback address, and cannot be combined with --trust-proxy")
     if public and not config.allow_public:
         raise UsageError(f"--listen: {host!r} is not a loopback address: set QUEUE_ALLOW_PUBLIC=1 to allow other hosts")
-    if public and min(map(len, tokens)) < _MIN_PUBLIC_TOKEN_LENGTH:
+    if (public or proxy) and min(map(len, tokens)) < MIN_TOKEN_LENGTH:
         raise UsageError(
-            f"tokens must have at least {_MIN_PUBLIC_TOKEN_LENGTH} characters on a non-loopback address:"
+            f"tokens must have at least {MIN_TOKEN_LENGTH} characters on a non-loopback address or behind a proxy:"
             " generate one with `openssl rand -hex 32`"
         )
 

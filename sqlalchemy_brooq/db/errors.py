@@ -41,8 +41,11 @@ _CITUS_CONTEXT: Final = "while executing command on "
 _QUOTED_VALUES: Final = re.compile(r"\n(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: ).*", re.DOTALL)
 _QUOTATION: Final = re.compile(r'["«»].*["«»]', re.DOTALL)
 """Matches the value in the message of a data exception. PostgreSQL does not escape the quotation marks inside it."""
-_INVALID_INPUT: Final = re.compile(r'(invalid input (?:syntax|value) for [^"\n]*)".*', re.DOTALL)
-"""Matches the most common data exceptions where there is only text, and no SQLSTATE."""
+_INVALID_INPUT: Final = re.compile(r'(invalid input (?:syntax|value) for [^"\n]{0,200}+)".*', re.DOTALL)
+"""Matches the most common data exceptions where there is only text, and no SQLSTATE.
+
+The name of the type is bounded, because otherwise a message that repeats the prefix would take quadratic time.
+"""
 
 ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).*", re.DOTALL)
 """Matches asyncpg's error for a value that it cannot encode. Both the message and its cause quote the value."""

@@ -1,4 +1,4 @@
-"""Logging helpers: job fields for log records, and tracebacks that do not leak SQL parameters."""
+"""Logging helpers: job fields for log records, and records that neither leak SQL parameters nor forge lines."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from uuid import UUID
 from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.db.errors import ASYNCPG_ARGUMENT, format_error, redact, sanitize_text
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import escape_block, escape_line, log
 
 _MAX_EXCEPTIONS: Final = 50
 """Maximum number of chained or grouped exceptions in one traceback."""
@@ -47,10 +47,18 @@ def job_fields(job_id: UUID, topic: str, attempt: int) -> dict[str, object]:
 def redact_tracebacks(logger: logging.Logger) -> logging.Logger:
     """Make *logger* preset the ``exc_text`` of its records, which formatters prefer to ``exc_info``, and return it.
 
-    The text comes from `format_traceback`, unless the caller passes it as ``extra={"traceback": ...}``.
+    The text comes from `format_traceback`, unless the caller passes it as ``extra={"traceback": ...}``. Control
+    characters in the arguments of a message are escaped, so this works with any formatter.
     """
     logger.addFilter(_set_exc_text)
+    logger.addFilter(_escape_arguments)
     return logger
+
+
+def _escape_arguments(record: logging.LogRecord) -> bool:
+    if isinstance(record.args, tuple):
+        record.args = tuple(escape_line(value) if isinstance(value, str) else value for value in record.args)
+    return True
 
 
 def _set_exc_text(record: logging.LogRecord) -> bool:
@@ -61,6 +69,8 @@ def _set_exc_text(record: logging.LogRecord) -> bool:
 
 def format_traceback(error: BaseException, handler: Callable[..., Any] | None = None) -> str:
     """Format *error* with its causes and notes, without the values that a database error quotes.
+
+    Messages may contain job data, so their control characters are escaped and their continuation lines are indented.
 
     Args:
         error: The exception.
@@ -98,7 +108,7 @@ def _format_chain(error: BaseException, handler_code: object, seen: set[int]) ->
         yield _CHAIN_SEPARATOR
     yield _format_exception(error, handler_code)
     for note in getattr(error, "__notes__", ()):
-        yield sanitize_text(redact(str(note)))
+        yield "    " + escape_block(sanitize_text(redact(str(note))))
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
             if id(member) not in seen and len(seen) < _MAX_EXCEPTIONS:
@@ -109,7 +119,7 @@ def _format_exception(error: BaseException, handler_code: object) -> str:
     trace = object.__getattribute__(error, "__traceback__")  # bypasses an override that raises
     frames = "".join(traceback.format_tb(_skip_worker_frames(trace, handler_code)))
     # Log collectors recognize a traceback by this heading.
-    return (f"Traceback (most recent call last):\n{frames}" if frames else "") + format_error(error)
+    return (f"Traceback (most recent call last):\n{frames}" if frames else "") + escape_block(format_error(error))
 
 
 def _skip_worker_frames(trace: TracebackType | None, handler_code: object) -> TracebackType | None:

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from http import HTTPStatus
+from http.client import LineTooLong
 from socketserver import TCPServer, ThreadingMixIn
 from typing import Any, Final, Self
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
@@ -35,6 +36,8 @@ _PATHS: Final = ("/healthz", "/metrics")
 _CLOSE_TIMEOUT: Final = 1.0
 """Seconds that responses in progress get to finish when the server closes."""
 _SHUTDOWN_POLL_INTERVAL: Final = 0.1
+_MAX_CONNECTIONS: Final = 48
+_MAX_HEADER_BYTES: Final = 16_384
 _INVALID_ACCEPT_VERSION: Final = re.compile(r"version=(?!\s*[0-9]{1,3}(\.[0-9]{1,3}){0,2}\s*([;,]|\Z))")
 
 
@@ -123,6 +126,9 @@ class HealthApp:
 class HealthServer(ThreadingMixIn, WSGIServer):
     """Serves a WSGI application in the background, with a thread per connection so that no client can block it.
 
+    The server shares memory and file descriptors with the handlers, so it limits the number of connections, the size of
+    a request and the time that a client may take to send one.
+
     The address is bound immediately; requests are handled after `start`.
 
     Args:
@@ -138,6 +144,8 @@ class HealthServer(ThreadingMixIn, WSGIServer):
 
     def __init__(self, app: WSGIApplication, host: str, port: int) -> None:
         self._connections: dict[threading.Thread, socket.socket] = {}
+        self._deadlines: dict[socket.socket, float] = {}  # of the requests that are still arriving, oldest first
+        self._lock = threading.Lock()
         self._thread = threading.Thread(
             target=self.serve_forever, args=[_SHUTDOWN_POLL_INTERVAL], name="brooq-service", daemon=True
         )
@@ -182,14 +190,61 @@ class HealthServer(ThreadingMixIn, WSGIServer):
         self.server_name, self.server_port = self.socket.getsockname()[:2]
         self.setup_environ()
 
+    def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002
+        """Return whether there is room for a new connection.
+
+        At the limit, the oldest unfinished request makes way, so that slow clients cannot keep a probe out.
+        """
+        deadline = time.monotonic() + _RequestHandler.timeout
+        while True:
+            # No lock is needed: only the accepting thread writes this, and close() joins it first.
+            self._connections = {thread: sock for thread, sock in self._connections.items() if thread.is_alive()}
+            if len(self._connections) < _MAX_CONNECTIONS:
+                return True
+            if time.monotonic() > deadline:
+                return False
+            self._wait_for_room()
+
+    def _wait_for_room(self) -> None:
+        threads = {sock: thread for thread, sock in self._connections.items()}
+        with self._lock:
+            if len(self._deadlines) > _MAX_CONNECTIONS // 2:
+                oldest = next(iter(self._deadlines))
+                self._disconnect(oldest)
+            else:  # the server is merely busy, and the unfinished requests may have only just arrived
+                oldest = next(sock for sock in threads if sock not in self._deadlines)
+        threads[oldest].join(_SHUTDOWN_POLL_INTERVAL)
+
+    def service_actions(self) -> None:
+        """Disconnect the clients that have not sent their request in time. `serve_forever` calls this regularly."""
+        now = time.monotonic()
+        with self._lock:
+            for connection in [sock for sock, deadline in self._deadlines.items() if deadline < now]:
+                self._disconnect(connection)
+
+    def _disconnect(self, connection: socket.socket) -> None:
+        del self._deadlines[connection]
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+
+    def finish_reading(self, connection: socket.socket) -> bool:
+        """Cancel the deadline of *connection*, and return whether it is still connected."""
+        with self._lock:
+            return self._deadlines.pop(connection, None) is not None
+
+    def shutdown_request(self, request: Any) -> None:
+        """Close a connection, once no other thread can use its descriptor."""
+        self.finish_reading(request)
+        super().shutdown_request(request)
+
     def process_request(self, request: Any, client_address: Any) -> None:
         """Handle a connection in a new thread, and remember it for `close`."""
+        with self._lock:
+            self._deadlines[request] = time.monotonic() + _RequestHandler.timeout
         thread = threading.Thread(
             target=self.process_request_thread, args=(request, client_address), name="brooq-request", daemon=True
         )
         thread.start()
-        # No lock is needed: only the accepting thread writes this, and close() joins it first.
-        self._connections = {other: sock for other, sock in self._connections.items() if other.is_alive()}
         self._connections[thread] = request
 
     def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002
@@ -197,9 +252,34 @@ class HealthServer(ThreadingMixIn, WSGIServer):
         log.debug("request aborted: %r", sys.exception())
 
 
+class _HeaderReader:
+    """Reads the header lines of a request, up to `_MAX_HEADER_BYTES` in total."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self._remaining = _MAX_HEADER_BYTES
+
+    def readline(self, _limit: int) -> bytes:
+        line: bytes = self._stream.readline(self._remaining + 1)
+        self._remaining -= len(line)
+        if self._remaining < 0:
+            raise LineTooLong("headers")  # the handler responds with 431
+        return line
+
+
 class _RequestHandler(WSGIRequestHandler):
-    timeout = 5.0  # seconds of inactivity
+    server: HealthServer
+    rfile: Any
+    timeout = 5.0  # seconds for the whole request, and again for the response
     default_request_version = "HTTP/1.0"  # send a status line even if the request has no valid version
+
+    def parse_request(self) -> bool:
+        """Read the headers, and return whether to respond. The base class would accept 6 MB of them."""
+        stream, self.rfile = self.rfile, _HeaderReader(self.rfile)
+        try:
+            return super().parse_request() and self.server.finish_reading(self.connection)
+        finally:
+            self.rfile = stream
 
     def log_message(self, *_: object) -> None:
         """Disable the access log, which scrapes would flood."""

@@ -24,6 +24,8 @@ log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.tracing"))
 
 PROPAGATOR: Final = TraceContextTextMapPropagator()
 """Always W3C trace context, regardless of the global propagator: only this library reads what it writes."""
+_MAX_CONTEXT_LENGTH: Final = 1024
+"""Twice the length of ``tracestate`` that W3C asks to keep. OpenTelemetry's parser takes quadratic time."""
 
 
 class JobTracer:
@@ -105,6 +107,10 @@ class JobSpan:
 def _extract_links(claim: Claim) -> list[trace.Link]:
     """Return a link to the span that enqueued the job, if any. Jobs from before brooq0002 have it in ``meta``."""
     values = {**claim_state(claim).read_meta(), **claim.headers}
-    carrier = {name: values[name] for name in PROPAGATOR.fields if isinstance(values.get(name), str)}
+    carrier = {
+        name: value
+        for name in PROPAGATOR.fields
+        if isinstance(value := values.get(name), str) and len(value) <= _MAX_CONTEXT_LENGTH
+    }
     context = trace.get_current_span(PROPAGATOR.extract(carrier, Context())).get_span_context()
     return [trace.Link(context)] if context.is_valid else []

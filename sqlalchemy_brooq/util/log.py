@@ -1,6 +1,7 @@
-"""The worker's logger, which never raises, even if one of the application's log handlers or filters does.
+"""The worker's logger, and the escaping of untrusted text for logs.
 
-Otherwise a logging error could lose a job that was just claimed, or an outcome that was just written.
+The logger never raises, even if one of the application's log handlers or filters does. Otherwise a logging error could
+lose a job that was just claimed, or an outcome that was just written.
 """
 
 from __future__ import annotations
@@ -9,6 +10,27 @@ import contextlib
 import logging
 import traceback
 from typing import Any, Final
+
+# The C0 and C1 controls except the tab, the line and paragraph separators, and the bidirectional controls.
+_CONTROL_CODES: Final = (
+    *range(0x09),
+    *range(0x0A, 0x20),
+    *range(0x7F, 0xA0),
+    *range(0x2028, 0x202F),
+    *range(0x2066, 0x206A),
+)
+_LINE_ESCAPES: Final = {code: chr(code).encode("unicode_escape").decode() for code in _CONTROL_CODES}
+_BLOCK_ESCAPES: Final = _LINE_ESCAPES | {ord("\n"): "\n    "}
+
+
+def escape_line(text: str) -> str:
+    """Escape the characters with which *text* could start a new line or control a terminal."""
+    return text if text.isprintable() else text.translate(_LINE_ESCAPES)
+
+
+def escape_block(text: str) -> str:
+    """Like `escape_line`, but keep newlines, and indent the lines after them so that none looks like a log record."""
+    return text if text.isprintable() else text.translate(_BLOCK_ESCAPES)
 
 
 class SafeLogger(logging.LoggerAdapter[logging.Logger]):

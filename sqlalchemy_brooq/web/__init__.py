@@ -23,7 +23,7 @@ except ImportError as error:
         f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
     ) from error
 
-from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.admin.redact import Redactor, validate_masks
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.engines import create_psycopg_engine, needs_psycopg_engine
 from sqlalchemy_brooq.db.schema import with_schema
@@ -32,7 +32,7 @@ from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.web import api, views
 from sqlalchemy_brooq.web.auth import Auth, Authorize, Grant, Role
-from sqlalchemy_brooq.web.backend import Backend
+from sqlalchemy_brooq.web.backend import Backend, audit_log
 from sqlalchemy_brooq.web.errors import handle_error
 
 __all__ = ["Authorize", "Grant", "Role", "create_app"]
@@ -60,22 +60,26 @@ def create_app(
     Args:
         source: An ``Engine``, an ``AsyncEngine`` or a `Queue`. The application follows `Queue.bind`, and returns 503
             while the queue is not bound.
-        token: The token for read and write access. Defaults to the queue's ``api_token``.
-        read_token: The token for read-only access.
+        token: The token for read and write access, at least 16 characters long. Defaults to the queue's ``api_token``.
+        read_token: A different token for read-only access, with the same minimum length.
         authorize: Called with the WSGI environment of requests without a valid token. Returns a `Grant`, or ``None``
             to deny access.
-        anonymous: The role of unauthenticated clients on the loopback interface.
+        anonymous: The role of unauthenticated clients on the loopback interface. Only a `Role` grants access.
         read_only: Disable all changes for all users.
         masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, progress and errors.
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         statement_timeout: The timeout of each SQL statement. Values whose query times out are shown as unknown.
+
+    Raises:
+        ConfigError: A token is too short, both tokens are equal, or a mask has an unsupported syntax.
     """
+    audit_log.disabled = False  # by default, dictConfig() disables the loggers that exist when it is called
     app = Flask("sqlalchemy_brooq.web")
     app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
     app.jinja_env.globals["title"] = title
     auth = Auth(authorize=authorize, anonymous=anonymous, read_only=read_only)
-    redactor = Redactor(masks)
+    redactor = Redactor(validate_masks(masks))
     queue = source if isinstance(source, Queue) else None
 
     @lru_cache(maxsize=1)

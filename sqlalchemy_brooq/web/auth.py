@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 import threading
 import time
@@ -26,16 +27,19 @@ from wsgiref.types import WSGIEnvironment
 from flask import Flask, current_app, g, redirect, request, url_for
 from itsdangerous import BadData, URLSafeTimedSerializer
 from werkzeug.exceptions import Forbidden, NotFound, TooManyRequests
-from werkzeug.http import parse_cookie
 from werkzeug.wrappers import Response
 
-from sqlalchemy_brooq.config import is_loopback
-from sqlalchemy_brooq.web.errors import error_response, is_api_request
+from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, is_loopback
+from sqlalchemy_brooq.errors import ConfigError
+from sqlalchemy_brooq.web.backend import audit_log
+from sqlalchemy_brooq.web.errors import error_response, is_api_request, log
 
 SESSION_SECONDS: Final = 12 * 60 * 60
 MAX_LOGIN_FAILURES: Final = 10
 LOGIN_WINDOW_SECONDS: Final = 60.0
 MAX_THROTTLED_CLIENTS: Final = 10_000
+MAX_LOGGED_REJECTIONS: Final = 5
+"""Per `LOGIN_WINDOW_SECONDS`, for all clients together."""
 CSRF_COOKIE: Final = "brooq_csrf"
 CSRF_HEADER: Final = "X-CSRF-Token"
 MIN_CSRF_LENGTH: Final = 22
@@ -43,7 +47,11 @@ MIN_CSRF_LENGTH: Final = 22
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _PUBLIC_ENDPOINTS: Final = ("static", "views.login")
 _SESSION_ENDPOINTS: Final = ("views.login", "views.logout")
-_PROXY_HEADERS: Final = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+_PROXY_HEADER: Final = re.compile(
+    r"forward|proxy|(client|connecting|originating|real|remote)-?(ip|addr)|^(via|cdn-loop)$|^(cf|x-envoy|x-original)-",
+    re.IGNORECASE,
+)
+"""Matches the names of the headers that proxies add. Only ``Forwarded`` and ``Via`` are standardized."""
 _SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self';"
@@ -82,18 +90,31 @@ Authorize: TypeAlias = Callable[[WSGIEnvironment], Grant | None]
 """The host application's access check. Returns ``None`` to deny the request."""
 
 
+class LoopbackToken(str):
+    """A token for a server that only this machine can reach, which therefore needs no minimum length."""
+
+    __slots__ = ()
+
+
 class Auth:
     """The Flask extension that controls access. See `create_app` for the arguments."""
 
     def __init__(self, *, authorize: Authorize | None, anonymous: Role | None, read_only: bool) -> None:
         self._tokens: list[_Token] = []
         self._authorize = authorize
-        self._anonymous = anonymous
+        self._anonymous = _to_role(anonymous, "anonymous")
         self._read_only = read_only
         self._throttle = LoginThrottle()
+        self._rejections = RejectionLog()
 
     def set_tokens(self, token: str | None, read_token: str | None) -> None:
-        """Accept these tokens from now on."""
+        """Accept these tokens from now on, or raise `ConfigError` if they are unsafe."""
+        for name, secret in (("token", token), ("read_token", read_token)):
+            if secret and len(secret.strip()) < MIN_TOKEN_LENGTH and not isinstance(secret, LoopbackToken):
+                advice = "generate one with `openssl rand -hex 32`"
+                raise ConfigError([f"{name} must have at least {MIN_TOKEN_LENGTH} characters: {advice}"])
+        if token and token == read_token:
+            raise ConfigError(["read_token must differ from token, or it would allow changes too"])
         grants = ((token, Grant(Role.WRITE, "token")), (read_token, Grant(Role.READ, "read token")))
         self._tokens = [_Token(_encode(secret), grant) for secret, grant in grants if secret]
 
@@ -115,12 +136,15 @@ class Auth:
         token = self._find_token(_encode(secret))
         if token is None:
             self._throttle.record_failure(client)
+            self._rejections.record("sign-in")
             return False
+        _audit_session(token.grant, "signed in")
         _set_cookie(response, token.cookie_name, token.create_session(), SESSION_SECONDS)
         return True
 
     def log_out(self, response: Response) -> None:
-        """Delete the session cookies."""
+        """Delete the session cookies. A copy of one stays valid until it expires."""
+        _audit_session(g.grant, "signed out")
         for token in self._tokens:
             response.delete_cookie(token.cookie_name, path=request.root_path or "/")
 
@@ -136,7 +160,7 @@ class Auth:
         if request.method not in _SAFE_METHODS:
             if request.endpoint not in _SESSION_ENDPOINTS:
                 require_write()
-            if grant is None or not grant.by_header:
+            if grant is None or grant.by_header is not True:
                 _check_csrf()
         return None
 
@@ -150,14 +174,17 @@ class Auth:
         return response
 
     def _authenticate(self) -> Grant | None:
-        grant = self._bearer_grant() or self._session_grant() or self._application_grant()
+        bearer = _bearer_token()
+        grant = self._bearer_grant(bearer) or self._session_grant() or self._application_grant()
+        # A grant by header means that the token was either ours or one of the application's.
+        if bearer and self._tokens and not (grant and grant.by_header):
+            self._rejections.record("bearer token")
         if grant is None and self._anonymous is not None and _is_local_request():
             grant = Grant(self._anonymous, "anonymous")
         return replace(grant, role=Role.READ) if grant is not None and self._read_only else grant
 
-    def _bearer_grant(self) -> Grant | None:
-        scheme, _, secret = _raw_header("Authorization").partition(b" ")
-        token = self._find_token(secret.strip()) if scheme.lower() == b"bearer" else None
+    def _bearer_grant(self, secret: bytes) -> Grant | None:
+        token = self._find_token(secret) if secret else None
         return None if token is None else replace(token.grant, by_header=True)
 
     def _session_grant(self) -> Grant | None:
@@ -166,8 +193,10 @@ class Auth:
 
     def _application_grant(self) -> Grant | None:
         result: object = None if self._authorize is None else self._authorize(request.environ)
-        if result is None or isinstance(result, Grant):
-            return result
+        if result is None:
+            return None
+        if isinstance(result, Grant):
+            return result if _to_role(result.role, "the role of a Grant") else None
         raise TypeError(f"authorize must return a Grant or None, got {result!r}")
 
     def _find_token(self, secret: bytes) -> _Token | None:
@@ -208,6 +237,29 @@ class LoginThrottle:
                 self._failures.popitem(last=False)
 
 
+class RejectionLog:
+    """Logs rejected tokens at a limited rate, so that guessing leaves a trace but cannot flood the log."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._logged_at: deque[float] = deque(maxlen=MAX_LOGGED_REJECTIONS)
+        self._skipped = 0
+
+    def record(self, what: str) -> None:
+        """Log that *what* was rejected in the current request, or count it for the next line."""
+        now = self._clock()
+        with self._lock:
+            if len(self._logged_at) == MAX_LOGGED_REJECTIONS and now < self._logged_at[0] + LOGIN_WINDOW_SECONDS:
+                self._skipped += 1
+                return
+            self._logged_at.append(now)
+            skipped, self._skipped = self._skipped, 0
+        note = f" ({skipped:,} earlier rejections were not logged)" if skipped else ""
+        extra = {"event": "rejected", "who": _client_address(), "what": what, "count": skipped + 1}
+        audit_log.warning("rejected a %s from %s%s", what, _client_address(), note, extra=extra)
+
+
 class _Token:
     """An access token, which also signs the session cookies of its users."""
 
@@ -237,13 +289,35 @@ def current_auth() -> Auth:
 
 def current_user() -> str:
     """Return the user name and IP address of the current request, for the audit log."""
-    return f"{g.grant.who} at {request.remote_addr or 'an unknown address'}"
+    return _describe_user(g.grant)
 
 
 def require_write() -> None:
     """Raise ``Forbidden`` unless the current user may change jobs."""
     if not _can_write():
         raise Forbidden("You have read-only access.")
+
+
+def _describe_user(grant: Grant) -> str:
+    return f"{grant.who} at {_client_address()}"
+
+
+def _client_address() -> str:
+    return request.remote_addr or "an unknown address"
+
+
+def _audit_session(grant: Grant, event: str) -> None:
+    user = _describe_user(grant)
+    audit_log.warning("%s %s", user, event, extra={"event": event, "who": user})
+
+
+def _to_role(value: object, name: str) -> Role | None:
+    """Return *value* if it is a `Role`. Anything else grants nothing, with a warning if it was meant to."""
+    if isinstance(value, Role):
+        return value
+    if value:
+        log.warning("%s must be Role.READ or Role.WRITE, got %r: it grants no access", name, value)
+    return None
 
 
 def _can_write() -> bool:
@@ -257,7 +331,7 @@ def _derive_key(secret: bytes) -> bytes:
 
 
 def _is_local_request() -> bool:
-    if any(name in request.headers for name in _PROXY_HEADERS):
+    if any(_PROXY_HEADER.search(name) for name, _ in request.headers):
         return False
     # Checking the Host header as well prevents DNS rebinding.
     try:
@@ -315,9 +389,14 @@ def _set_cookie(response: Response, name: str, value: str, max_age: int | None =
 
 
 def _cookies() -> Mapping[str, str]:
-    """Parse the Cookie header, tolerating invalid UTF-8 in the cookies of other applications."""
-    header = _raw_header("Cookie").decode(errors="replace")
-    return parse_cookie(header.encode().decode("latin-1"))
+    """Return the first cookie of each name. Ours are never quoted, and werkzeug's parser takes quadratic time."""
+    pairs = (pair.partition("=") for pair in reversed(_raw_header("Cookie").decode(errors="replace").split(";")))
+    return {name.strip(): value.strip() for name, _, value in pairs}
+
+
+def _bearer_token() -> bytes:
+    scheme, _, secret = _raw_header("Authorization").partition(b" ")
+    return secret.strip() if scheme.lower() == b"bearer" else b""
 
 
 def _raw_header(name: str) -> bytes:

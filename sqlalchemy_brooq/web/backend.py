@@ -26,9 +26,11 @@ from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_tr
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.states import CANCELABLE, Enqueued, JobState
+from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
-audit_log = logging.getLogger("sqlalchemy_brooq.web.audit")
+audit_log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web.audit"))
+"""Its records are warnings, because an application that has not configured logging drops everything below."""
 
 _T = TypeVar("_T")
 Action: TypeAlias = Literal["cancel", "replay"]
@@ -112,7 +114,7 @@ class Backend:
 
     def list_dead(self, limit: int) -> list[JobView]:
         """Return the most recent dead jobs of the last 24 hours."""
-        return self._query(jobs.list_dead, limit=limit)
+        return list(map(self._redactor.redact_fields, self._query(jobs.list_dead, limit=limit)))
 
     def list_jobs(
         self, query: JobQuery, after: str | None, limit: int, include: Collection[str] = ("key", "error")
@@ -120,7 +122,7 @@ class Backend:
         """Return the page of jobs that follows the cursor *after*."""
         self._reject_masked_search(query)
         page: jobs.JobPage = self._query(jobs.get_page, query, after=after, limit=limit, private=include)
-        return replace(page, jobs=[job.redacted(self._redactor) for job in page.jobs])
+        return replace(page, jobs=list(map(self._redactor.redact_fields, page.jobs)))
 
     def get_job(self, job_id: UUID, *, for_page: bool = False) -> JobDetails:
         """Return a job or raise `JobNotFound`. If *for_page*, the payload and result are indented and size-limited."""
@@ -176,8 +178,9 @@ class Backend:
 
     def list_schedules(self, search: ScheduleSearch) -> schedules.SchedulePage:
         """Return a page of schedules."""
-        redactor = self._redactor if "payload" in search.include else None
-        return self._query(schedules.list_schedules, search.prefix, search.after, search.limit, redactor)
+        payload = "payload" in search.include
+        page = self._query(schedules.list_schedules, search.prefix, search.after, search.limit, payload=payload)
+        return replace(page, schedules=list(map(self._redactor.redact_fields, page.schedules)))
 
     def change_schedule(self, action: ScheduleAction, name: str, user: str) -> ScheduleChange:
         """Pause, resume or run a schedule, or raise `ScheduleNotFoundError`."""
@@ -223,7 +226,7 @@ class Backend:
                 what = "(continued)" if logged and not isinstance(selection, JobQuery) else description
                 what += note
                 extra = {"event": event, "who": user, "what": what, "count": count}
-                audit_log.info("%s %s %d: %s", _escape_for_log(user), event, count, what, extra=extra)
+                audit_log.warning("%s %s %d: %s", user, event, count, what, extra=extra)
                 logged += count
 
         try:
@@ -238,8 +241,10 @@ class Backend:
 
     def _reject_masked_search(self, query: JobQuery) -> None:
         """Prevent users from guessing a masked value by searching for it, or for an object that contains it."""
+        if query.key is not None and self._redactor.covers(["idempotency_key"]):
+            raise InvalidQuery("key: Masked fields cannot be searched")
         for path, value in query.payload:
-            if self._redactor.covers(path.split(".")):
+            if self._redactor.covers(["payload", *path.split(".")]):
                 raise InvalidQuery(f"payload.{path:.80}: Masked fields cannot be searched")
             if self._redactor and value.startswith(("{", "[")):
                 raise InvalidQuery(f"payload.{path:.80}: Objects and arrays cannot be searched when masks are set")

@@ -173,7 +173,7 @@ class EventReporter:
             suffix = f" in {duration:.3f}s"
         if event.error:
             extra["error"] = event.error
-            suffix += ": " + event.error.replace("\r", "\\r").replace("\n", "\\n")  # one line per event
+            suffix += f": {event.error}"
         log.log(level, "%s: %s %s attempt %d%s", name, event.topic, event.job_id, event.attempt, suffix, extra=extra)
 
 

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.states import LogEvent
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import escape_block, log
 
 FAILURE_THRESHOLD: Final = 3
 """Consecutive failures that make a service unhealthy."""
@@ -132,7 +132,8 @@ class Service(ABC):
         message = format_error(error).partition("\n")[0]
         extra = {"event": LogEvent.SERVICE_FAILED.value, "loop": self.name}
         # Omit the frames of a database error, which would flood the log during an outage.
-        brief = {"traceback": format_error(error)} if hasattr(error, "orig") or hasattr(error, "diag") else {}
+        is_database_error = hasattr(error, "orig") or hasattr(error, "diag")
+        brief = {"traceback": escape_block(format_error(error))} if is_database_error else {}
         if message != self._last_error or self._failures % REPEAT_LOG_EVERY == 1:
             text = "%s failed, retrying in %.1f s: %s"
             log.error(text, str(self), delay, message, exc_info=error, extra=extra | brief)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, to_json
+from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, indent_json, to_json
 
 NAMES = st.sampled_from(["a", "b", "secret", "SECRET", "card", "number", '"', "\\", "é", ""])
 VALUES = st.recursive(
@@ -85,3 +85,11 @@ def test_to_json_embeds_raw_json() -> None:
     written = to_json({"a": [RawJson("1e400"), RawJson('"é"')], "b": "x"})
 
     assert written == '{"a": [1e400, "\\u00e9"], "b": "x"}'
+
+
+@given(VALUES)
+def test_indentation_keeps_the_value(value: Any) -> None:
+    indented = indent_json(RawJson(json.dumps(value))).text
+
+    assert json.loads(indented) == value
+    assert indented == json.dumps(value, indent=4) or " " * 44 in json.dumps(value, indent=4)

@@ -167,3 +167,14 @@ def test_dev_serves_the_demo_as_an_ordinary_user(public_directory: Path) -> None
         eventually(lambda: count_by_state(engine).get("done", 0) >= 3)
         assert inspect(create_engine(engine.url.set(database="postgres"), poolclass=NullPool)).get_table_names() == []
         assert dev.end(timeout=WAIT_TIMEOUT) == 0
+
+
+@pytest.mark.parametrize(("password", "problem"), [("", "url has no password"), (":added", "without a password")])
+def test_dev_refuses_a_server_without_a_password(tmp_path: Path, password: str, problem: str) -> None:
+    (tmp_path / ".brooq/data").mkdir(parents=True)
+    (tmp_path / ".brooq/data/pg_hba.conf").write_text("host all all 127.0.0.1/32 trust\n")
+    (tmp_path / ".brooq/url").write_text(f"postgresql+psycopg://postgres{password}@127.0.0.1:20001/postgres")
+
+    result = invoke("dev", cwd=tmp_path)
+
+    assert (result.code, problem in result.error) == (2, True)

@@ -19,6 +19,7 @@ from sqlalchemy_brooq.cli.options import load_dotenv, read_overrides, resolve_ur
 from sqlalchemy_brooq.config import SETTINGS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
 from tests.support.commands import SECRET, UNREACHABLE_URL, invoke
+from tests.support.processes import IS_ROOT
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 URL_FILE = "DATABASE_URL_FILE"
@@ -200,6 +201,25 @@ def test_nearest_dotenv_is_used(tmp_path: Path) -> None:
     load_dotenv(below)
     assert os.environ["SHOP_B"] == "near"
     assert "SHOP_C" not in os.environ
+
+
+@pytest.mark.skipif(not IS_ROOT, reason="only root can give a file away")
+@pytest.mark.parametrize(
+    ("place", "mode", "expected"), [("shop", 0o755, "far"), ("shop/jobs", 0o1777, "far"), ("shop/jobs", 0o755, "near")]
+)
+def test_dotenv_of_another_user_is_only_trusted_beside_the_code(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], place: str, mode: int, expected: str
+) -> None:
+    (below := tmp_path / "shop" / "jobs").mkdir(parents=True)
+    below.chmod(mode)
+    (tmp_path / ".env").write_text("SHOP_A=far\n")
+    (foreign := tmp_path / place / ".env").write_text("SHOP_A=near\n")
+    os.chown(foreign, 65534, 65534)
+
+    load_dotenv(below)
+
+    assert os.environ["SHOP_A"] == expected
+    assert (f"ignoring {foreign} because it belongs to another user" in capsys.readouterr().err) is (expected == "far")
 
 
 def test_dotenv_directory_is_skipped(tmp_path: Path) -> None:

@@ -68,6 +68,7 @@ def test_serves_with_token_until_sigterm(engine: Engine, tmp_path: Path) -> None
         assert dashboard.request(f"/api/jobs/{job_id}/cancel", "POST", **bearer())[0] == 200
         assert f"sqlalchemy_brooq.web.audit: token at 127.0.0.1 canceled 1: {job_id}\n" in dashboard.err
         assert dashboard.request("/login", "POST", **{"Content-Length": str(1 << 30)})[0] == 413
+        assert dashboard.request("/login", Cookie="x" * 70_000)[0] == 431
         host, port, _ = dashboard.address
         busy = brooq_worker("web", "--listen", f"{host}:{port}", cwd=tmp_path, **variables)
         assert busy.code == 2
@@ -79,11 +80,11 @@ def test_serves_with_token_until_sigterm(engine: Engine, tmp_path: Path) -> None
 @pytest.mark.slow
 def test_uses_database_and_settings_of_queue(engine: Engine, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
-    variables = {"SHOP_URL": render_url(engine.url), "QUEUE_API_TOKEN": TOKEN, "QUEUE_RETENTION_TTL_DEAD": "9d"}
+    variables = {"SHOP_URL": render_url(engine.url), "QUEUE_API_TOKEN": "local", "QUEUE_RETENTION_TTL_DEAD": "9d"}
     with Dashboard("shop:queue", "--read-only", "--log-format", "json", cwd=tmp_path, **variables) as dashboard:
-        code, _, body = dashboard.request("/api/retention", **bearer())
+        code, _, body = dashboard.request("/api/retention", **bearer("local"))
         assert (code, f'"done": {5 * 86_400}.0, "dead": {9 * 86_400}.0' in body) == (200, True)
-        assert dashboard.request("/api/jobs/cancel", "POST", **bearer())[0] == 403
+        assert dashboard.request("/api/jobs/cancel", "POST", **bearer("local"))[0] == 403
         assert dashboard.end(signal.SIGINT) == 0
 
 
@@ -123,6 +124,11 @@ INVALID_OPTIONS: dict[str, tuple[tuple[str, ...], dict[str, str], str]] = {
     "public, short token": (
         ("--listen", "0.0.0.0:0"),
         {"QUEUE_ALLOW_PUBLIC": "1", "QUEUE_API_TOKEN": "x" * 15},
+        "tokens must have at least 16 characters",
+    ),
+    "proxy, short token": (
+        ("--trust-proxy", "127.0.0.1"),
+        {"QUEUE_API_TOKEN": "x" * 15},
         "tokens must have at least 16 characters",
     ),
     "any proxy": (("--trust-proxy", "*"), {"QUEUE_API_TOKEN": TOKEN}, "--trust-proxy: '*' does not appear"),

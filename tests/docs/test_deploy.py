@@ -143,7 +143,7 @@ def test_stop_timeouts_exceed_shutdown_time() -> None:
 
 
 def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> None:
-    assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE, TOKEN_VARIABLE]
+    assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE]
     assert unit_values("RestartPreventExitStatus") == [str(EXIT_USAGE)]
     assert unit_values("KillMode") == ["mixed"]
 

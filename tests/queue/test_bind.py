@@ -152,16 +152,16 @@ def test_application_async_session_class_is_used(async_engine_url: URL) -> None:
 
 
 def test_dashboard_follows_bind(engine: Engine, empty_engine: Engine) -> None:
-    queue = brooq.Queue(config=brooq.Config(api_token="old"))  # noqa: S106
+    queue = brooq.Queue(config=brooq.Config(api_token="old" * 6))
     client = web.create_app(queue).test_client()
 
     def status(token: str) -> int:
-        return client.get("/api/jobs", headers={"Authorization": f"Bearer {token}"}).status_code
+        return client.get("/api/jobs", headers={"Authorization": f"Bearer {token * 6}"}).status_code
 
     assert (status("old"), status("new")) == (503, 401)
     queue.bind(empty_engine)
     assert status("old") >= 500
-    queue.bind(engine, brooq.Config(api_token="new"))  # noqa: S106
+    queue.bind(engine, brooq.Config(api_token="new" * 6))
     assert (status("old"), status("new")) == (401, 200)
 
 

@@ -11,7 +11,7 @@ from werkzeug.test import TestResponse
 
 from sqlalchemy_brooq.web import create_app
 
-TOKEN: Final = "s3cr3t-tökén"  # noqa: S105
+TOKEN: Final = "s3cr3t-tökén-0123456"  # noqa: S105
 READ_TOKEN: Final = "look-but-do-not-touch"  # noqa: S105
 OFFLINE_ENGINE = create_engine("postgresql+psycopg://u@127.0.0.1:1/none")
 OPENAPI_PATH = "/api/openapi.json"

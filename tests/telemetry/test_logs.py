@@ -405,3 +405,38 @@ def test_value_in_primary_message_is_redacted(
     for row in (job_row(engine, job_id) for job_id in ids):
         assert "for type integer" in row["last_error"]
         assert CARD not in f"{row['last_error']} {row['errors']} {caplog.text}"
+
+
+FORGED = "x\n2026-12-01 00:00:00,000 INFO    forged\r\x1b[2J\x9b\u2028\u202e"
+
+
+def assert_not_forged(output: str) -> None:
+    assert "forged" in output
+    assert output.replace("\n", "").isprintable()
+    assert "\n2026-12-01" not in output
+
+
+def test_exception_cannot_forge_lines_with_any_formatter(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = make_queue(engine, max_attempts=1)
+
+    @queue.task
+    def fail() -> None:
+        error = ValueError(FORGED)
+        error.add_note(FORGED[2:])
+        raise error from OSError(FORGED)
+
+    (job_id,) = add_jobs(engine, fail.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    assert job_row(engine, job_id)["last_error"] == f"ValueError: {FORGED}"
+    for formatter in (logging.Formatter(), TextFormatter()):
+        assert_not_forged("\n".join(map(formatter.format, caplog.records)))
+
+
+def test_text_format_escapes_the_application_s_records() -> None:
+    record = logging.makeLogRecord({"msg": FORGED, "exc_info": (ValueError, ValueError(FORGED), None)})
+
+    assert_not_forged(TextFormatter().format(record))

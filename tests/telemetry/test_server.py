@@ -217,3 +217,32 @@ def test_concurrent_clients_are_all_served(server: HealthServer, caplog: pytest.
 
     assert codes == [200] * 40
     assert caplog.records == []
+
+
+def test_unfinished_requests_are_limited_and_a_probe_gets_through(
+    server: HealthServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module._RequestHandler, "timeout", LONG_TIMEOUT)
+    with contextlib.ExitStack() as stack:
+        for _ in range(100):
+            stack.enter_context(connected(server)).sendall(b"GET /healthz HTTP/1.1\r\n")
+
+        assert get(server).code == 200
+        assert len(server_threads()) < 50
+
+
+def test_more_clients_than_connections_are_all_served(server: HealthServer) -> None:
+    with contextlib.ExitStack() as stack:
+        clients = []
+        for _ in range(100):
+            clients.append(stack.enter_context(connected(server)))
+            clients[-1].sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
+
+        assert {client.recv(12) for client in clients} == {b"HTTP/1.0 200"}
+
+
+def test_slow_request_has_one_deadline(server: HealthServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module._RequestHandler, "timeout", 0.5)
+
+    with connected(server) as slow, pytest.raises(ConnectionError):
+        eventually(lambda: not slow.send(b"x"), timeout=20)

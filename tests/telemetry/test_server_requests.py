@@ -61,6 +61,7 @@ def raw_request(path: bytes = b"/healthz", *lines: bytes, method: bytes = b"GET"
 REQUESTS: dict[str, tuple[bytes, int | None]] = {
     "huge header": (raw_request(b"/healthz", b"X: " + b"a" * 70_000), 431),
     "many headers": (raw_request(b"/healthz", *(b"X%d: 1" % n for n in range(200))), 431),
+    "large headers": (raw_request(b"/healthz", *[b"X: " + b"a" * 1_000] * 20), 431),
     "huge path": (raw_request(b"/" + b"a" * 70_000), 414),
     "long path": (raw_request(b"/" + b"a" * 60_000), 401),
     "two slashes": (raw_request(b"//healthz"), 200),

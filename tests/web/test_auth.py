@@ -13,6 +13,7 @@ from sqlalchemy import Engine
 from werkzeug.exceptions import TooManyRequests
 from werkzeug.test import TestResponse
 
+from sqlalchemy_brooq import Config, ConfigError, Queue
 from sqlalchemy_brooq.web import Grant, Role, auth, create_app
 from tests.support.rows import insert_jobs
 from tests.support.web import (
@@ -216,6 +217,10 @@ def test_anonymous_access_allows_loopback(apps: dict[str, Flask], host: str, add
         ("127.0.0.1", {"Host": "localhost", "Forwarded": "for=10.0.0.1"}),
         ("127.0.0.1", {"Host": "localhost", "X-Real-IP": "10.0.0.1"}),
         ("127.0.0.1", {"Host": "localhost", "Via": "1.1 proxy"}),
+        ("127.0.0.1", {"Host": "localhost", "X-Forwarded-Host": "jobs.example"}),
+        ("127.0.0.1", {"Host": "localhost", "X-Forwarded-Proto": "https"}),
+        ("127.0.0.1", {"Host": "localhost", "CF-Connecting-IP": "10.0.0.1"}),
+        ("127.0.0.1", {"Host": "localhost", "True-Client-IP": "10.0.0.1"}),
     ],
 )
 def test_anonymous_access_rejects_remote_and_proxied_requests(
@@ -291,7 +296,7 @@ def test_session_requires_valid_signature_token_and_age(
         return get_status(other)
 
     assert status_with_cookie(value) == 200
-    assert status_with_cookie(value, token="another") == 401  # noqa: S106
+    assert status_with_cookie(value, token="another" * 3) == 401
     # Change the first character: the last one contains unused Base64 bits.
     signed, _, signature = value.rpartition(".")
     assert status_with_cookie(f"{signed}.{'A' if signature[0] != 'A' else 'B'}{signature[1:]}") == 401
@@ -414,3 +419,54 @@ def test_login_prevents_open_redirect(apps: dict[str, Flask], target: str) -> No
     response = submit_login(apps["token"].test_client(), target=target)
 
     assert (response.status_code, response.headers["Location"]) == (303, "/")
+
+
+@pytest.mark.parametrize("role", [False, True, 0, "", "no", "write"])
+def test_only_a_role_grants_access(role: Any, caplog: pytest.LogCaptureFixture) -> None:
+    assert get_status(make_client(anonymous=role), headers=LOCAL_HEADERS) == 404
+    assert get_status(make_client(anonymous=role, token=TOKEN), headers=LOCAL_HEADERS) == 401
+    assert get_status(make_client(authorize=lambda _: Grant(role, "ada"))) == 403
+    assert ("grants no access" in caplog.text) is bool(role)
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"token": "x" * 15}, "token must have at least 16 characters"),
+        ({"read_token": "x" * 15}, "read_token must have at least 16 characters"),
+        ({"source": Queue(OFFLINE_ENGINE, Config(api_token="x" * 15))}, "token must have at least 16 characters"),
+        ({"token": TOKEN, "read_token": TOKEN}, "read_token must differ from token"),
+    ],
+)
+def test_unsafe_tokens_are_refused(options: dict[str, Any], problem: str) -> None:
+    with pytest.raises(ConfigError, match=problem):
+        make_client(**options)
+
+
+def test_sessions_and_rejected_tokens_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    app = create_app(OFFLINE_ENGINE, token=TOKEN, read_token=READ_TOKEN)
+
+    submit_login(app.test_client(), "guess")
+    browser = log_in(app, READ_TOKEN)
+    get_status(browser, headers=bearer("guess"))
+    get_status(browser, headers=bearer())
+    browser.post("/logout", data={"csrf_token": cookie_value(browser, auth.CSRF_COOKIE)})
+
+    assert caplog.messages == [
+        "rejected a sign-in from 127.0.0.1",
+        "read token at 127.0.0.1 signed in",
+        "rejected a bearer token from 127.0.0.1",
+        "read token at 127.0.0.1 signed out",
+    ]
+
+
+def test_guessing_cannot_flood_the_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = make_client(token=TOKEN)
+
+    for number in range(50):
+        get_status(client, headers=bearer("guess"), environ_overrides={"REMOTE_ADDR": f"10.0.0.{number}"})
+    assert len(caplog.records) == 5
+
+    monkeypatch.setattr(auth, "LOGIN_WINDOW_SECONDS", 0)
+    get_status(client, headers=bearer("guess"))
+    assert caplog.messages[-1].endswith("(45 earlier rejections were not logged)")

@@ -177,3 +177,9 @@ def test_query_timeout_is_cached() -> None:
     for compute in (time_out, lambda: "not called"):
         with pytest.raises(QueryTimeout, match="too slow"):
             cache.get("a", SECOND, compute)
+
+
+def test_audit_log_needs_no_logging_configuration(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    ApiClient(engine).post("topics/mail/pause")
+
+    assert caplog.messages == ["token at 127.0.0.1 paused 1: topics=mail"]

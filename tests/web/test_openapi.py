@@ -21,7 +21,7 @@ from tests.support.web import (
     bearer,
 )
 
-ASCII_TOKEN = "t0ken"  # noqa: S105
+ASCII_TOKEN = "t0ken-0123456789"  # noqa: S105
 BEARER = bearer(ASCII_TOKEN)
 REFERENCE = ROOT / "docs" / "reference" / "http-api.md"
 EXAMPLES_PER_OPERATION = 12

@@ -106,14 +106,12 @@ def error_type() -> ColumnElement[str]:
     return func.btrim(func.substring(JOB.c.last_error, "^[^:\n]{1,100}"))
 
 
-def job_details(
-    job_id: UUID, private: Collection[str], *, pretty: bool = False, max_bytes: int | None = None
-) -> AnySelect:
-    """Select a job with its optional columns, its metadata and its replay. If *pretty*, the server indents JSON."""
+def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None = None) -> AnySelect:
+    """Select a job with its optional columns, its metadata and its replay."""
     meta = ("chained_by", "replays", "schedule", "scheduled_at")
     documents = {"errors": JOB.c.errors, "progress": JOB.c.progress, "headers": JOB.c.meta["headers"]}
     return (
-        _select_jobs(private, pretty=pretty, max_bytes=max_bytes)
+        _select_jobs(private, max_bytes=max_bytes)
         .add_columns(*JOB.c["concurrency_key", "debounce_key", "waits_for"], IS_CLEARED.label("payload_cleared"))
         .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
@@ -225,9 +223,7 @@ def job_statuses() -> AnySelect:
     return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(IN_BATCH)
 
 
-def _select_jobs(
-    private: Collection[str], *, pretty: bool = False, max_bytes: int | None = MAX_LISTED_BYTES
-) -> AnySelect:
+def _select_jobs(private: Collection[str], *, max_bytes: int | None = MAX_LISTED_BYTES) -> AnySelect:
     timestamps = JOB.c["available_at", "claimed_at", "locked_until", "created_at", "updated_at"]
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
@@ -237,14 +233,14 @@ def _select_jobs(
     )
     for name in sorted(set(private)):
         column = JOB.c[PRIVATE_FIELDS[name]]
-        value = _json_text(column, max_bytes, pretty=pretty) if name in JSON_FIELDS else column
+        value = _json_text(column, max_bytes) if name in JSON_FIELDS else column
         statement = statement.add_columns(value.label(column.name))
     return statement
 
 
-def _json_text(column: ColumnElement[Any], max_bytes: int | None, *, pretty: bool = False) -> ColumnElement[Any]:
+def _json_text(column: ColumnElement[Any], max_bytes: int | None) -> ColumnElement[Any]:
     """Return JSON as text, because decoding it could change a number."""
-    text = func.jsonb_pretty(column) if pretty else cast(column, Text)
+    text = cast(column, Text)
     if max_bytes is None:
         return text
     # The stored size is known without reading the value, but may be that of a compressed one.
