@@ -50,7 +50,7 @@ nitpick_ignore_regex = [
     ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
     ("py:class", r"dataclasses\.InitVar|WSGIApplication"),
     # Projects without an inventory.
-    ("py:class", r"TracerProvider|prometheus_client\.registry\.CollectorRegistry"),
+    ("py:class", r"TracerProvider|(prometheus_client\.registry\.)?CollectorRegistry"),
 ]
 
 html_theme = "furo"

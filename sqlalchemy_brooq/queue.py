@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
-from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
@@ -33,6 +32,7 @@ from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent
 from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.platforms import require_native_threads
@@ -41,6 +41,9 @@ from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -136,7 +139,7 @@ class Queue:
         It has this queue's settings, and the tasks, handlers, schedules, middleware and callbacks registered so far.
         A *session_factory* or *worker_engine* is not copied, because it may connect to this queue's database.
         """
-        queue = Queue(None, self.config, registry=self.metrics.registry)
+        queue = Queue(None, self.config, registry=self.metrics.chosen_registry)
         queue.handler_registry = self.handler_registry.copy()
         queue.bind(engine, config, **options)
         return queue
@@ -551,7 +554,11 @@ class Queue:
             use_tables(self.database.engine.dialect)
             self.database.check_pool()
             if not checked:
-                with self.database.explain_connect_errors(), short_transaction(self.worker_engine()) as connection:
+                with (
+                    untraced(),
+                    self.database.explain_connect_errors(),
+                    short_transaction(self.worker_engine()) as connection,
+                ):
                     check_startup(connection)
             handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
             worker = Worker(

@@ -18,6 +18,7 @@ from sqlalchemy_brooq.db.connection import wait_for_database
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry import server
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
+from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions, StopReason
@@ -103,7 +104,7 @@ class QueueGroup:
 
         name = f"the database of {self.queues[queue]}" if self._has_several else "the database"
         check = partial(check_startup, queue_name=self.queues[queue] if self._has_several else None)
-        with queue.database.explain_connect_errors():
+        with untraced(), queue.database.explain_connect_errors():
             wait_for_database(queue.worker_engine(), check, self._stopping, name, should_retry)
 
     def _all_running(self) -> bool:

@@ -5,6 +5,8 @@ OpenTelemetry is imported only by `enable`.
 
 from __future__ import annotations
 
+import sys
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from sqlalchemy_brooq.models import Job, on_enqueue
@@ -46,6 +48,16 @@ def disable() -> None:
     """Turn tracing off. The spans of running handlers are still ended."""
     global active  # noqa: PLW0603 - see enable()
     active = None
+
+
+def untraced() -> AbstractContextManager[object]:
+    """Suppress OpenTelemetry's instrumentation, which would start a trace for each of the worker's own statements.
+
+    :meta private:
+    """
+    # Every instrumentation imports this module, so without it there is nothing to suppress.
+    utilities = sys.modules.get("opentelemetry.instrumentation.utils")
+    return getattr(utilities, "suppress_instrumentation", nullcontext)()
 
 
 def _store_span(job: Job) -> None:

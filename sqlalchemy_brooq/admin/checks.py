@@ -24,7 +24,7 @@ from sqlalchemy.exc import NotSupportedError, OperationalError, ProgrammingError
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import PrivateConnection, limit_connect, short_transaction
-from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
+from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import Difference, check_schema, schema_state, table_differences, translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -145,7 +145,8 @@ def check_startup(connection: Connection, queue_name: str | None = None) -> None
     findings = [*_check_writable(connection), *_check_version(connection), *_check_privileges(connection)]
     findings += _check_citus(connection)
     try:
-        with connection.begin_nested():  # do not wait for a migration's lock
+        # Do not wait for a migration's lock.
+        with standard_errors(connection.dialect), connection.begin_nested():
             connection.execute(set_lock_timeout(), {"limit": STARTUP_LOCK_TIMEOUT})
             findings += _check_table(connection, columns_only=True)
     except OperationalError:
@@ -348,7 +349,8 @@ def _check_citus(connection: Connection) -> Iterator[Finding]:
 def _check_claim(connection: Connection) -> Iterator[Finding]:
     plan = catalog_sql.Explain(settle_and_claim())
     try:
-        connection.execute(plan, plan.compile(connection).params)  # NULL for each parameter
+        with standard_errors(connection.dialect):
+            connection.execute(plan, plan.compile(connection).params)  # NULL for each parameter
     except (NotSupportedError, ProgrammingError) as error:
         advice = "fix the problems above, or remove the rule, policy or extension that causes this error"
         yield _problem(f"no job can be claimed: {format_error(error)}", advice)

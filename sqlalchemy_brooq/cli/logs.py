@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from sqlalchemy_brooq.telemetry.server import HealthServer
-from sqlalchemy_brooq.util.log import escape_block
+from sqlalchemy_brooq.util.log import escape_block, log
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
@@ -24,9 +24,16 @@ def log_to_stderr(level: str | None, log_format: str | None) -> None:
 
     configure_root_logger(level, log_format)
     job_filter = JobLogFilter()
-    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
-        for handler in getattr(logger, "handlers", ()):  # placeholders have none
+    for logger in _all_loggers():
+        for handler in logger.handlers:
             handler.addFilter(job_filter)
+
+
+def enable_own_loggers() -> None:
+    """Enable the library's loggers. By default, ``dictConfig`` and ``fileConfig`` disable all that exist already."""
+    log.always_enabled = True
+    for logger in filter(_is_own, _all_loggers()):
+        logger.disabled = False
 
 
 def configure_root_logger(level: str | None, log_format: str | None) -> None:
@@ -37,15 +44,44 @@ def configure_root_logger(level: str | None, log_format: str | None) -> None:
         log_format: ``"text"`` or ``"json"``. ``None`` keeps the application's format, or defaults to text.
     """
     root = logging.getLogger()
-    if not root.handlers:
+    is_explicit_format = log_format is not None
+    if all(isinstance(handler, logging.NullHandler) for handler in root.handlers):
         level, log_format = level or "info", log_format or "text"
     if level is not None:
         root.setLevel(level.upper())
-    if log_format is not None:
-        console = [handler for handler in root.handlers if getattr(handler, "stream", None) in (sys.stderr, sys.stdout)]
-        for handler in console or [logging.StreamHandler()]:
-            handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
-            root.addHandler(handler)
+    if log_format is None:
+        return
+    if not _console_handlers(root):
+        fallback = logging.StreamHandler()
+        fallback.addFilter(_is_unprinted)
+        root.addHandler(fallback)
+    for logger in _all_loggers() if is_explicit_format else [root]:
+        if logger.propagate or _is_own(logger):
+            for handler in _console_handlers(logger):
+                handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
+
+
+def _all_loggers() -> list[logging.Logger]:
+    named = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]
+
+
+def _is_own(logger: logging.Logger) -> bool:
+    return logger.name.partition(".")[0] == "sqlalchemy_brooq"
+
+
+def _console_handlers(logger: logging.Logger) -> list[logging.Handler]:
+    return [handler for handler in logger.handlers if getattr(handler, "stream", None) in (sys.stderr, sys.stdout)]
+
+
+def _is_unprinted(record: logging.LogRecord) -> bool:
+    """Return whether *record* has reached the root logger without being printed by another handler."""
+    logger = logging.getLogger(record.name)
+    while logger.parent is not None:
+        if any(record.levelno >= handler.level for handler in _console_handlers(logger)):
+            return False
+        logger = logger.parent
+    return True
 
 
 def print_banner(summary: str, server: HealthServer | None) -> None:

@@ -24,6 +24,7 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
+from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
@@ -178,6 +179,8 @@ def load_queues(target: str, app_dir: Path, *, show_traceback: bool | None = Non
         hint = "; use --log-level debug to see the traceback" if show_traceback is False else ""
         error_class = CommandError if _is_connection_error(error) else ApplicationError
         raise error_class(f"cannot load {target}: {_describe_error(error, app_dir)}{hint}") from None
+    finally:
+        enable_own_loggers()
 
 
 def _resolve_target(target: str, app_dir: Path) -> dict[Queue, str]:

@@ -97,8 +97,8 @@ def run_command(
     precedence. Per-handler options are not overridden.
 
     On the first signal, the worker stops claiming jobs and gives running handlers --shutdown-grace to finish. A second
-    signal ends the grace period. Exits with code 1 if a handler did not stop, an outcome could not be written, or hung
-    handlers occupied all slots.
+    signal, at least a second later, ends the grace period. Exits with code 1 if a handler did not stop, an outcome
+    could not be written, or hung handlers occupied all slots.
 
     --processes, --max-jobs, --max-memory and --reload start a supervisor. It forwards signals, restarts processes that
     exit, and kills those whose handlers do not stop. SIGHUP triggers a rolling restart.
@@ -197,7 +197,7 @@ def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
         print_banner(f"worker {workers} serves {topics} in {pluralize(group.slots, 'slot')}", server)
 
     with server or nullcontext():
-        return group.run(options, announce, StopSignals())
+        return group.run(options, announce, StopSignals(exiting=True))
 
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:

@@ -31,6 +31,7 @@ from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.telemetry.server import format_address
+from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:8091"
 
@@ -177,11 +178,13 @@ def dashboard_banner(server: Any) -> str:
 
 def _serve(server: Any, sockets: dict[int, Any]) -> None:
     def stop(*_: object) -> None:
+        for signum in STOP_SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)  # a wrapper may forward the signal, which must not end the requests
         sockets.clear()  # ends the loop under gevent, where a request can receive the SystemExit and swallow it
         sys.exit(0)  # waitress then finishes the running requests
 
     with closing(server):
-        for signum in (signal.SIGINT, signal.SIGTERM):
+        for signum in STOP_SIGNALS:
             signal.signal(signum, stop)
         click.echo(dashboard_banner(server))
         server.run()

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, Engine, Executable, NullPool, PoolProxiedConn
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
 
-from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate
+from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate, standard_errors
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS
 from sqlalchemy_brooq.db.sql.enqueue import default_isolation
 from sqlalchemy_brooq.util.compat import invalidate_pool, socket_of
@@ -113,7 +113,7 @@ class PrivateConnection:
             try:
                 with connection.begin():
                     yield connection
-            except DBAPIError as error:
+            except Exception as error:
                 if is_row_rejected(error):  # the only errors after which the connection is used again
                     self._restore_autocommit(connection)
                 raise
@@ -207,11 +207,12 @@ class PrivateConnection:
             if self._must_reconnect or self._closed:
                 self._must_reconnect = False
                 self._disconnect()
-            connection = self._connection or self._connect()
-            if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
-                self._set_generic_plans(connection)
-            self.sent_at = time.monotonic()
-            yield connection
+            with standard_errors(self._engine.dialect):
+                connection = self._connection or self._connect()
+                if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
+                    self._set_generic_plans(connection)
+                self.sent_at = time.monotonic()
+                yield connection
         except BaseException as error:
             if not is_row_rejected(error):  # a rejected row leaves the connection usable
                 self._disconnect()
@@ -375,10 +376,10 @@ def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> 
         engine: The engine.
         guard: Entered around the transaction, and left before the connection goes back to the pool.
     """
-    with check_out(engine, guard) as connection, guard(connection):
+    with standard_errors(engine.dialect), check_out(engine, guard) as connection, guard(connection):
         connection.execution_options(isolation_level=READ_COMMITTED)
         try:
-            with connection.begin():
+            with standard_errors(engine.dialect), connection.begin():
                 yield connection
         except DBAPIError as error:
             connection.invalidate(error)

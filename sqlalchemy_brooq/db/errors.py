@@ -1,16 +1,22 @@
 """Classification and formatting of database errors, and isolation of rejected rows.
 
 Errors are classified by SQLSTATE, because messages vary with the server's language and version.
+
+An application's ``handle_error`` listener may replace SQLAlchemy's exceptions with the driver's or with its own. The
+functions here look through that, and `standard_errors` undoes it where one of the library's own transactions ends.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from contextlib import contextmanager
+from typing import Any, Final, TypeVar
 
+from sqlalchemy import Dialect
 from sqlalchemy.exc import DBAPIError, OperationalError
 
+from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
 
 _T = TypeVar("_T")
@@ -18,6 +24,7 @@ _T = TypeVar("_T")
 DATA_EXCEPTION: Final = "22"
 IN_FAILED_TRANSACTION: Final = "25P02"
 DEADLOCK_DETECTED: Final = "40P01"
+INSUFFICIENT_PRIVILEGE: Final = "42501"
 LOCK_NOT_AVAILABLE: Final = "55P03"
 """Also raised by ``lock_timeout``."""
 QUERY_CANCELED: Final = "57014"
@@ -51,9 +58,31 @@ ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).
 """Matches asyncpg's error for a value that it cannot encode. Both the message and its cause quote the value."""
 
 
+@contextmanager
+def standard_errors(dialect: Dialect) -> Iterator[None]:
+    """Raise the database errors of the block as ``DBAPIError``, whatever a ``handle_error`` listener made of them."""
+    try:
+        yield
+    except (DBAPIError, BrooqError):
+        raise
+    except Exception as error:
+        base = dialect.loaded_dbapi.Error
+        # SQLAlchemy raises a listener's exception from the original one.
+        for original in (error.__cause__, error):
+            if isinstance(original, base):
+                raise DBAPIError.instance(None, None, original, base, dialect=dialect) from original
+        raise
+
+
+def driver_error(error: BaseException) -> Any:
+    """Return the driver's exception behind *error*, or else *error* itself."""
+    cause = error.__cause__
+    return getattr(error, "orig", None) or (cause if _driver_sqlstate(cause) else error)
+
+
 def sqlstate(error: BaseException) -> str | None:
-    """Return the SQLSTATE of a SQLAlchemy exception, or ``None`` if it did not come from the server."""
-    return _driver_sqlstate(getattr(error, "orig", None))
+    """Return the SQLSTATE of an exception, or ``None`` if it did not come from the server."""
+    return _driver_sqlstate(driver_error(error))
 
 
 def is_transient(error: DBAPIError) -> bool:
@@ -64,7 +93,7 @@ def is_transient(error: DBAPIError) -> bool:
 
 def is_from_function(error: BaseException) -> bool:
     """Return whether *error* is a non-transient error from a database function, such as an application's trigger."""
-    context = getattr(getattr(getattr(error, "orig", None), "diag", None), "context", None)
+    context = getattr(getattr(driver_error(error), "diag", None), "context", None)
     if not context or context.startswith(_CITUS_CONTEXT):
         return False
     return not (sqlstate(error) or "").startswith(_TRANSIENT_CLASSES)
@@ -150,8 +179,7 @@ def _message(error: BaseException) -> str:
 
 def _mask_value(error: BaseException, message: str) -> str:
     """Mask what a data exception quotes. Other errors quote names, such as that of a constraint."""
-    state = sqlstate(error) or _driver_sqlstate(error)
-    return _QUOTATION.sub('"..."', message) if str(state).startswith(DATA_EXCEPTION) else message
+    return _QUOTATION.sub('"..."', message) if str(sqlstate(error)).startswith(DATA_EXCEPTION) else message
 
 
 def _driver_sqlstate(error: object) -> str | None:

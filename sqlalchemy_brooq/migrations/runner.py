@@ -22,7 +22,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.schema import DropTable
 
 from sqlalchemy_brooq.db.connection import configure_session
-from sqlalchemy_brooq.db.errors import LOCK_NOT_AVAILABLE, sqlstate
+from sqlalchemy_brooq.db.errors import INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
     REVISIONS,
     SchemaState,
@@ -101,8 +101,16 @@ def migrate(
     target = _resolve_revision(to)
     deadline = time.monotonic() + lock_timeout.total_seconds()
     with _connect_and_lock(database, lock_timeout) as connection:
-        state, recorded = _read_state(connection)
+        state = _read_state(connection)
         before = state.revision
+        try:
+            recorded = _read_recorded_revision(connection, state)
+        except Exception as error:
+            # A worker's role needs no access to the version table, and may run this before each start.
+            is_current = target == before or (state.compatible and to == HEAD)
+            if sqlstate(error) != INSUFFICIENT_PRIVILEGE or not is_current:
+                raise
+            return MigrationResult(before, before, f"nothing to do: {state.found}")
         if state.compatible and to == HEAD:
             return MigrationResult(before, before, f"nothing to do: {state.found}", managed_elsewhere=recorded is None)
         _check_state(state, recorded)
@@ -139,7 +147,7 @@ def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedel
 
     _resolve_revision(to)
     with _connect_and_lock(database, lock_timeout) as connection:
-        state, _ = _read_state(connection)
+        state = _read_state(connection)
         revision, table = state.revision, f"table job in the schema {state.schema!r}"
         if to == BASE:
             _drop_version_table(connection, state)
@@ -228,7 +236,8 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
     ``CREATE INDEX CONCURRENTLY`` in the running migration.
     """
     deadline = time.monotonic() + timeout.total_seconds()
-    with _get_engine(database).connect() as connection:
+    engine = _get_engine(database)
+    with standard_errors(engine.dialect), engine.connect() as connection:
         connection.execution_options(isolation_level="READ COMMITTED")  # AUTOCOMMIT could leave half a migration
         while not connection.scalar(catalog_sql.try_advisory_lock(LOCK_KEY)):
             connection.commit()
@@ -256,15 +265,18 @@ def _blocked_error(connection: Connection, reason: str, holders: sa.Executable, 
     )
 
 
-def _read_state(connection: Connection) -> tuple[SchemaState, str | None]:
-    """Return the state of the job table, and the revision in the version table."""
+def _read_state(connection: Connection) -> SchemaState:
+    with connection.begin():
+        return schema_state(connection, creation_schema(connection))
+
+
+def _read_recorded_revision(connection: Connection, state: SchemaState) -> str | None:
+    """Return the revision in the version table."""
     from alembic.migration import MigrationContext
 
     with connection.begin():
-        schema = creation_schema(connection)
-        options = {"version_table": VERSION_TABLE, "version_table_schema": schema}
-        recorded = MigrationContext.configure(connection, opts=options).get_current_revision()
-        return schema_state(connection, schema), recorded
+        options = {"version_table": VERSION_TABLE, "version_table_schema": state.schema}
+        return MigrationContext.configure(connection, opts=options).get_current_revision()
 
 
 def _check_state(state: SchemaState, recorded: str | None) -> None:
@@ -302,7 +314,7 @@ def _try_migrate(connection: Connection, state: SchemaState, target: str, deadli
             run(config, target)
         if target == BASE:
             _drop_version_table(connection, state)
-    except DBAPIError as error:
+    except Exception as error:
         if sqlstate(error) != LOCK_NOT_AVAILABLE:
             raise
         return False

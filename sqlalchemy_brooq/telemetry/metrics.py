@@ -2,24 +2,29 @@
 
 A scrape never queries the database; it reads what the sampler last stored in a `SampleCache`. The process supervisor
 uses this module too, so it must not import SQLAlchemy.
+
+prometheus_client reads ``PROMETHEUS_MULTIPROC_DIR`` once, when it is imported. The application may set that variable
+after it has imported this library or created a queue, so the import waits until a metric is used.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextvars import ContextVar
 from enum import Enum
-from typing import Any, Final, NamedTuple, TypeVar
-
-from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Summary
-from prometheus_client.core import GaugeMetricFamily, Metric
-from prometheus_client.multiprocess import MultiProcessCollector
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from sqlalchemy_brooq.states import TERMINAL, JobState, OutcomeLabel
 from sqlalchemy_brooq.util.forks import fork_safe_lock
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+    from prometheus_client.core import GaugeMetricFamily, Metric
 
 T = TypeVar("T")
 Series = tuple[str, ...]
@@ -42,7 +47,22 @@ class Metrics:
     """
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
-        self.registry = REGISTRY if registry is None else registry
+        self.chosen_registry = registry
+        self.samples = SampleCache()
+        self._queues: dict[str, Metrics] = {}
+        if "prometheus_client" in sys.modules:
+            self._register_all()
+
+    if not TYPE_CHECKING:  # which would otherwise accept any attribute
+
+        def __getattr__(self, name: str) -> Any:
+            self._register_all()
+            return object.__getattribute__(self, name)
+
+    def _register_all(self) -> None:
+        from prometheus_client import REGISTRY, Counter, Gauge, Summary
+
+        self.registry: CollectorRegistry = REGISTRY if self.chosen_registry is None else self.chosen_registry
         add = self._register
         self.enqueued = add(Counter, "enqueued", "Jobs enqueued; created is false for duplicates.", "topic", "created")
         self.claimed = add(Counter, "claimed", "Jobs claimed by this process.", "topic")
@@ -55,13 +75,13 @@ class Metrics:
         self.deleted = add(Counter, "retention_deleted", "Finished jobs deleted by retention.", "topic")
         self.requests = add(Counter, "http_requests", "Requests to the health server.", "path", "code")
         self.dropped_events = add(Counter, "events_dropped", "Events dropped due to slow callbacks.", "event")
-        self.samples = SampleCache()
         self._collector = self._once_per_registry("collector", lambda: GaugeCollector(self.registry))
         self._collector.add(self.samples)
-        self._queues: dict[str, Metrics] = {}
 
     def add_queue(self, name: str) -> Metrics:
         """Return separate metrics for one of several queues. These expose them with the label ``queue``."""
+        from prometheus_client import CollectorRegistry
+
         return self._queues.setdefault(name, Metrics(CollectorRegistry()))
 
     def init_topics(self, topics: Iterable[str]) -> None:
@@ -80,14 +100,16 @@ class Metrics:
         Args:
             subscribe: Registers a callback for committed transactions, and returns a function that removes it.
         """
-        enqueued = self.enqueued  # the callback must not keep the registry alive through self
-
-        def on_commit(commit: Any) -> None:
-            for (topic, created), count in commit.counts.items():
-                enqueued.labels(topic, "true" if created else "false").inc(count)
-
+        if "prometheus_client" not in sys.modules:  # then this is for the global registry, which is never collected
+            subscribe(self._count_unless_duplicate)
+            return
+        on_commit = partial(_count_commit, self.enqueued)  # it must not keep the registry alive through self
         if self._once_per_registry("subscriber", lambda: on_commit) is on_commit:
             weakref.finalize(self.registry, subscribe(on_commit))
+
+    def _count_unless_duplicate(self, commit: Any) -> None:
+        if self._once_per_registry("subscriber", lambda: self) is self:
+            _count_commit(self.enqueued, commit)
 
     def exposed(self) -> CollectorRegistry:
         """Return the registry to expose over HTTP.
@@ -95,10 +117,15 @@ class Metrics:
         If ``PROMETHEUS_MULTIPROC_DIR`` is set, it has the totals of all processes. The sampled gauges describe the
         whole table, so they always come from this process alone.
         """
+        from prometheus_client import CollectorRegistry, values
+        from prometheus_client.multiprocess import MultiProcessCollector
+
+        # If the variable was set too late, the values are in memory and the directory is empty.
+        is_multiprocess = "PROMETHEUS_MULTIPROC_DIR" in os.environ and values.ValueClass is not values.MutexValue
         registry = CollectorRegistry(auto_describe=bool(self._queues))
         if self._queues:
             registry.register(self)
-        elif "PROMETHEUS_MULTIPROC_DIR" in os.environ:
+        elif is_multiprocess:
             MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
             registry.register(self._collector)
         else:
@@ -123,6 +150,8 @@ class Metrics:
 
     def _with_queues(self, own: Iterable[Metric], collect: Callable[[Metrics], Iterable[Metric]]) -> list[Metric]:
         """Return the families in *own*, replacing those for which the added queues have samples."""
+        from prometheus_client.core import Metric
+
         labeled: dict[str, Metric] = {}
         for name, metrics in self._queues.items():
             for family in collect(metrics):
@@ -137,11 +166,17 @@ class Metrics:
         )
 
     def _once_per_registry(self, key: str, create: Callable[[], T]) -> T:
+        registry = self.registry  # outside the lock, because this may register the metrics
         with _lock:
-            shared: dict[str, T] = _by_registry.setdefault(self.registry, {})
+            shared: dict[str, T] = _by_registry.setdefault(registry, {})
             if key not in shared:
                 shared[key] = create()
             return shared[key]
+
+
+def _count_commit(enqueued: Any, commit: Any) -> None:
+    for (topic, created), count in commit.counts.items():
+        enqueued.labels(topic, "true" if created else "false").inc(count)
 
 
 class SampleKind(Enum):
@@ -220,6 +255,8 @@ class GaugeCollector:
 
     def describe(self) -> list[GaugeMetricFamily]:
         """Return the gauges without values, so that registering the collector does not count as a scrape."""
+        from prometheus_client.core import GaugeMetricFamily
+
         note = "Sampled from the whole table: aggregate with max(), not sum()."
         return [
             GaugeMetricFamily("brooq_jobs", f"Jobs by state. {note}", labels=["topic", "state"]),

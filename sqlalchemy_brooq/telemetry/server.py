@@ -23,8 +23,6 @@ from typing import Any, Final, Self
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from prometheus_client import make_wsgi_app
-
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 
@@ -77,6 +75,8 @@ class HealthApp:
     """
 
     def __init__(self, health: Callable[[], Mapping[str, Any]], metrics: Metrics, token: str | None) -> None:
+        from prometheus_client import make_wsgi_app  # see telemetry.metrics
+
         self.health = health
         self.metrics_app: WSGIApplication = make_wsgi_app(metrics.exposed())
         self.requests = metrics.requests

@@ -14,7 +14,7 @@ import re
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -208,6 +208,7 @@ class _Savepoint:
     aborted: bool = False
     """Rolled back after an error, before its connection asked for that."""
     has_inner_commits: bool = False
+    server_cursors: list[Any] = field(default_factory=list)
 
 
 class SharedConnection:
@@ -256,7 +257,9 @@ class SharedConnection:
             if not savepoint.has_inner_commits or self._stack[-1] is not savepoint:
                 return savepoint
             self.commit(savepoint)
-            return self.savepoint()
+            renewed = self.savepoint()
+            renewed.server_cursors = savepoint.server_cursors
+            return renewed
 
     @contextlib.contextmanager
     def discard_writes(self) -> Iterator[None]:
@@ -270,6 +273,11 @@ class SharedConnection:
     def crash(self) -> None:
         """Simulate a worker crash: abort the attempt and reject its further statements."""
         self.crashed = True
+        # Nothing else would close them, and psycopg would warn about that.
+        for savepoint in self._stack:
+            while savepoint.server_cursors and not savepoint.committed:
+                with contextlib.suppress(Exception):  # the transaction is about to be rolled back anyway
+                    savepoint.server_cursors.pop().close()
         raise WorkerCrashed
 
     def depth(self) -> int:
@@ -367,7 +375,10 @@ class _VirtualConnection:
             self.commit()
         self.begin()
         self._untracked_cursors += 1
-        return self.shared.driver.cursor(*args, **kwargs)
+        cursor = self.shared.driver.cursor(*args, **kwargs)
+        if self._savepoint is not None and (args or kwargs):  # a name, as for yield_per
+            self._savepoint.server_cursors.append(cursor)
+        return cursor
 
     def begin(self) -> None:
         """Begin a transaction, unless there is one."""

@@ -16,6 +16,8 @@ from typing import Any, Final, NoReturn
 from weakref import WeakMethod
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+SIGNAL_REPEAT_WINDOW: Final = 1.0
+"""Seconds after a stop signal in which another is the same request. ``uv run`` and ``timeout`` forward their own."""
 
 _inherited: Final[list[object]] = []
 _after_fork_callbacks: Final[set[WeakMethod[Callable[[], None]]]] = set()

@@ -36,9 +36,18 @@ def escape_block(text: str) -> str:
 class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger that never raises. Exceptions of log handlers and filters are printed to stderr, as `logging` does."""
 
+    always_enabled = False
+    """Whether to undo a ``dictConfig`` or ``fileConfig`` that disables the logger, for example in a handler."""
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        """Return whether a message of *level* would be logged."""
+        if self.always_enabled:
+            self.logger.disabled = False
+        return self.logger.isEnabledFor(level)
+
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Log a message. All other methods, such as `info`, call this one."""
-        if not self.logger.isEnabledFor(level):
+        if not self.isEnabledFor(level):
             return
         if isinstance(error := kwargs.get("exc_info"), BaseException):
             # logging would ignore an exception that is falsy, and fail if its attribute access raises.

@@ -27,6 +27,7 @@ from wsgiref.types import WSGIEnvironment
 from flask import Flask, current_app, g, redirect, request, url_for
 from itsdangerous import BadData, URLSafeTimedSerializer
 from werkzeug.exceptions import Forbidden, NotFound, TooManyRequests
+from werkzeug.http import parse_cookie
 from werkzeug.wrappers import Response
 
 from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, is_loopback
@@ -389,9 +390,9 @@ def _set_cookie(response: Response, name: str, value: str, max_age: int | None =
 
 
 def _cookies() -> Mapping[str, str]:
-    """Return the first cookie of each name. Ours are never quoted, and werkzeug's parser takes quadratic time."""
-    pairs = (pair.partition("=") for pair in reversed(_raw_header("Cookie").decode(errors="replace").split(";")))
-    return {name.strip(): value.strip() for name, _, value in pairs}
+    """Parse the Cookie header, tolerating invalid UTF-8 in the cookies of other applications."""
+    header = _raw_header("Cookie").decode(errors="replace")
+    return parse_cookie(header.encode().decode("latin-1"))
 
 
 def _bearer_token() -> bytes:

@@ -39,6 +39,8 @@ class RunOptions:
     schedules: bool = True
     """Whether to fire schedules. In a burst with several processes, only the first one does."""
     max_jobs: int | None = None
+    is_replaceable: Callable[[], bool] = lambda: True
+    """Returns whether another process can take over soon. Until then, `max_jobs` is not enforced."""
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
     recycling: threading.Event = field(default_factory=threading.Event)
@@ -84,13 +86,15 @@ class AutoStop(Service):
         self._jobs_left = jobs_left
         self._reason: StopReason | None = None
         self._kill_at: float | None = None
-        executor.quota = options.max_jobs or executor.quota
+        self._has_quota = False
+        self._apply_max_jobs()
         if options.max_memory:
             # A timer would miss a quick succession of jobs, and would replace processes that have run none.
             executor.after_attempt = self._check_memory
 
     def run_once(self) -> float:
         """Request the stop only once all outcomes are written, so that ``shutdown_grace`` interrupts no job."""
+        self._apply_max_jobs()
         if self._options.recycling.is_set():
             self._stop_taking_jobs("recycled", "its process is being replaced")
         # Read before the tracker: a job is tracked before it uses up the quota or starts.
@@ -124,6 +128,11 @@ class AutoStop(Service):
     def time_to_kill(self) -> timedelta | None:
         """Return how long handlers can still run in this process, or ``None`` if it is not going to be killed."""
         return None if self._kill_at is None else timedelta(seconds=max(0.0, self._kill_at - time.monotonic()))
+
+    def _apply_max_jobs(self) -> None:
+        if self._options.max_jobs and not self._has_quota and self._options.is_replaceable():
+            self._has_quota = True
+            self._executor.limit_total(self._options.max_jobs)
 
     def _check_memory(self) -> None:
         with suppress(OSError):  # a handler may have used up the file descriptors

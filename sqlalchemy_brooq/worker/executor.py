@@ -82,8 +82,13 @@ class Executor:
         """Return how many more attempts can be submitted. Without *prefetch*, count only those that start at once."""
         capacity = self._capacity if prefetch else self._slots
         with self._condition:
-            free = min(capacity - len(self._running) - len(self._waiting), self.quota)
+            free = min(capacity - len(self._running) - len(self._waiting), max(self.quota, 0))
             return free if self._admitting and self.healthy else 0
+
+    def limit_total(self, attempts: int) -> None:
+        """Accept at most this many *attempts*, including those submitted so far. Call this only once."""
+        with self._condition:
+            self.quota -= sys.maxsize - attempts
 
     def count(self, topic: str) -> int:
         """Return how many attempts of *topic* occupy a slot or wait for one."""

@@ -176,7 +176,7 @@ class Retention(Service):
 
     def _log_skipped(self, row: Any, error: Any) -> None:
         """Warn about a protected job, once per constraint or trigger."""
-        diag, reason = error.orig.diag, errors.format_error(error)
+        diag, reason = errors.driver_error(error).diag, errors.format_error(error)
         # A trigger's message may differ from row to row, but its context does not.
         cause = diag.constraint_name or (diag.context if errors.is_from_function(error) else reason)
         if cause not in self._logged_causes:

@@ -17,6 +17,7 @@ from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.states import LogEvent
+from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import escape_block, log
 
 FAILURE_THRESHOLD: Final = 3
@@ -109,7 +110,8 @@ class Service(ABC):
             # Clear first, so that a wake() during the iteration is not lost.
             self._woken.clear()
             try:
-                delay = self.run_once()
+                with untraced():
+                    delay = self.run_once()
             except Exception as error:  # noqa: BLE001 - a service must survive any error
                 if not self._stopping.is_set():  # a stopping worker aborts its connections
                     self._on_failure(error)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import signal
 import socket
 import threading
+import time
 from typing import Any, Self
 
 from sqlalchemy_brooq.errors import LifecycleError
-from sqlalchemy_brooq.util.forks import STOP_SIGNALS, register_after_fork
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW, STOP_SIGNALS, register_after_fork
 
 
 class StopSignals:
@@ -20,14 +22,17 @@ class StopSignals:
     Args:
         once: Count any number of signals as one, so that only `force_stop` counts as a second. A supervised worker
             needs this: systemd signals both processes, and the supervisor then signals the worker again.
+        exiting: The process exits after the block. If it was signaled, a repeat must not kill it on the way.
 
     Raises:
         LifecycleError: The context is entered outside the main thread.
     """
 
-    def __init__(self, *, once: bool = False) -> None:
+    def __init__(self, *, once: bool = False, exiting: bool = False) -> None:
         self.count = 0
         self._once = once
+        self._exiting = exiting
+        self._signaled_at = -math.inf
         self._previous_handlers: dict[signal.Signals, Any] = {}
         self._sockets: tuple[socket.socket, ...] = ()
 
@@ -38,10 +43,15 @@ class StopSignals:
         self._sockets[1].setblocking(False)
         for signum in STOP_SIGNALS:
             self._previous_handlers[signum] = signal.signal(signum, self._on_signal)
-        register_after_fork(self.__exit__)
+        register_after_fork(self._restore)
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self._exiting and self._signaled_at > -math.inf:
+            self._previous_handlers = dict.fromkeys(self._previous_handlers, signal.SIG_IGN)
+        self._restore()
+
+    def _restore(self) -> None:
         while self._previous_handlers:
             signum, handler = self._previous_handlers.popitem()
             # None stands for a handler installed outside Python, which cannot be restored.
@@ -66,7 +76,10 @@ class StopSignals:
         self._set_count(2)
 
     def _on_signal(self, *_: object) -> None:
-        self._set_count(1 if self._once else self.count + 1)
+        now = time.monotonic()
+        if now >= self._signaled_at + SIGNAL_REPEAT_WINDOW:
+            self._signaled_at = now
+            self._set_count(1 if self._once else self.count + 1)
 
     def _set_count(self, count: int) -> None:
         self.count = max(self.count, count)

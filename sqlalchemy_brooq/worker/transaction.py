@@ -21,7 +21,14 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
-from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
+from sqlalchemy_brooq.db.errors import (
+    DATA_EXCEPTION,
+    IN_FAILED_TRANSACTION,
+    LOCK_ERRORS,
+    format_error,
+    sqlstate,
+    standard_errors,
+)
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
@@ -230,7 +237,7 @@ class AttemptTransaction:
                     api.enqueue_many(session, jobs)
                     connection.execute(set_lock_timeout(), {"limit": previous})
                     return
-            except DBAPIError as error:
+            except Exception as error:
                 if sqlstate(error) not in LOCK_ERRORS or self._attempt.stage is not Stage.RUNNING:
                     raise
 
@@ -270,7 +277,7 @@ class AttemptTransaction:
         try:
             with connection.begin_nested():
                 return store.settle_one(connection, self._claim, outcome)
-        except DBAPIError as error:
+        except Exception as error:
             if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise
             if simpler.result != outcome.result:
@@ -501,7 +508,8 @@ def _is_idle(driver_connection: Any) -> bool:
 def _query(connection: Connection, statement: Executable) -> Any:
     """Return the scalar result of *statement*, or ``None`` if an earlier error has aborted the transaction."""
     try:
-        return connection.scalar(statement)
+        with standard_errors(connection.dialect):
+            return connection.scalar(statement)
     except DBAPIError as error:
         if sqlstate(error) != IN_FAILED_TRANSACTION:
             raise

@@ -219,3 +219,17 @@ def test_missing_create_privilege(empty_database_url: URL) -> None:
 
     assert result.code == 1
     assert result.error == "database error: permission denied for schema public"
+
+
+def test_role_without_access_to_the_version_table_can_confirm_the_revision(empty_database_url: URL) -> None:
+    role = f"brooq_test_{token_hex(6)}"
+    migrate(url=empty_database_url)
+    run_sql(empty_database_url, f"CREATE ROLE {role} LOGIN")
+    try:
+        current = migrate(url=empty_database_url.set(username=role))
+        downgrade = migrate("--to", "base", url=empty_database_url.set(username=role))
+    finally:
+        run_sql(empty_database_url, f"DROP ROLE {role}")
+
+    assert (current.code, current.out.startswith("nothing to do: ")) == (0, True)
+    assert (downgrade.code, "permission denied" in downgrade.error) == (1, True)

@@ -7,6 +7,7 @@ import re
 import runpy
 import signal
 import sys
+import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.runtime import HEALTH_CHECK_INTERVAL
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from tests.cli.test_dev import printed_engine
 from tests.support.commands import UNREACHABLE_URL, RunningWorker, brooq_worker, http_get, invoke, render_url
 from tests.support.doc_pages import blocks
@@ -213,6 +215,7 @@ def test_second_signal_stops_all_queues(engine: Engine, tenant: Engine, tmp_path
         eventually(lambda: all((tmp_path / str(job_id)).exists() for job_id in ids))
         worker.process.terminate()
         eventually(lambda: worker.err.count("is stopping") == 2)
+        time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
 
         assert worker.end(signal.SIGINT, timeout=WAIT_TIMEOUT) == 1
         assert "2 handlers did not stop" in worker.err

@@ -8,6 +8,7 @@ import re
 import signal
 import socket
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +20,7 @@ from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy_brooq.config import SETTINGS
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, insert_job, start_hung_job, wait_for_result, write_app
 from tests.support.commands import (
     SECRET,
@@ -214,6 +216,7 @@ def test_second_signal_ends_grace_period(shop: Path, engine: Engine) -> None:
         start_hung_job(engine, shop)
         worker.process.send_signal(signal.SIGTERM)
         eventually(lambda: " is stopping; " in worker.err)
+        time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
 
         assert worker.end(signal.SIGTERM) == 1
 

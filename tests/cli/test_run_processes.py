@@ -15,6 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import URL, Engine, text
 
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from tests.support.commands import RunningWorker, brooq_worker, command_after, http_get, invoke, render_url
 from tests.support.processes import is_alive
 from tests.support.queues import all_settled, count_by_state
@@ -238,6 +239,7 @@ def test_second_signal_ends_grace_period(shop: Path, engine: Engine) -> None:
         eventually(lambda: len(lease_holders(engine)) == 2)
         worker.process.send_signal(signal.SIGTERM)
         eventually(lambda: worker.err.count(" is stopping; ") == 2)
+        time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
 
         assert worker.end(signal.SIGTERM) == 1
         assert worker.err.count("Error: 1 handler did not stop: ") == 2

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from sqlalchemy_brooq.cli.supervisor.parent import MAX_RESTART_DELAY, MIN_RESTART_DELAY, _describe_exit, _restart_delay
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from tests.support.commands import http_get
 from tests.support.processes import is_alive
 from tests.support.supervisors import (
@@ -82,6 +83,7 @@ def test_second_signal_sends_force_stop(tmp_path: Path) -> None:
         supervisor.process.send_signal(signal.SIGTERM)
         eventually(lambda: len(supervisor.events("signal")) == 2)
         assert supervisor.events("force_stop") == []
+        time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
 
         assert supervisor.end(signal.SIGTERM) == 1
         assert len(supervisor.events("force_stop")) == len(supervisor.events("signal")) == 2

@@ -19,6 +19,7 @@ from sqlalchemy import URL, Engine, StaticPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from sqlalchemy_brooq.worker.worker import StopReport
 from tests.support.handlers import outlive_lease
 from tests.support.programs import await_line, program
@@ -429,6 +430,7 @@ def test_second_signal_skips_grace_period(engine: Engine, database_url: URL) -> 
         await_line(process, "started")
         process.send_signal(signal.SIGTERM)
         await_line(process, "is stopping")
+        time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
         process.send_signal(signal.SIGTERM)
         process.communicate(timeout=WAIT_TIMEOUT)
 

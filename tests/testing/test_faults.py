@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -355,3 +356,37 @@ def test_async_faults_and_idempotency_check(
         await async_engine.dispose()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("transactional", [True, False])
+def test_crash_closes_server_side_cursors(queue: brooq.Queue, session: Session, transactional: bool) -> None:
+    def stream(claim: brooq.Claim, session: Session) -> None:
+        for order_id in session.scalars(text("SELECT id FROM orders").execution_options(yield_per=1)):
+            session.execute(text("UPDATE orders SET times = 1 WHERE id = :id"), {"id": order_id})
+
+    def stream_in_own_session(claim: brooq.Claim) -> None:
+        with queue.begin() as own:
+            stream(claim, own)
+
+    handler: Any = stream if transactional else stream_in_own_session
+    queue.register("t", handler, transactional=transactional)
+
+    assert crash_everywhere(handler, session, queue, Job("t")).is_idempotent
+    gc.collect()  # an open cursor warns when it is collected, which fails the test
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_crash_closes_async_server_side_cursors(database_url: URL, make_queue: MakeQueue, driver: str) -> None:
+    queue = make_queue(create_async_engine(database_url.set(drivername=f"postgresql+{driver}")))
+
+    @queue.handler("t", transactional=True)
+    async def stream(claim: brooq.Claim, session: AsyncSession) -> None:
+        async for _ in await session.stream(text("SELECT 1")):
+            await session.execute(text("SELECT 2"))
+
+    async def main() -> None:
+        async with arolled_back(queue) as session:
+            assert (await acrash_everywhere(stream, session, queue, Job("t"))).is_idempotent
+
+    asyncio.run(main())
+    gc.collect()

@@ -16,7 +16,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy_brooq.cli.errors import ApplicationError
-from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
 from sqlalchemy_brooq.runtime import QueueGroup
@@ -25,6 +24,9 @@ from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 
 log = logging.getLogger("sqlalchemy_brooq.worker")
+
+SLOW_LOAD: Final = 1.5
+"""Seconds to load the application above which a standby process is worth its memory."""
 
 _METRICS_INTERVAL: Final = 1.0
 _MAX_METRICS_LOAD: Final = 0.02
@@ -51,9 +53,12 @@ class SupervisedWorker:
         self._supervisor_pid = supervisor_pid
         self._shutdown_grace = 0.0
         self._collectors: dict[str, Callable[[], Any]] = {}
-        self._signals = StopSignals(once=True)
+        self._signals = StopSignals(once=True, exiting=True)
         self._is_first = True
         self._must_die = False
+        self._is_slow_to_load = False
+        self._has_standby = False
+        self._standby_loaded = threading.Event()
         self._may_start = threading.Event()
         self._stopped = threading.Event()
         # Held from collecting to sending, so that older metrics never arrive after newer ones.
@@ -64,14 +69,19 @@ class SupervisedWorker:
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Tell the supervisor if the block fails in a way that editing the application can fix."""
+        start = time.monotonic()
         try:
             yield
+            self._is_slow_to_load = time.monotonic() - start > SLOW_LOAD
         except (ApplicationError, ConfigError):
             self._channel.send("broken")
             raise
 
     def run(self, group: QueueGroup, options: RunOptions) -> StopReport:
         """Wait for the supervisor's permission to start, and run *group* until it is stopped."""
+        # This imports prometheus_client, which the application must get to configure first.
+        from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
+
         config = group.config
         self._shutdown_grace = max(queue.config.shutdown_grace for queue in group.queues).total_seconds()
         self._collectors = {
@@ -80,13 +90,21 @@ class SupervisedWorker:
             "table_metrics": lambda: serialize_metrics(group.metrics.collect_sampled()),
         }
         lease = max(queue.config.lease for queue in group.queues).total_seconds()
+        standby = self._is_slow_to_load and bool(options.max_jobs or options.max_memory)
         self._channel.send(
-            "settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace, lease=lease
+            "settings",
+            listen=config.listen,
+            token=config.api_token,
+            grace=self._shutdown_grace,
+            lease=lease,
+            standby=standby,
         )
         threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
         schedules = self._is_first or not options.burst
         options = replace(options, schedules=schedules, on_drained=self._channel.send, request_kill=self._kill)
+        if self._has_standby and options.max_jobs != 1:  # a limit of one is meant to isolate jobs, so it stays exact
+            options = replace(options, is_replaceable=self._standby_loaded.is_set)
 
         def report_ready() -> None:
             self._channel.send("ready", topics=sorted(group.topics - options.excluded_topics), slots=group.slots)
@@ -122,7 +140,10 @@ class SupervisedWorker:
             match message:
                 case {"type": "start"}:
                     self._is_first = message.get("first", True)
+                    self._has_standby = message.get("standby", False)
                     self._may_start.set()
+                case {"type": "standby"}:
+                    self._standby_loaded.set()
                 case {"type": "force_stop"}:
                     self._signals.force_stop()
                 case {"type": "request", "name": name}:

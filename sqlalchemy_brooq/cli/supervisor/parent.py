@@ -22,10 +22,11 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, STANDBY_INDEX, Message, Replica, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW, STOP_SIGNALS
 
 log = logging.getLogger("sqlalchemy_brooq.supervisor")
 
@@ -69,10 +70,14 @@ class Supervisor:
         self._restart_queue: deque[Replica] = deque()
         self._replacement: WorkerProcess | None = None
 
+        # A process that has loaded a slow application, and waits to take the place of the next one that exits.
+        self._standby = Replica(STANDBY_INDEX)
+        self._wants_standby = False
+
         self._started = False  # at least one worker has been ready
         self._slots: dict[int, int] = {}  # of each replica that has been ready
         self._stopping = False
-        self._signaled = False
+        self._signaled_at: float | None = None
         self._exit_code = 0
 
         self._signals = _SignalReader()
@@ -91,6 +96,8 @@ class Supervisor:
                 if self._watcher and not self._stopping and (changed := self._watcher.poll()):
                     self._reload(changed[0])
         finally:
+            for signum in STOP_SIGNALS:  # Python restores the default handlers before it exits, except for this one
+                signal.signal(signum, signal.SIG_IGN)
             signal.set_wakeup_fd(-1)
             if self._server is not None:
                 self._server.close()
@@ -120,7 +127,7 @@ class Supervisor:
                 process.kill()
         for replica in self._vacant_replicas():
             if replica.start_at <= now:
-                replica.process = self._spawn(replica)
+                replica.process = self._take_standby(replica) or self._spawn(replica)
         any_stopping = any(process.stopping for process in self._processes.values())
         if self._restart_queue and self._replacement is None and not any_stopping:
             self._replace(self._restart_queue.popleft())
@@ -130,6 +137,8 @@ class Supervisor:
     def _vacant_replicas(self) -> list[Replica]:
         # The first worker starts alone, so that a broken application, setting or database is reported only once.
         replicas = self._replicas if self._started else self._replicas[:1]
+        if self._started and self._wants_standby:
+            replicas = [*replicas, self._standby]
         return [] if self._stopping else [replica for replica in replicas if not (replica.process or replica.finished)]
 
     def _ready_processes(self) -> list[WorkerProcess]:
@@ -147,17 +156,21 @@ class Supervisor:
         return process
 
     def _on_signal(self, signum: int) -> None:
-        if signum in (signal.SIGTERM, signal.SIGINT):
+        if signum in STOP_SIGNALS:
+            now, force = time.monotonic(), self._signaled_at is not None
+            if self._signaled_at is not None and now < self._signaled_at + SIGNAL_REPEAT_WINDOW:
+                return
             processes = pluralize(len(self._processes), "process")
-            log.info("stopping %s%s", processes, " immediately" if self._signaled else "")
-            self._stop_all(force=self._signaled)
-            self._signaled = True
+            log.info("stopping %s%s", processes, " immediately" if force else "")
+            self._stop_all(force=force)
+            self._signaled_at = now
         elif signum == signal.SIGHUP and not self._stopping:
             self._begin_rolling_restart()
 
     def _stop_all(self, *, force: bool = False) -> None:
         self._stopping = True
         self._restart_queue.clear()
+        self._discard_standby()
         for process in self._processes.values():
             if force or not process.stopping:
                 process.stop()
@@ -166,17 +179,46 @@ class Supervisor:
         """Restart all workers. Unlike in a rolling restart, the old code takes no more jobs, even if the new fails."""
         log.info("%s has changed; reloading", path)
         self._slots.clear()
+        self._discard_standby()
         for replica in self._replicas:
             replica.failures, replica.start_at = 0, 0.0
         for process in self._processes.values():
             if not process.stopping:
                 process.stop()
 
+    # The standby process
+
+    def _take_standby(self, replica: Replica) -> WorkerProcess | None:
+        """Move the standby process, if there is one, to *replica*. If it is still loading, it starts after that."""
+        process, self._standby.process = self._standby.process, None
+        if process is not None:
+            process.index, process.started_at = replica.index, time.monotonic()
+            if process.loaded:
+                self._start(process)
+        return process
+
+    def _discard_standby(self) -> None:
+        process, self._standby = self._standby.process, Replica(STANDBY_INDEX)
+        if process is not None:
+            process.kill()  # it holds no jobs
+
+    def _announce_standby(self) -> None:
+        if self._standby.process is not None and self._standby.process.loaded:
+            self._standby.failures = 0
+            for process in self._ready_processes():
+                process.channel.send("standby")
+
+    def _on_standby_exit(self, process: WorkerProcess, code: int) -> None:
+        if process is self._standby.process:  # otherwise it was discarded
+            self._standby.process = None
+            log.error("%r %s; restarting in %.1f s", process, _describe_exit(code), _back_off(self._standby))
+
     # Rolling restart
 
     def _begin_rolling_restart(self) -> None:
         log.info("rolling restart of %d processes", len(self._replicas))
         self._restart_queue = deque(self._replicas)
+        self._discard_standby()
         if self._replacement is not None:
             self._replacement.stop()  # it has loaded the previous code, and may be hung
 
@@ -254,7 +296,15 @@ class Supervisor:
                 self._stop_all()
                 return
             self._server.start()
-        process.channel.send("start", first=not self._started)
+        process.loaded = True
+        self._wants_standby |= message.get("standby", False)
+        if process.index == STANDBY_INDEX:
+            self._announce_standby()
+        else:
+            self._start(process)
+
+    def _start(self, process: WorkerProcess) -> None:
+        process.channel.send("start", first=not self._started, standby=self._wants_standby)
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
@@ -262,6 +312,7 @@ class Supervisor:
             self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
+        self._announce_standby()
         # Processes that are recycled quickly may never be ready at the same time.
         is_new, count = process.index not in self._slots, len(self._replicas)
         self._slots[process.index] = message["slots"]
@@ -283,7 +334,8 @@ class Supervisor:
                 return
             if process := self._processes.pop(pid, None):
                 self._close(process)
-                self._on_exit(process, os.waitstatus_to_exitcode(status))
+                on_exit = self._on_standby_exit if process.index == STANDBY_INDEX else self._on_exit
+                on_exit(process, os.waitstatus_to_exitcode(status))
 
     def _close(self, process: WorkerProcess) -> None:
         if not process.channel.at_eof:

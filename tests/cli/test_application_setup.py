@@ -1,0 +1,195 @@
+"""The application's own logging, metrics, wrappers and import time do not disturb ``run``, nor it them."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine
+
+from tests.support.cli_app import insert_job, wait_for_result, write_app
+from tests.support.commands import RunningWorker, http_get, render_url
+from tests.support.processes import is_alive
+from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+pytestmark = pytest.mark.slow
+
+QUEUE = """
+import logging, logging.config, os, pathlib, time
+import sqlalchemy_brooq as brooq
+
+queue = brooq.Queue(config=brooq.Config(poll_interval="100ms", max_attempts=1))
+
+@queue.task
+def fail():
+    logging.getLogger("shop").warning("about to fail")
+    raise ValueError
+
+@queue.task
+def reconfigure_and_fail():
+    logging.config.dictConfig({"version": 1, "loggers": {"shop": {}}})
+    fail()
+
+@queue.task
+def wait():
+    pathlib.Path("waiting").touch()
+    while not os.path.exists("go"):
+        time.sleep(0.02)
+    return 1
+
+@queue.task
+def identify():
+    return [os.getpid(), globals().get("VERSION")]
+"""
+CONSOLE = {"version": 1, "handlers": {"console": {"class": "logging.StreamHandler"}}}
+USE_CONSOLE = {"handlers": ["console"], "level": "INFO"}
+LOGGING = {
+    "empty": {"version": 1},
+    "root": {**CONSOLE, "root": USE_CONSOLE},
+    "named": {**CONSOLE, "loggers": {"shop": USE_CONSOLE, "sqlalchemy_brooq": USE_CONSOLE}},
+    "null": {"version": 1, "handlers": {"null": {"class": "logging.NullHandler"}}, "root": {"handlers": ["null"]}},
+}
+PROMETHEUS = """
+os.environ["PROMETHEUS_MULTIPROC_DIR"] = os.getcwd()
+import prometheus_client
+prometheus_client.Counter("shop_orders", "Orders.").inc()
+
+@queue.task
+def parent():
+    brooq.current_claim().chain(identify.job())
+"""
+SLOW_IMPORT = """
+VERSION = 1
+time.sleep(2)
+while os.path.exists("hold"):
+    time.sleep(0.02)
+with open("loaded", "a") as file:
+    print(os.getpid(), file=file)
+"""
+
+
+def start(engine: Engine, directory: Path, *options: str) -> RunningWorker:
+    variables: Any = {"DATABASE_URL": render_url(engine.url)}
+    return RunningWorker("shop:queue", *options, cwd=directory, **variables)
+
+
+@pytest.mark.parametrize(
+    ("config", "topic", "options"),
+    [
+        *((name, "fail", ()) for name in LOGGING),
+        ("named", "fail", ("--log-format=json",)),
+        ("empty", "reconfigure_and_fail", ()),
+    ],
+)
+def test_each_line_is_logged_once(
+    engine: Engine, tmp_path: Path, config: str, topic: str, options: tuple[str, ...]
+) -> None:
+    write_app(tmp_path, f"{QUEUE}\nlogging.config.dictConfig({LOGGING[config]})")
+    insert_job(engine, topic)
+
+    with start(engine, tmp_path, "--burst", *options) as worker:
+        assert worker.process.wait(WAIT_TIMEOUT) == 0
+
+    assert (worker.err.count("JobDead: "), worker.err.count("about to fail")) == (1, 1), worker.err
+    assert not options or all(map(json.loads, worker.err.splitlines()))
+
+
+@pytest.mark.parametrize("options", [(), ("--processes=1",)])
+def test_application_chooses_the_multiprocess_mode(engine: Engine, tmp_path: Path, options: tuple[str, ...]) -> None:
+    write_app(tmp_path, QUEUE + PROMETHEUS)
+    insert_job(engine, "parent")
+
+    with start(engine, tmp_path, *options) as worker:
+        url = worker.url("/metrics")
+        eventually(lambda: 'brooq_claimed_total{topic="identify"} 1.0' in http_get(url)[1], timeout=30)
+        eventually(lambda: 'brooq_enqueued_total{created="true",topic="identify"} 1.0' in http_get(url)[1])
+
+        assert "shop_orders_total 1.0" in http_get(url)[1]
+        assert list(tmp_path.glob("counter_*.db"))
+
+
+@pytest.mark.parametrize("options", [(), ("--processes=1",)])
+def test_forwarded_signal_keeps_the_grace_period(engine: Engine, tmp_path: Path, options: tuple[str, ...]) -> None:
+    write_app(tmp_path, QUEUE)
+    job_id = insert_job(engine, "wait")
+
+    with start(engine, tmp_path, "--shutdown-grace=10m", *options) as worker:
+        eventually((tmp_path / "waiting").exists)
+        worker.process.send_signal(signal.SIGTERM)
+        time.sleep(0.1)
+        worker.process.send_signal(signal.SIGTERM)
+        time.sleep(7)  # longer than a worker waits for a handler after the grace period
+        (tmp_path / "go").touch()
+
+        assert worker.process.wait(WAIT_TIMEOUT) == 0
+    assert wait_for_result(engine, job_id) == 1
+
+
+def test_forwarded_signal_does_not_kill_an_exiting_worker(engine: Engine, tmp_path: Path) -> None:
+    write_app(tmp_path, f"{QUEUE}\nimport atexit\natexit.register(wait)")
+
+    with start(engine, tmp_path) as worker:
+        worker.announcement()
+        worker.process.send_signal(signal.SIGTERM)
+        eventually((tmp_path / "waiting").exists)
+        worker.process.send_signal(signal.SIGTERM)
+        (tmp_path / "go").touch()
+
+        assert worker.process.wait(WAIT_TIMEOUT) == 0
+
+
+def run_job(engine: Engine) -> Any:
+    """Return the process ID and the version of the code that ran a new job."""
+    return wait_for_result(engine, insert_job(engine, "identify"))
+
+
+def wait_until_loaded(directory: Path, count: int) -> list[int]:
+    path = directory / "loaded"
+    eventually(lambda: path.exists() and len(path.read_text().split()) >= count, timeout=40)
+    return list(map(int, path.read_text().split()))
+
+
+@pytest.mark.parametrize("limit", ["--max-jobs=1", "--max-memory=1MB"])
+def test_replacement_is_loaded_in_advance(engine: Engine, tmp_path: Path, limit: str) -> None:
+    write_app(tmp_path, QUEUE + SLOW_IMPORT)
+
+    with start(engine, tmp_path, limit) as worker:
+        first, standby = wait_until_loaded(tmp_path, 2)
+        (tmp_path / "hold").touch()
+
+        assert [run_job(engine)[0], run_job(engine)[0]] == [first, standby]
+        assert worker.end(timeout=WAIT_TIMEOUT) == 0
+    assert "ERROR" not in worker.err
+
+
+def test_process_works_until_its_replacement_is_loaded(engine: Engine, tmp_path: Path) -> None:
+    write_app(tmp_path, QUEUE + SLOW_IMPORT)
+
+    with start(engine, tmp_path, "--max-jobs=2") as worker:
+        (first,) = wait_until_loaded(tmp_path, 1)
+        (tmp_path / "hold").touch()
+        assert [run_job(engine)[0] for _ in range(4)] == [first] * 4
+
+        (tmp_path / "hold").unlink()
+        eventually(lambda: not is_alive(first))
+        _, second, third = wait_until_loaded(tmp_path, 3)
+        assert run_job(engine)[0] == second
+        assert worker.end(timeout=WAIT_TIMEOUT) == 0
+    assert not is_alive(third)
+
+
+def test_rolling_restart_replaces_the_standby_process(engine: Engine, tmp_path: Path) -> None:
+    write_app(tmp_path, QUEUE + SLOW_IMPORT)
+
+    with start(engine, tmp_path, "--max-jobs=1") as worker:
+        old = wait_until_loaded(tmp_path, 2)
+        write_app(tmp_path, QUEUE + SLOW_IMPORT.replace("VERSION = 1", "VERSION = 2"))
+        worker.process.send_signal(signal.SIGHUP)
+        eventually(lambda: not any(map(is_alive, old)))
+
+        assert [run_job(engine)[1], run_job(engine)[1]] == [2, 2]
+        assert worker.end(timeout=WAIT_TIMEOUT) == 0
