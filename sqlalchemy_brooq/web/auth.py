@@ -26,7 +26,7 @@ from wsgiref.types import WSGIEnvironment
 
 from flask import Flask, current_app, g, redirect, request, url_for
 from itsdangerous import BadData, URLSafeTimedSerializer
-from werkzeug.exceptions import Forbidden, NotFound, TooManyRequests
+from werkzeug.exceptions import BadHost, Forbidden, NotFound, TooManyRequests
 from werkzeug.http import parse_cookie
 from werkzeug.wrappers import Response
 
@@ -155,6 +155,8 @@ class Auth:
     def _check_request(self) -> Response | None:
         if not self._tokens and self._authorize is None and self._anonymous is None:
             raise NotFound
+        if isinstance(request.routing_exception, BadHost):
+            raise request.routing_exception
         grant = g.grant = self._authenticate()
         if grant is None and request.endpoint not in _PUBLIC_ENDPOINTS:
             return self._challenge()

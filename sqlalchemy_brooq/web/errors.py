@@ -8,7 +8,7 @@ from http import HTTPStatus
 from typing import Final
 
 from flask import Response, render_template, request
-from werkzeug.exceptions import HTTPException
+from werkzeug.exceptions import BadHost, HTTPException
 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.admin.schedules import ScheduleNotFoundError
@@ -62,7 +62,8 @@ def handle_error(error: Exception) -> Response:
 
 def error_response(status: HTTPStatus, message: str) -> Response:
     """Return an error as JSON or HTML, depending on the request path."""
-    if is_api_request():
+    # With an invalid Host header, a page cannot build its links.
+    if is_api_request() or isinstance(request.routing_exception, BadHost):
         problem = Problem(type="about:blank", title=status.phrase, status=status.value, detail=message)
         return Response(json.dumps(problem.model_dump()), status, mimetype=PROBLEM_JSON)
     return Response(render_template("error.html", code=status.value, name=status.phrase, message=message), status)

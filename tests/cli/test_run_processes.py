@@ -236,7 +236,7 @@ def test_second_signal_ends_grace_period(shop: Path, engine: Engine) -> None:
     with start_workers(shop, engine, "--workers", "1", "--shutdown-grace", "10m", "--log-format", "json") as worker:
         worker.announcement()
         insert(engine, "nap", 2)
-        eventually(lambda: len(lease_holders(engine)) == 2)
+        eventually(lambda: json.loads(http_get(worker.url("/healthz"))[1])["busy"] == 2)
         worker.process.send_signal(signal.SIGTERM)
         eventually(lambda: worker.err.count(" is stopping; ") == 2)
         time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat

@@ -50,3 +50,9 @@ def test_missing_table_returns_503(empty_database_url: Any) -> None:
     engine = create_engine(empty_database_url)
     assert 'relation "job" does not exist' in ApiClient(engine).get_error("jobs", 503)
     engine.dispose()
+
+
+def test_invalid_host_is_a_bad_request(caplog: pytest.LogCaptureFixture) -> None:
+    response = make_client(token=TOKEN).get("/", environ_overrides={"HTTP_HOST": "a..b"})
+
+    assert (response.status_code, caplog.records) == (400, [])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 import pytest
 from sqlalchemy import Engine
@@ -22,7 +23,7 @@ FAILURE = {
     "last_error": f"'ValueError: {VALUE}'",
     "errors": sql_json([{"attempt": 1, "error": f"ValueError: {VALUE}", "traceback": f"ValueError: {VALUE}"}]),
 }
-COLUMNS = {
+COLUMNS: dict[str, Any] = {
     "payload.password": {"payload": sql_json({"password": VALUE})},
     "payload": {"payload": sql_json([VALUE])},
     "result.card.number": {"result": sql_json({"card": {"number": VALUE}})},

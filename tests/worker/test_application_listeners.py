@@ -86,7 +86,7 @@ def test_only_the_handler_s_statements_are_traced(
             ran.append(connection.scalar(text("SELECT 1")))
 
     add_jobs(engine, brooq.Job("t"))
-    instrumentor = SQLAlchemyInstrumentor()
+    instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call]
     instrumentor.instrument(engine=engine, tracer_provider=provider)
     try:
         with queue:
