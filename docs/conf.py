@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from docutils.nodes import Element
+from prometheus_client import CollectorRegistry
 from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
 from sphinx.config import Config
@@ -18,8 +19,11 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import inventories
 
-from sqlalchemy_brooq import __version__
+from sqlalchemy_brooq import __version__, queue
 from sqlalchemy_brooq.config import OPTIONS, SETTINGS
+
+# The module imports this name only for type checkers, and autodoc needs it to resolve the signatures of Queue.
+vars(queue)["CollectorRegistry"] = CollectorRegistry
 
 project = "sqlalchemy-brooq"
 author = "the sqlalchemy-brooq authors"
@@ -50,7 +54,7 @@ nitpick_ignore_regex = [
     ("py:class", r"(sqlalchemy_brooq\.states\.)?Event"),
     ("py:class", r"dataclasses\.InitVar|WSGIApplication"),
     # Projects without an inventory.
-    ("py:class", r"TracerProvider|(prometheus_client\.registry\.)?CollectorRegistry"),
+    ("py:class", r"TracerProvider|prometheus_client\.registry\.CollectorRegistry"),
 ]
 
 html_theme = "furo"
