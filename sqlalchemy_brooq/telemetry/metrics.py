@@ -94,7 +94,7 @@ class Metrics:
             for reason in _REQUEUE_REASONS:
                 self.requeued.labels(topic, reason)
 
-    def count_enqueued(self, subscribe: Callable[[Callable[[Any], object]], Callable[[], object]]) -> None:
+    def count_enqueued(self, subscribe: Callable[[Callable[..., object]], Callable[[], object]]) -> None:
         """Count the jobs that this process commits, for as long as the registry exists.
 
         Args:
@@ -107,9 +107,9 @@ class Metrics:
         if self._once_per_registry("subscriber", lambda: on_commit) is on_commit:
             weakref.finalize(self.registry, subscribe(on_commit))
 
-    def _count_unless_duplicate(self, commit: Any) -> None:
+    def _count_unless_duplicate(self, commit: Any, schema: str | None) -> None:
         if self._once_per_registry("subscriber", lambda: self) is self:
-            _count_commit(self.enqueued, commit)
+            _count_commit(self.enqueued, commit, schema)
 
     def exposed(self) -> CollectorRegistry:
         """Return the registry to expose over HTTP.
@@ -174,7 +174,7 @@ class Metrics:
             return shared[key]
 
 
-def _count_commit(enqueued: Any, commit: Any) -> None:
+def _count_commit(enqueued: Any, commit: Any, _schema: str | None) -> None:
     for (topic, created), count in commit.counts.items():
         enqueued.labels(topic, "true" if created else "false").inc(count)
 

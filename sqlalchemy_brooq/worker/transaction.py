@@ -22,20 +22,19 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
 from sqlalchemy_brooq.db.errors import (
-    DATA_EXCEPTION,
     IN_FAILED_TRANSACTION,
     LOCK_ERRORS,
     format_error,
+    is_row_rejected,
     sqlstate,
     standard_errors,
 )
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, conflict_key
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
-from sqlalchemy_brooq.producer.session import start_notifying
 from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.util.compat import is_flushing, listening
 from sqlalchemy_brooq.util.forks import ExitIfForked
@@ -213,7 +212,7 @@ class AttemptTransaction:
             self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
         jobs = chained_jobs(self._claim)
-        if any(job.idempotency_key or job.debounce_key for job in jobs):
+        if any(map(conflict_key, jobs)):
             self._enqueue_keyed(jobs)
         elif jobs:
             api.enqueue_many(session, jobs)
@@ -221,7 +220,6 @@ class AttemptTransaction:
             savepoint.commit()  # left open by the handler
         session.flush()
         self._guarded.check_other_binds()
-        start_notifying(session)
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
         """Enqueue jobs whose idempotency or debounce keys another transaction may be writing.
@@ -278,11 +276,12 @@ class AttemptTransaction:
             with connection.begin_nested():
                 return store.settle_one(connection, self._claim, outcome)
         except Exception as error:
-            if not (sqlstate(error) or "").startswith(DATA_EXCEPTION):
+            if not is_row_rejected(error):
                 raise
+            written = self._write(simpler)
             if simpler.result != outcome.result:
                 self._tracker.reporter.result_dropped(self._claim, error)
-            return self._write(simpler)
+            return written
 
     def _close(self) -> None:
         self._attempt.watch_connection(self._guarded.abort)

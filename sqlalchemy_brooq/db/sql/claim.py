@@ -14,6 +14,7 @@ from sqlalchemy import (
     case,
     cast,
     exists,
+    false,
     func,
     literal_column,
     null,
@@ -57,7 +58,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_joined,
 )
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, Event, JobState
+from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
 
 DONE_OUTCOME: Final[dict[str, Any]] = {**CLAIM_KEY, "result": Text()}
 """The columns of an outcome in a batch that has only successes, with nothing but results to write."""
@@ -71,6 +72,7 @@ OUTCOME: Final[dict[str, Any]] = {
     "traceback": Text(),
     "progress": Text(),
     "clear_payload": Boolean(),
+    "result_dropped": Boolean(),
 }
 """The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
 
@@ -89,6 +91,7 @@ LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "skip_probe": Boolean
 
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
 _SECOND: Final = literal_column("interval '1 second'", Interval())
+_ENDED_AT: Final = func.statement_timestamp()  # for a transactional handler, now() is when it began
 _MIN_UUID: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
 _MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 
@@ -135,7 +138,7 @@ def mark_done() -> Executable:
     fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     job = select(JOB.c.id).where(fence, JOB.c.awaited.is_not(true()))
     locked = select(job.with_for_update(skip_locked=True, key_share=True).cte("locked")).scalar_subquery()
-    return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=func.now())
+    return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=_ENDED_AT)
 
 
 def claim(picked: AnySelect | None = None) -> Executable:
@@ -259,27 +262,30 @@ def _settle_cte(*, only_done: bool) -> tuple[AnySelect, CTE]:
 
 def _done_values(outcome: Any) -> dict[str, Any]:
     result = func.coalesce(cast(outcome["result"], JSONB), JOB.c.result)
-    return {"state": entering(Event.DONE), "result": result, "updated_at": func.now()}
+    return {"state": entering(Event.DONE), "result": result, "updated_at": _ENDED_AT}
 
 
 def _settle_values(outcome: Any) -> dict[str, Any]:
     """Return the values to write. A job that will run again loses its lease; a finished job keeps it as a record."""
+    state = func.coalesce(outcome["state"], state_literal(JobState.DONE))
     fails = outcome["state"] == state_literal(JobState.FAILED)
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
     errors = append_error(outcome["error"], outcome["traceback"])
     meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
-    cleared = json_object(**{PAYLOAD_CLEARED: true()})
+    flags = {PAYLOAD_CLEARED: outcome["clear_payload"], RESULT_DROPPED: outcome["result_dropped"]}
+    set_flags = func.jsonb_strip_nulls(json_object(**{key: func.nullif(flag, false()) for key, flag in flags.items()}))
     return _done_values(outcome) | {
-        "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
+        "state": state,
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
         "available_at": per_row(func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at)),
+        "updated_at": per_row(case((state == state_literal(JobState.DONE), _ENDED_AT), else_=func.now())),
         "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
         "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),
         "errors": per_row(case((outcome["traceback"].is_(None), JOB.c.errors), else_=errors)),
         "progress": func.coalesce(cast(outcome["progress"], JSONB), JOB.c.progress),
         "payload": per_row(case((outcome["clear_payload"], json_object()), else_=JOB.c.payload)),
-        "meta": per_row(case((outcome["clear_payload"], meta.concat(cleared)), else_=JOB.c.meta)),
+        "meta": per_row(case((or_(*flags.values()), meta.concat(set_flags)), else_=JOB.c.meta)),
     }
 
 
