@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import os
+import stat
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +24,7 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
+from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
@@ -30,6 +32,7 @@ from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
+from sqlalchemy_brooq.util.platforms import IS_POSIX
 
 URL_VARIABLE: Final = "DATABASE_URL"
 URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
@@ -176,6 +179,8 @@ def load_queues(target: str, app_dir: Path, *, show_traceback: bool | None = Non
         hint = "; use --log-level debug to see the traceback" if show_traceback is False else ""
         error_class = CommandError if _is_connection_error(error) else ApplicationError
         raise error_class(f"cannot load {target}: {_describe_error(error, app_dir)}{hint}") from None
+    finally:
+        enable_own_loggers()
 
 
 def _resolve_target(target: str, app_dir: Path) -> dict[Queue, str]:
@@ -275,12 +280,15 @@ def read_overrides(config: Config, options: Mapping[str, str | None]) -> dict[st
 def load_dotenv(directory: Path) -> dict[str, Path]:
     """Load the nearest ``.env`` file in or above *directory*, without overriding the environment.
 
+    A file that another user may have planted is skipped, because it could select the database or the code to import.
+
     Returns:
         The variables that were set, each mapped to the path of the file.
     """
     directory = directory.absolute()
     candidates = (parent / ".env" for parent in (directory, *directory.parents))
-    path = next(filter(os.path.isfile, candidates), None)  # unlike Path.is_file, this ignores permission errors
+    files = filter(os.path.isfile, candidates)  # unlike Path.is_file, this ignores permission errors
+    path = next((file for file in files if _check_dotenv_owner(file, directory)), None)
     if path is None:
         return {}
     try:
@@ -293,6 +301,17 @@ def load_dotenv(directory: Path) -> dict[str, Path]:
     except ValueError as error:
         raise UsageError(f"invalid .env file: {error}") from None
     return dict.fromkeys(missing, path)
+
+
+def _check_dotenv_owner(path: Path, app_dir: Path) -> bool:
+    """Return whether the file can be trusted, and otherwise print a note."""
+    if not IS_POSIX or {path.lstat().st_uid, path.stat().st_uid} <= {0, os.geteuid()}:
+        return True
+    # The application's own directory is trusted like its code, unless it is a shared one such as /tmp.
+    if path.parent == app_dir and not app_dir.stat().st_mode & stat.S_IWOTH:
+        return True
+    click.echo(f"Note: ignoring {path} because it belongs to another user", err=True)
+    return False
 
 
 def _parse_dotenv(path: Path) -> Mapping[str, str | None]:
