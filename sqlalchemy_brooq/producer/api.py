@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable
@@ -135,7 +136,8 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
         # A savepoint cannot be used instead: the iterable may flush the session, which would not notice the rollback.
         for connection, written in inserted.items():
             if ids := [result.id for result in written if result.created]:
-                with suppress(DBAPIError, PendingRollbackError):  # an aborted transaction has to be rolled back anyway
+                # An aborted transaction has to be rolled back anyway.
+                with suppress(DBAPIError, PendingRollbackError), standard_errors(connection.dialect):
                     insert.delete_inserted(_reconnect(target, connection), ids)
         raise
     for connection, pending in changes.items():

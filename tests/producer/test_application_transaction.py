@@ -77,12 +77,14 @@ def test_queue_and_worker_notify_after_commit(engine: Engine, make_queue: MakeQu
     @queue.task(every="1s")
     def tick() -> None: ...
 
+    def done_topics() -> list[str]:
+        return [job.topic for job in committed_jobs(engine) if job.state == "done"]
+
     with record_notifying(engine) as has_written:
         parent = queue.enqueue(first.job())
         queue.enqueue(last.using(depends_on=[parent.id]).job())
         with queue:
-            done = lambda: [job.topic for job in committed_jobs(engine) if job.state == "done"]  # noqa: E731
-            eventually(lambda: done().count("last") == 2 and "tick" in done())
+            eventually(lambda: done_topics().count("last") == 2 and "tick" in done_topics())
 
     assert len(has_written) >= 6
     assert not any(has_written)
@@ -128,14 +130,16 @@ def test_commit_does_not_wait_for_other_notifying_transactions(postgres_server: 
     engine.dispose()
 
 
+def add_after_flush(session: Session) -> None:
+    listen_once(session, "after_flush", lambda: session.add(Job("t")))
+    session.add(Job("other", idempotency_key="k"))
+
+
 WRITES: dict[str, Callable[[Session], object]] = {
     "add": lambda session: session.add(Job("t")),
     "debounce": lambda session: brooq.enqueue(session, Job("t", debounce_key="k")),
     "copy": lambda session: brooq.enqueue_many(session, [Job("t") for _ in range(200)]),
-    "listener": lambda session: (
-        listen_once(session, "after_flush", lambda: session.add(Job("t"))),
-        session.add(Job("other", idempotency_key="k")),
-    ),
+    "listener": add_after_flush,
     "resume": lambda session: (brooq.pause(session, "t"), brooq.resume(session, "t")),
 }
 

@@ -71,7 +71,7 @@ def test_duplicate_key_does_not_notify(engine: Engine, session: Session, notific
 
     assert not any("pg_notify" in sql for sql in statements)
     assert notifications() == []
-    assert (counts(commits), commits[0].topics) == ([{("t", False): 1}], frozenset())
+    assert (counts(commits), commits[0].topics) == ([{("t", False): 1}], set())
 
 
 def test_rollback_does_not_notify(session: Session, notifications: Notifications, commits: list[JobChanges]) -> None:

@@ -129,7 +129,7 @@ def _traced(engines: tuple[Engine, ...]) -> Iterator[None]:
     from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
     from opentelemetry.sdk.trace import TracerProvider
 
-    instrumentor: Any = SQLAlchemyInstrumentor()
+    instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call]
     provider = TracerProvider(shutdown_on_exit=False)
     # Its declared range of SQLAlchemy versions lags behind.
     instrumentor.instrument(engines=engines, tracer_provider=provider, skip_dep_check=True)
