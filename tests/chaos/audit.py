@@ -12,10 +12,12 @@ from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
 from tests.chaos.graphs import GRAPH_TOPIC, count_violations
 from tests.chaos.workload import (
     CHAINING_TOPICS,
+    CHANGED_TOPIC,
     EXTERNAL_TOPICS,
     FOLLOW_UP_TOPIC,
     GLOBAL_CONCURRENCY,
     KEY_CONCURRENCY,
+    POISON_TOPIC,
     TRANSACTIONAL_TOPICS,
 )
 from tests.support.lease_log import LeaseLog
@@ -28,6 +30,10 @@ FOLLOW_UPS_PER_JOB: Final = """
 SELECT count(follow.id) FROM job LEFT JOIN job AS follow
     ON follow.topic = :follow AND follow.payload ->> 'parent' = job.id::text
 WHERE job.topic = ANY(:topics) GROUP BY job.id
+"""
+FAILURES_PER_JOB: Final = """
+SELECT count(transition.job_id) FROM job LEFT JOIN transition ON job_id = job.id AND new IN ('failed', 'dead')
+WHERE job.topic = :topic GROUP BY job.id
 """
 ORPHAN_EFFECTS: Final = "SELECT count(*) FROM effect WHERE NOT EXISTS (SELECT FROM job WHERE job.id = effect.job_id)"
 """Effects of jobs that don't exist, such as a follow-up that ran although its enqueue was rolled back."""
@@ -48,7 +54,7 @@ class Audit:
     """Counts from the database after a run. External effects are at-least-once, transactional ones exactly-once."""
 
     jobs: int
-    """Jobs from the producer, excluding follow-ups and graphs."""
+    """Jobs from the producer, excluding follow-ups, graphs and the troublesome ones."""
     follow_ups: int
     not_done: int
     lost_external: int
@@ -71,6 +77,9 @@ class Audit:
     requeued: int
     failed: int
     """Failed attempts."""
+    poison_attempts: int
+    rejected_payloads: int
+    """How often the old version has failed each job with the new argument, at least."""
     released_children: int
     canceled_children: int
     graph_violations: dict[str, int]
@@ -99,11 +108,13 @@ class Auditor:
         peaks = limited.peak(), limited.peak(per_key=True), fifo.peak(per_key=True)
         return Audit(
             jobs=self._scalar(
-                "SELECT count(*) FROM job WHERE topic <> ALL(:other)", other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC]
+                "SELECT count(*) FROM job WHERE topic <> ALL(:other)",
+                other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC, POISON_TOPIC, CHANGED_TOPIC],
             ),
             follow_ups=self._scalar("SELECT count(*) FROM job WHERE topic = :follow", follow=FOLLOW_UP_TOPIC),
             not_done=self._scalar(
-                "SELECT count(*) FROM job WHERE state <> 'done' AND topic <> :graph", graph=GRAPH_TOPIC
+                "SELECT count(*) FROM job WHERE state <> 'done' AND topic <> ALL(:other)",
+                other=[GRAPH_TOPIC, POISON_TOPIC],
             ),
             lost_external=external.count(0),
             repeated_external=sum(count > 1 for count in external),
@@ -121,6 +132,8 @@ class Auditor:
             reordered=fifo.reordered(),
             requeued=self._scalar("SELECT coalesce(sum(requeues), 0) FROM job"),
             failed=sum(count for _, new, count in transitions if new == "failed"),
+            poison_attempts=self._scalar("SELECT attempts FROM job WHERE topic = :topic", topic=POISON_TOPIC),
+            rejected_payloads=self.rejected_payloads(),
             released_children=self._scalar("SELECT count(*) FROM verdict WHERE released"),
             canceled_children=self._scalar("SELECT count(*) FROM verdict WHERE NOT released"),
             graph_violations=count_violations(self._engine),
@@ -128,6 +141,12 @@ class Auditor:
 
     def unfinished(self) -> int:
         return self._scalar("SELECT count(*) FROM job WHERE state IN ('pending', 'processing', 'failed')")
+
+    def is_poison_dead(self) -> bool:
+        return bool(self._scalar("SELECT state = 'dead' FROM job WHERE topic = :topic", topic=POISON_TOPIC))
+
+    def rejected_payloads(self) -> int:
+        return min(self._column(FAILURES_PER_JOB, topic=CHANGED_TOPIC))
 
     def done(self) -> int:
         return self._scalar("SELECT count(*) FROM job WHERE state = 'done'")

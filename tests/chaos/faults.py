@@ -1,4 +1,4 @@
-"""Injects faults: killed and frozen workers, revoked leases and server crashes."""
+"""Injects faults: killed and frozen workers, revoked leases, a table lock and server crashes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from sqlalchemy import Engine, text
-from sqlalchemy.exc import OperationalError
 
 from tests.chaos.audit import Auditor
 from tests.chaos.pool import WorkerPool, WorkerProcess
 from tests.chaos.workload import LEASE_SECONDS
+from tests.support.host import OUTAGE_ERRORS
 from tests.support.local_postgres import LocalPostgres
 
 KILL_INTERVAL: Final = 1.0
@@ -34,6 +34,7 @@ FROM picked WHERE job.id = picked.id
 """)
 """Simulates a manual requeue or a jump of the server's clock. The workers are not notified."""
 OUTAGE_SECONDS: Final = 1.5
+LOCK_SECONDS: Final = LEASE_SECONDS * 2
 
 
 @dataclass(slots=True)
@@ -47,6 +48,9 @@ class FaultCounts:
     revoked: int = 0
     server_kills: int = 0
     server_stops: int = 0
+    table_locks: int = 0
+    leases_outlasted: int = 0
+    """Leases that expired while the table was locked."""
 
 
 class Freeze:
@@ -71,7 +75,7 @@ class Freeze:
 
     def _lease_count(self) -> int | None:
         """Return the number of jobs that the worker holds, or ``None`` while the server is down."""
-        with suppress(OperationalError):
+        with suppress(*OUTAGE_ERRORS):
             return self._auditor.held_by(self.worker.identity)
         return None
 
@@ -110,12 +114,15 @@ class FaultInjector:
         self._freeze: Freeze | None = None
         self._crashes: list[ServerCrash] = []
 
-    def run(self, is_finished: Callable[[], bool], crashes: Sequence[Callable[[], bool]]) -> None:
+    def run(
+        self, is_finished: Callable[[], bool], crashes: Sequence[Callable[[], bool]], lock: Callable[[], bool]
+    ) -> None:
         """Inject faults, then leave the server and the workers running.
 
         Args:
             is_finished: Checked before each kill.
             crashes: Conditions that each crash the server once, alternating between a kill and an immediate stop.
+            lock: The condition on which the table is locked once, as by a migration.
         """
         waiting = list(crashes)
         due = time.monotonic()
@@ -131,6 +138,9 @@ class FaultInjector:
                 if waiting and _check(waiting[0]):
                     del waiting[0]
                     self._crash()
+                elif not self.count.table_locks and _check(lock):
+                    self._lock_table()
+                    due = time.monotonic()
         finally:
             for crash in self._crashes:
                 crash.join()
@@ -149,18 +159,18 @@ class FaultInjector:
         victims = self._pool.ready()
         try:  # on a slow machine, a new worker takes a while to claim its first job
             victims = [worker for worker in victims if self._auditor.held_by(worker.identity)]
-        except OperationalError:
+        except OUTAGE_ERRORS:
             victims = victims[len(self._pool.workers) // 2 :]  # some workers must live through the outage
         if victims:
             victim = self._rng.choice(victims)
             identity = victim.identity
             self._pool.kill(victim)
             self.count.kills += 1
-            with suppress(OperationalError):
+            with suppress(*OUTAGE_ERRORS):
                 self.count.kills_while_busy += self._auditor.held_by(identity) > 0
 
     def _revoke_leases(self) -> None:
-        with suppress(OperationalError), self._engine.connect() as connection:
+        with suppress(*OUTAGE_ERRORS), self._engine.connect() as connection:
             self.count.revoked += connection.execute(REVOKE_LEASES, {"count": REVOKED_PER_KILL}).rowcount
 
     def _freeze_one(self) -> None:
@@ -174,6 +184,17 @@ class FaultInjector:
             self._freeze.worker.thaw()
             self._freeze = None
 
+    def _lock_table(self) -> None:
+        self._thaw()  # a frozen worker may have a lock of its own
+        for crash in self._crashes:
+            crash.join()
+        with self._engine.connect().execution_options(isolation_level="READ COMMITTED") as connection:
+            connection.execute(text("LOCK TABLE job"))
+            self._supervise(until=time.monotonic() + LOCK_SECONDS)
+            expired = "SELECT count(*) FROM job WHERE state = 'processing' AND locked_until < clock_timestamp()"
+            self.count.leases_outlasted = connection.execute(text(expired)).scalar_one()
+        self.count.table_locks += 1
+
     def _crash(self) -> None:
         if self.count.server_kills > self.count.server_stops:
             self.count.server_stops += 1
@@ -185,6 +206,6 @@ class FaultInjector:
 
 def _check(condition: Callable[[], bool]) -> bool:
     """Evaluate a condition that queries the database. It is false while the server is down."""
-    with suppress(OperationalError):
+    with suppress(*OUTAGE_ERRORS):
         return condition()
     return False

@@ -15,23 +15,32 @@ from tests.chaos.worker import run_worker
 from tests.chaos.workload import EngineKind
 from tests.support.waiting import eventually
 
-WORKER_KINDS: Final[tuple[EngineKind, ...]] = ("sync", "async", "sync")
+WORKER_KINDS: Final[tuple[EngineKind, ...]] = ("sync", "async", "batching")
 
 PROCESS_CONTEXT: Final = multiprocessing.get_context("forkserver")
 """On a busy machine, a fresh interpreter would take longer to start than a worker gets to live."""
-PROCESS_CONTEXT.set_forkserver_preload(["tests.chaos.worker", "sqlalchemy.dialects.postgresql.psycopg", "psycopg"])
+PROCESS_CONTEXT.set_forkserver_preload(
+    [
+        "tests.chaos.worker",
+        "sqlalchemy.dialects.postgresql.psycopg",
+        "psycopg",
+        "pydantic.type_adapter",
+        "opentelemetry.instrumentation.sqlalchemy",
+        "opentelemetry.sdk.trace",
+    ]
+)
 
 
 class WorkerProcess:
     """A worker process. Its identity and its log are written to files named after *log*."""
 
-    def __init__(self, kind: EngineKind, url: URL, seconds: float, log: Path) -> None:
+    def __init__(self, kind: EngineKind, url: URL, seconds: float, version: int, log: Path) -> None:
         self.kind: Final = kind
         self.frozen = False
         self._identity, self._log_path = log.with_suffix(".id"), log.with_suffix(".err")
         url_string = url.render_as_string(hide_password=False)
         self._process = PROCESS_CONTEXT.Process(
-            target=run_worker, args=[url_string, kind, seconds, self._identity, self._log_path]
+            target=run_worker, args=[url_string, kind, seconds, version, self._identity, self._log_path]
         )
         self._process.start()
 
@@ -96,8 +105,11 @@ class WorkerPool:
         self._seconds = seconds
         self._directory = directory
         self._started = 0
+        self._version = 1
         self.workers: list[WorkerProcess] = []
         self.connect_failures = 0
+        #: Workers that were killed by one of their jobs.
+        self.killed_by_job = 0
         #: The exit code and log of each worker that exited unexpectedly.
         self.crashes: list[str] = []
 
@@ -136,6 +148,8 @@ class WorkerPool:
                 continue
             if worker.exit_code == os.EX_TEMPFAIL:
                 self.connect_failures += 1
+            elif worker.exit_code == -signal.SIGKILL:
+                self.killed_by_job += 1
             else:
                 self.crashes.append(f"exit code {worker.exit_code}: {worker.log_tail()}")
             self._replace(worker)
@@ -146,9 +160,23 @@ class WorkerPool:
             worker.terminate()
         return [worker.wait(timeout) for worker in self.workers]
 
+    def upgrade(self, timeout: float = 30.0) -> list[int]:
+        """Replace the workers with version 2, one at a time, and return the exit codes of the old ones."""
+        self._version = 2
+        exit_codes = []
+        for worker in list(self.workers):
+            self.wait_until_ready()
+            worker.terminate()
+            exit_codes.append(worker.wait(timeout))
+            self._replace(worker)
+        self.wait_until_ready()
+        return exit_codes
+
     def _replace(self, worker: WorkerProcess) -> None:
         self.workers[self.workers.index(worker)] = self._start(worker.kind)
 
     def _start(self, kind: EngineKind) -> WorkerProcess:
         self._started += 1
-        return WorkerProcess(kind, self._url, self._seconds, self._directory / f"worker-{self._started:03}")
+        return WorkerProcess(
+            kind, self._url, self._seconds, self._version, self._directory / f"worker-{self._started:03}"
+        )

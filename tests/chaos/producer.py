@@ -6,12 +6,12 @@ import threading
 from typing import Final
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import OperationalError
-from sqlalchemy.orm import Session
 
+import sqlalchemy_brooq as brooq
 from tests.chaos.audit import Auditor
 from tests.chaos.graphs import add_graph
-from tests.chaos.workload import jobs
+from tests.chaos.workload import jobs, troublesome_jobs
+from tests.support.host import OUTAGE_ERRORS, managed_session
 
 BATCH_SIZE: Final = 20
 MAX_BACKLOG: Final = 600
@@ -35,6 +35,8 @@ class Producer:
         return self.enqueued == self._total
 
     def start(self) -> None:
+        with managed_session(self._engine) as session:
+            brooq.enqueue_many(session, troublesome_jobs())
         self._thread.start()
 
     def stop(self) -> None:
@@ -45,7 +47,7 @@ class Producer:
         while not (self._stopping.is_set() or self.finished):
             try:
                 self._run_once()
-            except OperationalError:
+            except OUTAGE_ERRORS:
                 self.retries += 1
                 self._stopping.wait(0.1)
 
@@ -54,7 +56,7 @@ class Producer:
             self._stopping.wait(0.05)
             return
         last = min(self.enqueued + BATCH_SIZE, self._total)
-        with Session(self._engine) as session, session.begin():
+        with managed_session(self._engine) as session:
             session.add_all(jobs(self.enqueued, last))
         add_graph(self._engine)
         self.enqueued = last

@@ -1,4 +1,4 @@
-"""A complete chaos run: the workload, the faults, a deployment and the report."""
+"""A complete chaos run: the workload, the faults, two deployments and the report."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from tests.chaos.audit import Audit, Auditor
 from tests.chaos.faults import FaultCounts, FaultInjector
 from tests.chaos.pool import WORKER_KINDS, WorkerPool
 from tests.chaos.producer import Producer
-from tests.chaos.workload import SLOTS, create_tables
+from tests.chaos.workload import MAX_ATTEMPTS, SLOTS, create_tables
+from tests.support.host import host_process
 from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
 
@@ -54,6 +55,7 @@ class Report:
     """Jobs whose commit was confirmed to the producer."""
     producer_retries: int
     connect_failures: int
+    killed_by_job: int
     crashes: tuple[str, ...]
     running_at_stop: int
     """Jobs that the workers held when the deployment stopped them."""
@@ -82,7 +84,7 @@ class Report:
             "jobs still held after a graceful stop": self.held_after_stop,
             "jobs left in processing at the end": self.processing,
             "workers that didn't stop cleanly": sum(exit_code != 0 for exit_code in self.exit_codes),
-            "workers that exited unexpectedly": len(self.crashes),
+            "workers that exited unexpectedly": len(self.crashes) + max(0, self.killed_by_job - audit.poison_attempts),
             "exceeded concurrency limits": audit.exceeded_limits,
             "claims out of FIFO order": audit.reordered,
             "deadlocks": self.deadlocks,
@@ -99,7 +101,8 @@ def run(plan: Plan, directory: Path) -> Report:
         try:
             with engine.connect() as connection:
                 create_tables(connection)
-            return _Run(plan, directory, server, engine).execute()
+            with host_process(engine):
+                return _Run(plan, directory, server, engine).execute()
         finally:
             engine.dispose()
 
@@ -119,8 +122,13 @@ class _Run:
         try:
             with self._pool:
                 self._pool.wait_until_ready()
-                self._faults.run(self._should_stop_faults, [self._is_past(1 / 3), self._is_past(2 / 3)])
+                self._faults.run(
+                    self._should_stop_faults, [self._is_past(1 / 3), self._is_past(2 / 3)], self._is_past(1 / 2)
+                )
+                eventually(self._is_poison_dead, message="the job that kills its process is still being retried")
                 running, left, exit_codes = self._deploy()
+                eventually(lambda: self._auditor.rejected_payloads() >= MAX_ATTEMPTS)
+                exit_codes += self._pool.upgrade()
                 eventually(self._is_done, message="some jobs did not finish")
                 duration = time.monotonic() - started
                 exit_codes += self._pool.stop()
@@ -134,6 +142,7 @@ class _Run:
             enqueued=self._producer.enqueued,
             producer_retries=self._producer.retries,
             connect_failures=self._pool.connect_failures,
+            killed_by_job=self._pool.killed_by_job,
             crashes=tuple(self._pool.crashes),
             running_at_stop=running,
             held_after_stop=left,
@@ -150,6 +159,10 @@ class _Run:
         """Return a condition that is true after *fraction* of the jobs or, on a slow machine, of the kills."""
         jobs, kills = self._plan.jobs * fraction, self._plan.kills * fraction
         return lambda: self._faults.count.kills >= kills or self._auditor.done() >= jobs
+
+    def _is_poison_dead(self) -> bool:
+        self._pool.replace_exited()
+        return self._auditor.is_poison_dead()
 
     def _is_done(self) -> bool:
         return self._producer.finished and not self._auditor.unfinished()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.chaos.run import Plan, Report, run
+from tests.chaos.workload import MAX_ATTEMPTS
 
 pytestmark = pytest.mark.slow
 
@@ -26,6 +27,9 @@ def test_faults_hit_running_jobs(report: Report) -> None:
     assert faults.revoked >= faults.kills
     assert report.audit.requeued > faults.revoked  # the leases of killed workers expired too
     assert report.running_at_stop
+    assert (faults.table_locks, faults.leases_outlasted > 0) == (1, True)
+    assert report.killed_by_job
+    assert report.audit.rejected_payloads >= MAX_ATTEMPTS  # so these jobs would be dead if that used attempts
 
 
 def test_every_committed_job_is_done(report: Report) -> None:

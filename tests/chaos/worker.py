@@ -19,16 +19,19 @@ from typing import Final
 from sqlalchemy import make_url
 from sqlalchemy.exc import OperationalError
 
+from sqlalchemy_brooq.cli.logs import enable_own_loggers
+from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.worker import worker
 from tests.chaos.workload import EngineKind, build_queue
+from tests.support.host import host_process
 
 RESTART_DELAY: Final = 0.2
 
 log = logging.getLogger("tests.chaos")
 
 
-def run_worker(url: str, kind: EngineKind, seconds: float, identity: Path, log_path: Path) -> None:
+def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identity: Path, log_path: Path) -> None:
     """Run jobs until a signal arrives. Once started, write the worker's name to the file *identity*."""
     exit_with_parent()
     with log_path.open("wb") as file:
@@ -37,14 +40,16 @@ def run_worker(url: str, kind: EngineKind, seconds: float, identity: Path, log_p
     logging.basicConfig(format="%(asctime)s %(levelname)s %(threadName)s %(message)s", level=logging.INFO)
     logging.getLogger("sqlalchemy_brooq.worker").addFilter(lambda record: not record.getMessage().startswith("JobDone"))
     worker.SECOND_DISPATCHER_CAPACITY = 2  # type: ignore[misc] # use two dispatchers, as workers with many slots do
-    queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds)
+    queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds, version)
 
     def write_identity() -> None:
         if (health := queue.health()) is not None:
             identity.write_text(f"{health.worker}\n")
 
     try:
-        report = queue.run(ready=write_identity)
+        with host_process(sync_engine(queue.database.engine)):
+            enable_own_loggers()  # as `brooq-worker run` does
+            report = queue.run(ready=write_identity)
     except (OperationalError, LifecycleError) as error:
         cause = error.__cause__ if isinstance(error, LifecycleError) else error  # with an AsyncEngine it is wrapped
         if identity.exists() or not isinstance(cause, OperationalError):

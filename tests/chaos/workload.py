@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import signal
 import time
 from typing import Any, Final, Literal
 
@@ -14,6 +16,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from tests.chaos.graphs import GRAPH_TOPIC, VERDICT_DDL, run_node
+from tests.support.host import add_host_tasks
 from tests.support.lease_log import LEASE_LOG_DDL
 
 LEASE_SECONDS: Final = 2.0
@@ -32,7 +35,16 @@ KEYS: Final = (*"abcdef", None)
 FAIL_EVERY: Final = 9
 """Every n-th job fails on its first attempt."""
 
-EngineKind = Literal["sync", "async"]
+POISON_TOPIC: Final = "poison"
+"""Its one job kills the process in every attempt, until it is dead after `POISON_REQUEUES`."""
+POISON_REQUEUES: Final = 3
+CHANGED_TOPIC: Final = "changed"
+"""Its task gains an argument in version 2, which the producer passes from the start."""
+CHANGED_JOBS: Final = 10
+MAX_ATTEMPTS: Final = 5
+
+EngineKind = Literal["sync", "async", "batching"]
+"""A batching worker is a sync one whose middleware spares the workload, so that it writes chains in batches."""
 
 TABLES: Final = """
 CREATE TABLE effect (job_id uuid NOT NULL, kind text NOT NULL, worker text NOT NULL);
@@ -71,13 +83,19 @@ def jobs(first: int, last: int) -> list[brooq.Job]:
     ]
 
 
-def build_queue(url: URL, kind: EngineKind, seconds: float) -> brooq.Queue:
+def troublesome_jobs() -> list[brooq.Job]:
+    changed = [brooq.Job(CHANGED_TOPIC, {"n": n, "unit": "kg"}) for n in range(CHANGED_JOBS)]
+    return [brooq.Job(POISON_TOPIC, delay="2s"), *changed]
+
+
+def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> brooq.Queue:
     """Return a queue with a sync or async engine, whose handlers take *seconds* on average."""
     config = brooq.Config(
         workers=SLOTS,
         poll_interval="200ms",
         lease=f"{LEASE_SECONDS:g}s",
         reaper_period="250ms",
+        max_attempts=MAX_ATTEMPTS,
         backoff_base="50ms",
         backoff_max="500ms",
         shutdown_grace="10s",
@@ -92,6 +110,9 @@ def build_queue(url: URL, kind: EngineKind, seconds: float) -> brooq.Queue:
         queue = brooq.Queue(create_engine(url), config, registry=registry)
         _register_sync(queue, external, seconds)
     queue.register(GRAPH_TOPIC, run_node)
+    queue.register(POISON_TOPIC, lambda _: os.kill(os.getpid(), signal.SIGKILL), max_requeues=POISON_REQUEUES)
+    queue.task(CHANGED_TOPIC)((lambda n: n) if version == 1 else (lambda n, unit: f"{n} {unit}"))
+    add_host_tasks(queue, "host.*" if kind == "batching" else "*")
     return queue
 
 

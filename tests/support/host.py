@@ -14,9 +14,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
+import psycopg
 import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, ExceptionContext, event
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
@@ -24,6 +26,8 @@ import sqlalchemy_brooq as brooq
 TASK_COUNT: Final = 200
 LOGGING: Final = {"version": 1}
 """Like most configurations, it leaves ``disable_existing_loggers`` at its default."""
+OUTAGE_ERRORS: Final = (OperationalError, psycopg.OperationalError)
+"""What the application's own statements raise in an outage, with and without its listener."""
 
 current_topic: Final[ContextVar[str | None]] = ContextVar("current_topic", default=None)
 """Set by the middleware."""
@@ -64,10 +68,10 @@ def host_process(*engines: Engine) -> Iterator[None]:
         yield
 
 
-def add_host_tasks(queue: brooq.Queue) -> list[brooq.Task[[int], tuple[int, str | None]]]:
-    """Register the application's middleware and tasks."""
+def add_host_tasks(queue: brooq.Queue, wrapped: str = "*") -> list[brooq.Task[[int], tuple[int, str | None]]]:
+    """Register the application's tasks, and its middleware for the *wrapped* topics."""
 
-    @queue.middleware
+    @queue.middleware(topics=wrapped)
     def remember_topic(claim: brooq.Claim) -> Iterator[None]:
         token = current_topic.set(claim.topic)
         try:
