@@ -18,9 +18,10 @@ from sqlalchemy import Connection, Engine, Executable, NullPool, PoolProxiedConn
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
 
+from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate
-from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS
-from sqlalchemy_brooq.db.sql.enqueue import default_isolation
+from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
+from sqlalchemy_brooq.db.sql.common import limit_statements
 from sqlalchemy_brooq.util.compat import invalidate_pool, socket_of
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
@@ -32,6 +33,12 @@ MIN_RECONNECT_DELAY: Final = 0.1
 MAX_RECONNECT_DELAY: Final = 2.0
 PING_AFTER: Final = 0.25
 """Seconds since its last checkout after which a pooled connection is pinged. A busy worker never pings."""
+CLIENT_CHECK_INTERVAL: Final = 250
+"""Milliseconds between a server's checks, during a statement, that its client is still connected."""
+CHECKS_CLIENT: Final = "brooq_checks_client"
+"""The key in a connection's ``info`` that says whether its server can make these checks."""
+SERVER_TIMEOUT_SHARE: Final = 0.9
+"""The part of a call's timeout after which the server cancels a statement. The client aborts only if that fails."""
 _TRANSIENT_REJECTION: Final = re.compile(
     "the database system is|shutting down|recovery|too many (clients|connections)|connection slots|terminating conn"
 )
@@ -61,6 +68,9 @@ class PrivateConnection:
     cannot starve it. Any error other than a rejected row discards the connection, because it could have stale settings
     after a failover, such as read-only mode. Calls from several threads take turns.
 
+    The server is told each call's timeout, because closing a socket does not end a statement that waits for a lock.
+    Behind a pooler, that setting must not outlast a transaction, so autocommit mode is not used there.
+
     Only the thread that holds ``_use_lock`` may touch the driver. psycopg calls libpq without the GIL, so closing the
     connection from another thread would free memory that is in use.
 
@@ -84,7 +94,10 @@ class PrivateConnection:
         self._socket = SocketHandle(None)
         self._state_lock = threading.Lock()
         self._deadline: float | None = None
-        self._autocommit = False
+        self._owns_session = False  # no pooler shares the server's session with other clients
+        self._needs_transactions = True
+        self._session_timeout: float | None = None  # the timeout that the session's settings enforce
+        self._max_milliseconds = MAX_INTEGER  # the application's own statement_timeout
         self._closed = False
         self.sent_at: float | None = None
         """The monotonic time at which the latest statement or transaction began, after any time spent connecting."""
@@ -98,8 +111,12 @@ class PrivateConnection:
         """
         with self._connected(timeout) as connection:
             if self._autocommit:
+                if timeout != self._session_timeout:
+                    self._limit_statements(connection, timeout, local=False)
+                    self._session_timeout = timeout
                 return connection.execute(statement, parameters).all()
             with connection.begin():
+                self._limit_transaction(connection, timeout)
                 return connection.execute(statement, parameters).all()
 
     @contextlib.contextmanager
@@ -112,6 +129,7 @@ class PrivateConnection:
             connection.execution_options(isolation_level=READ_COMMITTED)
             try:
                 with connection.begin():
+                    self._limit_transaction(connection, timeout)
                     yield connection
             except DBAPIError as error:
                 if is_row_rejected(error):  # the only errors after which the connection is used again
@@ -166,6 +184,24 @@ class PrivateConnection:
         self._closed = True
         self.expire(float("inf"))
         self._finish_closing()
+
+    @property
+    def _autocommit(self) -> bool:
+        return self._owns_session and not self._needs_transactions
+
+    def _limit_transaction(self, connection: Connection, timeout: float) -> None:
+        if timeout != self._session_timeout:
+            self._limit_statements(connection, timeout, local=True)
+
+    def _limit_statements(self, connection: Connection, timeout: float, *, local: bool) -> None:
+        """Make the server end a statement within *timeout* seconds, or as soon as the connection is closed."""
+        milliseconds = round(min(timeout * 1_000, MAX_INTEGER))
+        parameters = {
+            "statement_timeout": min(round(milliseconds * SERVER_TIMEOUT_SHARE), self._max_milliseconds),
+            "idle_timeout": milliseconds,
+            "check_interval": CLIENT_CHECK_INTERVAL if connection.info[CHECKS_CLIENT] else 0,
+        }
+        connection.execute(limit_statements(local=local), parameters)
 
     def _finish_closing(self) -> None:
         """Complete a `close` unless the connection is in use. Must be called after each release of ``_use_lock``."""
@@ -223,7 +259,7 @@ class PrivateConnection:
             self._finish_closing()
 
     def _connect(self) -> Connection:
-        """Connect, and use autocommit mode if the server's default isolation level is READ COMMITTED."""
+        """Connect, and use autocommit mode if the connection is direct and defaults to READ COMMITTED."""
         if self._closed:
             raise RuntimeError("the connection is closed")
         pooled = self._check_out()
@@ -239,9 +275,14 @@ class PrivateConnection:
             self._driver.prepare_threshold = None
         connection = connection.execution_options(isolation_level=READ_COMMITTED)
         with connection.begin():
-            default = connection.scalar(default_isolation())
+            session = connection.execute(describe_session()).one()
+            end_with_client(connection)
+        # A pooler makes up the process ID that it reports to a new client.
+        self._owns_session = session.pid == self._driver.info.backend_pid
+        self._session_timeout, self._max_milliseconds = None, session.statement_timeout or MAX_INTEGER
         # A begin listener may use SET LOCAL, which needs a transaction.
-        self._autocommit = default == READ_COMMITTED.lower() and not (self._pooler_mode or self._engine.dispatch.begin)
+        has_setup = self._pooler_mode or bool(self._engine.dispatch.begin)
+        self._needs_transactions = has_setup or session.isolation != READ_COMMITTED.lower()
         self._restore_autocommit(connection)
         return connection
 
@@ -251,13 +292,8 @@ class PrivateConnection:
             connection.execution_options(isolation_level="AUTOCOMMIT")
 
     def _check_out(self) -> PoolProxiedConnection:
-        dbapi = self._engine.dialect.loaded_dbapi
-        try:
-            with limit_connect():
-                return self._pool.connect()
-        except dbapi.Error as error:
-            # Wrap the error as an engine would.
-            raise cast(DBAPIError, DBAPIError.instance(None, None, error, dbapi.Error)) from error
+        with _wrap_errors(self._engine.dialect.loaded_dbapi), limit_connect():
+            return self._pool.connect()
 
     def _set_generic_plans(self, connection: Connection) -> None:
         # Citus needs the parameter values to plan a statement that it splits up.
@@ -265,6 +301,9 @@ class PrivateConnection:
         with contextlib.nullcontext() if self._autocommit else connection.begin():
             connection.execute(setting)
         self._generic_plans_set_on = self._connection
+        if not self._owns_session:  # a pooler in session mode
+            self._owns_session = True
+            self._restore_autocommit(connection)
 
 
 @contextlib.contextmanager
@@ -306,6 +345,41 @@ def check_out(engine: Engine, guard: Guard = contextlib.nullcontext) -> Connecti
     return connection
 
 
+def end_with_client(connection: Connection) -> None:
+    """Make the server end the current transaction when the client disconnects, even in the middle of a statement.
+
+    By default, it notices only when it sends a result, and keeps its locks until then. A pooler passes the disconnect
+    on. Servers on Windows, and version 14 on anything but Linux, cannot do this.
+    """
+    if connection.info.get(CHECKS_CLIENT) is False:
+        return
+    # Unlike a query, this still lets a handler begin with SET TRANSACTION.
+    setting = f"SET LOCAL client_connection_check_interval = {CLIENT_CHECK_INTERVAL}"
+    dbapi = connection.dialect.loaded_dbapi
+    # The driver's cursor is faster, and may be used in an event listener.
+    with _wrap_errors(dbapi), contextlib.closing(connection.connection.cursor()) as cursor:
+        if CHECKS_CLIENT in connection.info:
+            cursor.execute(setting)
+            return
+        cursor.execute("SAVEPOINT brooq_client_check")
+        try:
+            cursor.execute(setting)
+            connection.info[CHECKS_CLIENT] = True
+        except dbapi.Error:
+            cursor.execute("ROLLBACK TO SAVEPOINT brooq_client_check")
+            connection.info[CHECKS_CLIENT] = False
+        cursor.execute("RELEASE SAVEPOINT brooq_client_check")
+
+
+@contextlib.contextmanager
+def _wrap_errors(dbapi: Any) -> Iterator[None]:
+    """Wrap the driver's errors as an engine would."""
+    try:
+        yield
+    except dbapi.Error as error:
+        raise cast(DBAPIError, DBAPIError.instance(None, None, error, dbapi.Error)) from error
+
+
 def _may_be_dead(pooled: PoolProxiedConnection) -> bool:
     """Return whether the connection was idle for a while, or has unread data such as the server's last message."""
     now = time.monotonic()
@@ -341,7 +415,8 @@ class SocketHandle:
     def abort(self) -> bool:
         """Shut down the socket to unblock the thread that is waiting on it, and return whether that worked.
 
-        Unlike a cancel request, this does not need a responsive server.
+        Unlike a cancel request, this does not need a responsive server. To end its statement too, see
+        `end_with_client`.
         """
         with self._lock, contextlib.suppress(OSError):
             fd, self._fd = self._fd, None

@@ -22,6 +22,7 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.connection import CHECKS_CLIENT
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import require_postgresql
@@ -437,6 +438,8 @@ class _SharedPool(NullPool):
         super().__init__(lambda: _VirtualConnection(shared), dialect=engine.dialect)
         self.original = engine.pool
         self.shared = shared
+        # A virtual connection never disconnects, and the setting would count as a write.
+        event.listen(self, "connect", lambda _, record: record.info.update({CHECKS_CLIENT: False}))
 
     def recreate(self) -> _SharedPool:
         """Return this pool: an engine that is disposed of during a test continues to use the test's connection."""

@@ -9,6 +9,7 @@ from typing import Final
 
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
+from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
@@ -24,6 +25,8 @@ LOCKED_RENEWALS_PER_LEASE: Final = 12
 """Renewals are more frequent while another transaction has locked one of the rows."""
 REAP_BATCH_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
+REAP_DELAY_AFTER_OUTAGE: Final = 1.5 * MAX_RECONNECT_DELAY
+"""Seconds in which all workers can write the outcomes that an outage has held up, before those jobs are requeued."""
 WATCHDOG_BUSY_INTERVAL: Final = 0.05
 """The longest time between two checks while handlers are running, in seconds."""
 WATCHDOG_MIN_INTERVAL: Final = 0.005
@@ -123,15 +126,23 @@ class Reaper(Service):
         self._reporter = reporter
         limits = {topic: handler.options.max_requeues for topic, handler in handlers.items()}
         self._max_requeues = {topic: limit for topic, limit in limits.items() if limit is not None}
+        self._had_outage = False
 
     def run_once(self) -> float:
         """Process one batch of each kind, and continue immediately if either was full."""
-        jobs = self._store.reap(self._max_requeues, REAP_BATCH_SIZE)
+        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, REAP_BATCH_SIZE)
         self._reporter.reaped(jobs)
         expired = self._store.cancel_expired(REAP_BATCH_SIZE)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)
+        if self._had_outage:  # the table can be written again
+            self._had_outage = False
+            return REAP_DELAY_AFTER_OUTAGE
         return 0.0 if max(len(jobs), len(expired)) >= REAP_BATCH_SIZE else self.period
+
+    def recover(self) -> None:
+        """Note that the database was unavailable, probably to the other workers too."""
+        self._had_outage = True
 
 
 class Watchdog(Service):
@@ -213,6 +224,7 @@ class Watchdog(Service):
         gave_up = attempt.give_up(cause)
         self._autostop.kill(attempt)
         if gave_up:
+            attempt.disconnect()  # the retry may need its locks
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
 

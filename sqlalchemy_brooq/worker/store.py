@@ -191,7 +191,10 @@ class JobStore:
     def release(self, known: Sequence[Claim]) -> list[ReapedJob]:
         """Requeue the jobs claimed by this worker, except those of the *known* claims."""
         try:
-            return _reaped_jobs(self.execute(RELEASE, **claim_parameters(self._worker, known)))
+            # Not in autocommit mode: if the statement arrived after we had given up on it, it would take the jobs
+            # that were claimed in the meantime for orphans.
+            with self._connection.transaction(timeout=self._timeout) as connection:
+                return _reaped_jobs(connection.execute(RELEASE, claim_parameters(self._worker, known)).all())
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out, end_with_client
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
@@ -202,6 +202,7 @@ class AttemptTransaction:
         # Our own query must be answered within a lease. The handler's writes below are subject to its timeouts.
         self._attempt.watch_connection(self._guarded.abort)
         self._guarded.check_not_ended()
+        self._guarded.prepare_for_abort()
         if self._outcome is None:  # a concluded attempt has no timeouts
             self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
@@ -301,6 +302,7 @@ class GuardedSession:
         self._state_unknown = False
         self._misuse: str | None = None
         self._has_begun = False  # drivers send BEGIN with the first statement
+        self._is_prepared_for_abort = False
         self._started_at: object = None
         self._other_binds: dict[Connection, bool] = {}  # and whether the server can report their writes
 
@@ -349,6 +351,20 @@ class GuardedSession:
         with listening(self.connection, listeners):
             yield
         self._check_intact()
+
+    def prepare_for_abort(self) -> None:
+        """Make `abort`, or the death of the process, release the transaction's locks even during a statement.
+
+        This waits for the first statement, so that a handler does not open its transaction earlier than it needs to.
+        """
+        if self._is_prepared_for_abort:
+            return
+        self._is_prepared_for_abort = True
+        try:
+            end_with_client(self.connection)
+        except BaseException:
+            self._state_unknown = True
+            raise
 
     def check_not_ended(self) -> None:
         """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
@@ -446,6 +462,7 @@ class GuardedSession:
             self._reject(_ENDED_MESSAGE)
         if _has_statement(sql, _ENDS_TRANSACTION):
             self._reject(_MISUSE_MESSAGE)
+        self.prepare_for_abort()
         return sql, parameters
 
     def _after_statement(self, *_: Any) -> None:

@@ -263,6 +263,9 @@ class Worker:
         """Stop renewing the leases of handlers that ignore the shutdown, or requeue their jobs if a kill follows."""
         cause = Shutdown("the worker stopped without waiting for this handler")
         abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
+        for attempt in self._executor.running():
+            if attempt.given_up:
+                attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
         if (delay := self._autostop.time_to_kill()) is not None:
             for attempt in abandoned:
                 self._tracker.settle(attempt, retry.snooze(delay))

@@ -13,7 +13,7 @@ from sqlalchemy import and_, any_, bindparam, cast, column, exists, func, litera
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause, literal_column
-from sqlalchemy.types import BigInteger, Float, Text
+from sqlalchemy.types import BigInteger, Float, Integer, Interval, Text
 
 from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect
 from sqlalchemy_brooq.models import JOB, library_tables
@@ -268,6 +268,17 @@ def is_blocking_lock_holder() -> Executable:
     holds = and_(lock.transactionid == literal_column("xmax"), lock.granted)
     waits = func.pg_backend_pid() == any_(func.pg_blocking_pids(lock.pid))
     return select(exists().select_from(JOB.join(_PG_LOCKS, holds)).where(JOB.c.id == JOB_ID, waits))
+
+
+@cache
+def describe_session() -> Executable:
+    """Select the session's ``pid``, its default ``isolation`` level, and its ``statement_timeout`` in milliseconds."""
+    timeout = func.extract("epoch", func.current_setting("statement_timeout").cast(Interval)) * 1_000
+    return select(
+        func.pg_backend_pid().label("pid"),
+        func.current_setting("default_transaction_isolation").label("isolation"),
+        timeout.cast(Integer).label("statement_timeout"),
+    )
 
 
 @cache

@@ -248,6 +248,22 @@ def configure_transaction(lock_timeout: str = "1s", idle_timeout: str = "5s") ->
     return select(*(func.set_config(name, value, true()) for name, value in pairs))
 
 
+@cache
+def limit_statements(*, local: bool) -> Executable:
+    """Limit the statements of the session or, if *local*, of the transaction.
+
+    Parameters, in milliseconds: ``statement_timeout``, ``idle_timeout`` for an open transaction, and
+    ``check_interval`` for a client that has disconnected.
+    """
+    parameters = {
+        "statement_timeout": "statement_timeout",
+        "idle_in_transaction_session_timeout": "idle_timeout",
+        "client_connection_check_interval": "check_interval",
+    }
+    values = {name: cast(bindparam(parameter, type_=Integer), Text) for name, parameter in parameters.items()}
+    return select(*(func.set_config(name, value, local) for name, value in values.items()))
+
+
 def set_statement_timeout() -> Executable:
     """Set ``statement_timeout`` for the current transaction. Parameter: ``milliseconds``; 0 disables it."""
     return select(func.set_config("statement_timeout", cast(bindparam("milliseconds", type_=Integer), Text), True))
