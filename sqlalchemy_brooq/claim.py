@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, ParamSpec, Protocol
 from uuid import UUID
 
-from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended
+from sqlalchemy_brooq.errors import Interruption, InvalidPayload, LifecycleError, Suspended, mark_misuse
 from sqlalchemy_brooq.models import Job, read_headers
 from sqlalchemy_brooq.states import Lease, Parent, Progress
 from sqlalchemy_brooq.util.durations import DurationLike
@@ -141,10 +141,15 @@ class Claim:
             TypeError: *done* or *total* is not a number, or *message* is not a string.
             ValueError: *done* or *total* is infinite or NaN.
         """
-        if not (math.isfinite(done) and (total is None or math.isfinite(total))):
-            raise ValueError(f"done and total must be finite, got {done} and {total}")
+        try:
+            is_finite = math.isfinite(done) and (total is None or math.isfinite(total))
+        except TypeError as error:
+            mark_misuse(error)
+            raise
+        if not is_finite:
+            raise mark_misuse(ValueError(f"done and total must be finite, got {done} and {total}"))
         if message is not None and not isinstance(message, str):
-            raise TypeError(f"message must be a string, got {type(message).__name__}")
+            raise mark_misuse(TypeError(f"message must be a string, got {type(message).__name__}"))
         self._state.progress = Progress(done, total, message)
 
     def chain(self, *jobs: Job) -> None:
@@ -158,7 +163,7 @@ class Claim:
         """
         for job in jobs:
             if not isinstance(job, Job):
-                raise TypeError(f"chain() expects Job objects, got {type(job).__name__}")
+                raise mark_misuse(TypeError(f"chain() expects Job objects, got {type(job).__name__}"))
         with _lock:
             self._require_open("chain()")
             self._state.chained += jobs
@@ -175,7 +180,7 @@ class Claim:
             LifecycleError: The handler has already returned.
         """
         if not callable(callback):
-            raise TypeError(f"on_success() expects a callable, got {type(callback).__name__}")
+            raise mark_misuse(TypeError(f"on_success() expects a callable, got {type(callback).__name__}"))
         with _lock:
             self._require_open("on_success()")
             self._state.callbacks += (callback,)
@@ -213,7 +218,7 @@ class Claim:
         Raises:
             Interruption: The handler was interrupted before the step began, or the lease was lost during it.
             LifecycleError: *name* was already used in this attempt, or the handler is transactional or async.
-            PayloadError: The result cannot be stored as JSON.
+            PayloadError: The result cannot be stored as JSON. The job is then ``dead``, so the step is not repeated.
         """
         return self._steps().step(name, partial(function, *args, **kwargs))
 
@@ -280,6 +285,8 @@ class ClaimState:
     max_attempts: int = 1
     expires_at: float | None = None
     """The job's ``expires_at`` as a Unix timestamp."""
+    payload_rejected: bool = False
+    """Whether the payload could not be converted to the handler's arguments, so that the handler was never called."""
     progress: Progress | None = None
     duration: float | None = None
     """Seconds from the start of the handler until the outcome was decided."""
@@ -341,6 +348,15 @@ def current_claim() -> Claim:
     if claim is None:
         raise LookupError("current_claim() was called outside a job; it only works in code that a worker is running")
     return claim
+
+
+def load_payload(claim: Claim, load: Callable[[Any], Any]) -> Any:
+    """Convert the payload of *claim* for its handler, and record whether *load* rejects it."""
+    try:
+        return load(claim.payload)
+    except InvalidPayload:
+        claim_state(claim).payload_rejected = True
+        raise
 
 
 def claim_state(claim: Claim) -> ClaimState:

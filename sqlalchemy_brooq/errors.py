@@ -8,15 +8,17 @@ attempt. An `Interruption` is raised by the worker inside a handler to stop it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration, parse_duration
 
 E = TypeVar("E", bound=BaseException)
+
+_IS_MISUSE: Final = "_brooq_is_misuse"
 
 
 class BrooqError(Exception):
@@ -227,16 +229,33 @@ def delay_of(error: BaseException) -> timedelta | None:
 
 def find_exception(error: BaseException, kind: type[E]) -> E | None:
     """Return the first exception of type *kind* among *error*, its causes and the members of exception groups."""
+    return next((each for each in _related(error) if isinstance(each, kind)), None)
+
+
+def find_misuse(error: BaseException) -> BaseException | None:
+    """Like `find_exception`, for a misuse of this library that another attempt at the job would repeat.
+
+    Some classes always stand for that, unless `mark_misuse` says otherwise.
+    """
+    classes = (ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError)
+    return next((each for each in _related(error) if vars(each).get(_IS_MISUSE, isinstance(each, classes))), None)
+
+
+def mark_misuse(error: E, *, repeats: bool = True) -> E:
+    """Record for `find_misuse` whether another attempt would repeat *error*, and return it."""
+    vars(error)[_IS_MISUSE] = repeats
+    return error
+
+
+def _related(error: BaseException) -> Iterator[BaseException]:
     seen: set[int] = set()
     queue: list[BaseException | None] = [error]
     for current in queue:
-        if isinstance(current, kind):
-            return current
         if current is not None and id(current) not in seen:
+            yield current
             seen.add(id(current))
             members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
             queue.extend((*members, current.__cause__))
-    return None
 
 
 def _reduce(error: BaseException) -> tuple[Any, ...]:

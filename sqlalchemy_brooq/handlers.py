@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar, get_type_hints, over
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import Claim, load_payload
 from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
 from sqlalchemy_brooq.payload import is_payload_type, make_loader, union_classes
@@ -214,7 +214,7 @@ def _with_payload(function: Callable[..., Any], index: int, annotation: Any) -> 
 
     @functools.wraps(function, updated=())
     def call(claim: Claim, *args: Any) -> Any:
-        return function(claim, *args[:index], load(claim.payload), *args[index:])
+        return function(claim, *args[:index], load_payload(claim, load), *args[index:])
 
     return call
 

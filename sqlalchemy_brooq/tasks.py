@@ -16,9 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import handlers
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import Claim, load_payload
 from sqlalchemy_brooq.config import OPTIONS, CallKeywords, HandlerOptions, find_unknown
-from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, RegistrationError
+from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, RegistrationError, mark_misuse
 from sqlalchemy_brooq.models import Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.payload import ArgumentCodec
 from sqlalchemy_brooq.util import short_repr, suggest
@@ -101,7 +101,7 @@ class JobFactory(Generic[P]):
             InvalidJob: A value is invalid. Dependencies and debouncing are checked by `job`.
         """
         if problems := find_unknown(keywords, JobKeywords.__optional_keys__, "keyword of using()"):
-            raise TypeError("; ".join(problems))
+            raise mark_misuse(TypeError("; ".join(problems)))
         # A second job would find an iterator of parents empty.
         given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
         _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
@@ -221,9 +221,9 @@ class Parameters:
             # bind() would report a misspelled argument as a missing one.
             arguments = self._signature.bind_partial(*args, **kwargs).arguments
         except TypeError as error:
-            raise TypeError(f"{handlers.qualified_name(self._function)}.job(): {error}") from None
+            raise self._call_error(str(error)) from None
         if missing := self.required - arguments.keys():
-            raise TypeError(f"{handlers.qualified_name(self._function)}.job(): missing the argument {min(missing)!r}")
+            raise self._call_error(f"missing the argument {min(missing)!r}")
         extra = arguments.pop(self._kwargs, {})
         return dict(**arguments, **extra)
 
@@ -254,12 +254,15 @@ class Parameters:
 
         @functools.wraps(function, updated=())
         def call(claim: Claim, *args: Any) -> Any:
-            arguments = load(claim.payload)
+            arguments = load_payload(claim, load)
             for name in positional:
                 args += (arguments.pop(name, self.defaults.get(name)),)
             return function(*args, **arguments)
 
         return call
+
+    def _call_error(self, problem: str) -> TypeError:
+        return mark_misuse(TypeError(f"{handlers.qualified_name(self._function)}.job(): {problem}"))
 
     def _codec(self, name: str) -> ArgumentCodec:
         if codec := self._codecs.get(name, self._kwargs_codec):

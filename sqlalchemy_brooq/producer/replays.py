@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
+from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, mark_misuse
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.producer.graph import parents_first
 from sqlalchemy_brooq.producer.insert import CONFLICT_HINT, MAX_TRIES
@@ -32,7 +32,8 @@ def replay_one(connection: Connection, job_id: UUID, changes: PendingChanges) ->
         if job is None:
             raise JobNotFound(job_id)
         if job.state not in TERMINAL:
-            raise InvalidJob(f"job {job_id} is {job.state}: only a job that is done, dead or canceled can be replayed")
+            message = f"job {job_id} is {job.state}: only a job that is done, dead or canceled can be replayed"
+            raise mark_misuse(InvalidJob(message), repeats=False)  # it may have ended by then
         if job.is_cleared:
             raise InvalidJob(
                 f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue it anew"

@@ -129,6 +129,7 @@ class InlineWorker:
             json_serializer(self.engine.dialect),
             self._store,
             run_blocking=partial(_call_inline, asyncio.Lock()),
+            expects_deployments=False,
         )
         self._executor = Executor(self.tracker, runner, HandlerLoop(), slots=1)
 

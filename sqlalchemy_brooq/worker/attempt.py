@@ -246,7 +246,7 @@ class AttemptTracker:
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
         """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
-        outcome = retry.failure(claim.attempt, claim.requeues, options, error)
+        outcome = retry.misused(error) or retry.failure(claim.attempt, claim.requeues, options, error)
         if min_delay and outcome.delay is not None:
             outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))

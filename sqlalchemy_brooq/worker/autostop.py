@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -24,6 +24,18 @@ KILL_MARGIN: Final = 5.0
 """Seconds between the grace period and the kill deadline, for interrupting handlers and writing their outcomes."""
 
 StopReason = Literal["finished", "recycled"]
+
+
+@dataclass(slots=True)
+class ProcessKiller:
+    """Has the process killed if a handler does not stop. All queues of the process share it."""
+
+    grace: float
+    """The longest ``shutdown_grace`` of these queues, in seconds."""
+    request: Callable[[float], None]
+    """Asks for a stop, and for the process to be killed by a monotonic deadline."""
+    deadline: float | None = None
+    """That deadline, once it was requested."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,8 +57,12 @@ class RunOptions:
     """Set when any queue of the process has reached one of these two limits."""
     on_drained: Callable[[StopReason], None] = lambda _: None
     """Tells the worker's owner that it holds no jobs and takes no more. Called repeatedly until it is stopped."""
-    request_kill: Callable[[float], None] | None = None
-    """Asks for a stop, and for the process to be killed by a monotonic deadline. Without it, time limits are soft."""
+    killer: ProcessKiller | None = None
+    """Without it, time limits are soft."""
+    on_created: Callable[[str], None] = lambda _: None
+    """Tells the worker's owner its name, before it claims a job."""
+    exited_workers: Callable[[], Collection[str]] = tuple
+    """Returns the names of workers whose process the owner has seen die, and whose leases may not have expired yet."""
 
 
 class AutoStop(Service):
@@ -56,7 +72,6 @@ class AutoStop(Service):
         options: The limits, and whom to ask.
         executor: The worker's executor.
         tracker: The worker's attempts.
-        grace: The queue's ``shutdown_grace``.
         scheduler: The worker's scheduler, for which a burst waits.
         jobs_left: Returns whether a burst must wait for jobs in the database.
     """
@@ -69,21 +84,18 @@ class AutoStop(Service):
         options: RunOptions,
         executor: Executor,
         tracker: AttemptTracker,
-        grace: timedelta,
         scheduler: Scheduler,
         jobs_left: Callable[[], bool],
     ) -> None:
         super().__init__()
         self.enabled = bool(options.burst or options.max_jobs or options.max_memory)
-        self.hard_limits = options.request_kill is not None
+        self.hard_limits = options.killer is not None
         self._options = options
         self._executor = executor
         self._tracker = tracker
-        self._grace = grace.total_seconds()
         self._scheduler = scheduler
         self._jobs_left = jobs_left
         self._reason: StopReason | None = None
-        self._kill_at: float | None = None
         executor.quota = options.max_jobs or executor.quota
         if options.max_memory:
             # A timer would miss a quick succession of jobs, and would replace processes that have run none.
@@ -111,19 +123,23 @@ class AutoStop(Service):
 
     def kill(self, attempt: Attempt) -> None:
         """Have the process killed because the handler of *attempt* does not stop, if time limits are hard."""
-        if self._options.request_kill is None or self._kill_at is not None:
+        killer = self._options.killer
+        if killer is None or killer.deadline is not None:
             return
-        self._kill_at = time.monotonic() + self._grace + KILL_MARGIN
+        killer.deadline = time.monotonic() + killer.grace + KILL_MARGIN
         self._executor.stop_admitting()
         self._executor.waits_for_given_up = False
-        self._options.request_kill(self._kill_at)
+        killer.request(killer.deadline)
         claim = attempt.claim
         extra = {"event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
         log.error("%s %s does not stop; killing the process after its other jobs", claim.topic, claim.id, extra=extra)
 
     def time_to_kill(self) -> timedelta | None:
         """Return how long handlers can still run in this process, or ``None`` if it is not going to be killed."""
-        return None if self._kill_at is None else timedelta(seconds=max(0.0, self._kill_at - time.monotonic()))
+        killer = self._options.killer
+        if killer is None or killer.deadline is None:
+            return None
+        return timedelta(seconds=max(0.0, killer.deadline - time.monotonic()))
 
     def _check_memory(self) -> None:
         with suppress(OSError):  # a handler may have used up the file descriptors

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -113,14 +113,32 @@ class ProgressWriter(Service):
 
 
 class Reaper(Service):
-    """Requeues jobs whose lease has expired, and cancels expired jobs. Every worker does this for all topics."""
+    """Requeues jobs whose lease has expired, and cancels expired jobs. Every worker does this for all topics.
+
+    Args:
+        store: Runs the statements.
+        reporter: Reports the jobs.
+        handlers: The handlers by topic.
+        period: Seconds between iterations.
+        first_delay: The longest that a job waits after its second requeue, in seconds.
+        exited_workers: Returns the names of workers whose process is known to have exited recently.
+    """
 
     name = "reaper"
 
     def __init__(
-        self, store: JobStore, reporter: EventReporter, handlers: Mapping[str, Handler], period: float
+        self,
+        store: JobStore,
+        reporter: EventReporter,
+        handlers: Mapping[str, Handler],
+        period: float,
+        first_delay: float = 0.0,
+        exited_workers: Callable[[], Collection[str]] = tuple,
     ) -> None:
         super().__init__()
+        self._first_delay = first_delay
+        self._exited_workers = exited_workers
+        self._expired_workers: set[str] = set()
         self.period = period
         self._store = store
         self._reporter = reporter
@@ -130,7 +148,11 @@ class Reaper(Service):
 
     def run_once(self) -> float:
         """Process one batch of each kind, and continue immediately if either was full."""
-        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, REAP_BATCH_SIZE)
+        exited = set(self._exited_workers())
+        if workers := exited - self._expired_workers:
+            self._store.expire_leases(workers)
+        self._expired_workers = exited
+        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, REAP_BATCH_SIZE, self._first_delay)
         self._reporter.reaped(jobs)
         expired = self._store.cancel_expired(REAP_BATCH_SIZE)
         for job in expired:

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.errors import mark_misuse
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import retry
 
@@ -50,9 +51,9 @@ class MiddlewareCall:
 
     def _check_yielded(self, value: object) -> None:
         if value is _RETURNED:
-            raise RuntimeError(
-                f"middleware {self._generator.__name__} returned without yielding; raise brooq.CancelJob to skip a job"
-            )
+            name = self._generator.__name__
+            message = f"middleware {name} returned without yielding; raise brooq.CancelJob to skip a job"
+            raise mark_misuse(RuntimeError(message))
 
     @contextmanager
     def _finishing(self, error: BaseException | None, trace: TracebackType | None) -> Iterator[None]:
@@ -60,7 +61,8 @@ class MiddlewareCall:
         name = self._generator.__name__
         try:
             yield
-            raise RuntimeError(f"middleware {name} must yield only once")  # noqa: TRY301
+            # After an error, the second yield may be an attempt to recover from it.
+            raise mark_misuse(RuntimeError(f"middleware {name} must yield only once"), repeats=error is None)  # noqa: TRY301
         except (StopIteration, StopAsyncIteration):
             pass
         except BaseException as raised:

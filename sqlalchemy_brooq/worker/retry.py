@@ -10,15 +10,20 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq import errors
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
-from sqlalchemy_brooq.errors import Interruption, find_exception
+from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
 from sqlalchemy_brooq.states import Event, LogEvent, Outcome
 from sqlalchemy_brooq.util.durations import format_duration, parse_bounded_duration
 from sqlalchemy_brooq.util.log import log
 
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """Makes the job pending again without counting the attempt."""
+
+DEPLOYMENT_WINDOW: Final = timedelta(minutes=15)
+"""The age up to which a job whose arguments cannot be converted waits for a newer worker, without using attempts."""
+MAX_DEPLOYMENT_DELAY: Final = timedelta(minutes=1)
 
 _MAX_DOUBLINGS: Final = 62
 
@@ -59,7 +64,7 @@ def decide(
         retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
     """
     if cause is None or not is_interruption(error):
-        if outcome := _outcome_for_signal(attempts, requeues, options, error):
+        if outcome := _outcome_for_signal(attempts, requeues, options, error) or misused(error):
             return outcome
         # A library may have turned the interruption into an exception of its own.
         if _is_permanent(options, error, exempt=retryable or cause is not None):
@@ -82,6 +87,22 @@ def failure(
     if delay is None:
         delay = _retry_delay(failures, options, error)
     return Outcome(Event.FAILED, delay=delay, error=format_error(error))
+
+
+def misused(error: BaseException) -> Outcome | None:
+    """Return ``dead`` if *error* comes from a misuse of the library that every attempt would repeat."""
+    if (misuse := find_misuse(error)) is None:
+        return None
+    return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
+
+
+def await_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+    """Return a failure that uses no attempt, if the payload may come from a version that is still being deployed."""
+    is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.InvalidPayload)
+    if not is_rejected or options.on_invalid != "retry" or claim.claimed_at - claim.created_at >= DEPLOYMENT_WINDOW:
+        return None
+    delay = min(options.backoff_max, MAX_DEPLOYMENT_DELAY)
+    return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
 
 
 def snooze(delay: timedelta) -> Outcome:
@@ -109,19 +130,29 @@ def sleep_delay(error: BaseException) -> timedelta | None:
 
 def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     if find_exception(error, errors.CancelJob):
-        return Outcome(Event.CANCELED, error=format_error(error))
+        return Outcome(Event.CANCELED, error=_describe_signal(error))
     if find_exception(error, errors.FailJob):
-        return Outcome(Event.DEAD, error=format_error(error))
+        return Outcome(Event.DEAD, error=_describe_signal(error))
     signal = find_exception(error, errors.Snooze)
     if (delay := signal.delay if signal else sleep_delay(error)) is not None:
         return snooze(delay)
     if find_exception(error, errors.PreserveAttempt):
         delay = _retry_delay(attempts - requeues, options, error)
-        return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
+        return Outcome(Event.FAILED, delay=delay, refund=True, error=_describe_signal(error))
     if (requested := errors.delay_of(error)) is not None:
         outcome = failure(attempts, requeues, options, error, min(requested, options.backoff_max))
-        return replace(outcome, error=_state_delay(format_error(error), requested, outcome.delay))
+        return replace(outcome, error=_state_delay(_describe_signal(error), requested, outcome.delay))
     return None
+
+
+def _describe_signal(error: BaseException) -> str:
+    """Format *error*. A signal only says what happens to the job, so add the error that it was raised from."""
+    cause = error.__cause__ if isinstance(error, errors.Signal) else None
+    return format_error(error) if cause is None else _with_cause(error, cause)
+
+
+def _with_cause(error: BaseException, cause: BaseException) -> str:
+    return sanitize_text(f"{format_error(error)}; caused by {format_error(cause)}")
 
 
 def _state_delay(message: str, requested: timedelta, used: timedelta | None) -> str:

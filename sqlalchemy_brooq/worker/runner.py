@@ -27,6 +27,7 @@ from sqlalchemy_brooq.errors import (
     Signal,
     delay_of,
     find_exception,
+    mark_misuse,
 )
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, parents_of
 from sqlalchemy_brooq.producer import insert
@@ -64,6 +65,7 @@ class Runner:
         store: Stores the steps of handlers.
         run_blocking: Runs a blocking function on behalf of an async handler.
         batch_engine: The application's engine, if the dispatcher connects like it. Otherwise no chain is batched.
+        expects_deployments: Whether a newer worker may be able to read a payload that this one cannot.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class Runner:
         store: JobStore,
         run_blocking: RunBlocking = run_in_thread,
         batch_engine: Engine | None = None,
+        expects_deployments: bool = True,
     ) -> None:
         self._tracker = tracker
         self._sessions = sessions
@@ -84,6 +87,7 @@ class Runner:
         self._run_blocking = run_blocking
         self._batch_engine = batch_engine
         self._batch_after = 0.0
+        self._expects_deployments = expects_deployments
 
     def run_sync(self, attempt: Attempt) -> None:
         """Run a sync handler in the calling thread and settle the attempt."""
@@ -234,7 +238,8 @@ class Runner:
             return SUCCESS
         if inspect.iscoroutine(result):
             result.close()
-            raise TypeError("the handler returned a coroutine that was never awaited; declare it with 'async def'")
+            message = "the handler returned a coroutine that was never awaited; declare it with 'async def'"
+            raise mark_misuse(TypeError(message))
         if attempt.handler.options.keep_result:
             try:
                 return Outcome(Event.DONE, result=self._encode(result))
@@ -254,14 +259,20 @@ class Runner:
         if span is not None:
             span.end(None if attempt.fenced_out else attempt.outcome)
 
+    def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
+        claim, options = attempt.claim, attempt.handler.options
+        if self._expects_deployments and (outcome := retry.await_newer_worker(claim, options, error)):
+            return outcome
+        return retry.decide(
+            claim.attempt, claim.requeues, options, error, claim.cause, retryable=attempt.transaction_failed
+        )
+
     def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:
         claim, options = attempt.claim, attempt.handler.options
         # Inspecting the exception runs application code such as __str__, which may block or raise. Do it before
         # concluding the attempt, while the watchdog can still time it out.
         try:
-            outcome = attempt.outcome or retry.decide(
-                claim.attempt, claim.requeues, options, error, claim.cause, retryable=attempt.transaction_failed
-            )
+            outcome = attempt.outcome or self._decide(attempt, error)
             interrupted = retry.is_interruption(error)
             deliberate = isinstance(error, InvalidPayload) or find_exception(error, Signal) is not None
             deliberate = deliberate or retry.sleep_delay(error) is not None

@@ -20,10 +20,10 @@ from typing import Any, Final, NoReturn
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.db.connection import reconnect_delays
-from sqlalchemy_brooq.db.errors import is_transient
+from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, format_error, is_transient, sqlstate
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql.steps import load_steps, save_step
-from sqlalchemy_brooq.errors import LeaseLost, LifecycleError, Suspended
+from sqlalchemy_brooq.errors import LeaseLost, LifecycleError, PayloadError, Suspended, mark_misuse
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH, JobState, Parent
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
@@ -128,7 +128,8 @@ class AttemptSteps:
         if self._attempt.handler.options.transactional:
             raise LifecycleError("steps and sleeps need a handler that is not transactional")
         if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH) or "\0" in name:
-            raise ValueError(f"a step name must be 1 to {MAX_NAME_LENGTH} characters, got {short_repr(name)}")
+            message = f"a step name must be 1 to {MAX_NAME_LENGTH} characters, got {short_repr(name)}"
+            raise mark_misuse(ValueError(message))
         if self.suspended is not None:
             raise self.suspended
         if name in self._used:
@@ -147,7 +148,7 @@ class AttemptSteps:
         stored = self._load().get(name)
         if stored and not _time_left(stored):
             return False
-        value = stored.value if stored else json.dumps({"sleep": parse_bounded_duration(duration).total_seconds()})
+        value = stored.value if stored else _encode_sleep(duration)
         self._remaining[name] = _time_left(self._retry(partial(self._try_save, name, value)))
         return True
 
@@ -165,8 +166,17 @@ class AttemptSteps:
     def _save_result(self, name: str, result: Any) -> Any:
         if inspect.iscoroutine(result):
             result.close()
-            raise TypeError(f"the function of step {name!r} is async; use `await claim.astep()`")
-        return self._retry(partial(self._try_save, name, self._encode(result)))
+            raise mark_misuse(TypeError(f"the function of step {name!r} is async; use `await claim.astep()`"))
+        try:
+            value = self._encode(result)
+        except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything
+            raise _unstorable(name, error) from None
+        try:
+            return self._retry(partial(self._try_save, name, value))
+        except DBAPIError as error:
+            if (sqlstate(error) or "").startswith(DATA_EXCEPTION):
+                raise _unstorable(name, error) from None
+            raise
 
     def _try_save(self, name: str, value: str) -> Any:
         """Return the stored row, or ``None`` if another transaction has locked the job."""
@@ -209,6 +219,19 @@ class AttemptSteps:
             if stop is not None:
                 attempt.stop = stop
                 self._claim.check()
+
+
+def _unstorable(name: str, error: Exception) -> PayloadError:
+    reason = str(error) if isinstance(error, PayloadError) else format_error(error)
+    return PayloadError(f"step {name!r} has run, but cannot be stored: {reason}")
+
+
+def _encode_sleep(duration: DurationLike) -> str:
+    try:
+        return json.dumps({"sleep": parse_bounded_duration(duration).total_seconds()})
+    except ValueError as error:
+        mark_misuse(error)
+        raise
 
 
 def _time_left(row: Any) -> timedelta:

@@ -57,6 +57,7 @@ READ_CLAIMED: Final = limits_sql.read_claimed()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
 RELEASE: Final = leases_sql.release()
+EXPIRE_LEASES: Final = leases_sql.expire_leases()
 WRITE_PROGRESS: Final = leases_sql.write_progress()
 
 _VALUE_ERRORS: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
@@ -223,10 +224,26 @@ class JobStore:
         held = {n - 1 for (n,) in self.execute(STILL_HELD, **claim_parameters(self._worker, claims))}
         return [index in held for index in range(len(claims))]
 
-    def reap(self, max_requeues: Mapping[str, int], limit: int) -> list[ReapedJob]:
-        """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead."""
-        guards = {"requeue_topic": list(max_requeues), "requeue_limit": list(max_requeues.values())}
-        return _reaped_jobs(self._sweep("requeue", leases_sql.reap, leases_sql.expired_leases, limit, **guards))
+    def expire_leases(self, workers: Iterable[str]) -> None:
+        """End the leases of *workers* now. Those of locked or rejected jobs run out as usual."""
+        try:
+            self.execute(EXPIRE_LEASES, workers=list(workers))
+        except DBAPIError as error:
+            if not is_row_rejected(error):
+                raise
+            log.error("could not end the leases of a process that has exited: %s", format_error(error), exc_info=error)
+
+    def reap(self, max_requeues: Mapping[str, int], limit: int, first_delay: float = 0.0) -> list[ReapedJob]:
+        """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead.
+
+        A job that is requeued for the second time waits for up to *first_delay* seconds, and twice as long each time.
+        """
+        parameters = {
+            "requeue_topic": list(max_requeues),
+            "requeue_limit": list(max_requeues.values()),
+            "first_delay": first_delay,
+        }
+        return _reaped_jobs(self._sweep("requeue", leases_sql.reap, leases_sql.expired_leases, limit, **parameters))
 
     def cancel_expired(self, limit: int) -> list[ReapedJob]:
         """Cancel up to *limit* waiting jobs whose ``expires_at`` has passed."""

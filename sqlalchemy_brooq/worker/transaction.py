@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import inspect
 import re
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
@@ -24,7 +25,7 @@ from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, 
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, IN_FAILED_TRANSACTION, LOCK_ERRORS, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
-from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
+from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
@@ -176,7 +177,7 @@ class AttemptTransaction:
         # handler changed its own row, that has now been rolled back and the job still needs an outcome.
         attempt.fenced_out = True
         message = "the handler modified its own job row and was rolled back; raise brooq.CancelJob to cancel the job"
-        self._tracker.fail(attempt, TransactionMisused(message))
+        self._tracker.fail(attempt, mark_misuse(TransactionMisused(message)))
 
     def _begin(self) -> None:
         self._guarded.begin(self._watch_ping)
@@ -301,6 +302,7 @@ class GuardedSession:
         self._checked_out: Connection | None = None
         self._state_unknown = False
         self._misuse: str | None = None
+        self._misuse_repeats = False
         self._has_begun = False  # drivers send BEGIN with the first statement
         self._is_prepared_for_abort = False
         self._started_at: object = None
@@ -439,7 +441,7 @@ class GuardedSession:
 
     def _check_intact(self) -> None:
         if self._misuse is not None:  # the application suppressed the error
-            raise TransactionMisused(self._misuse)
+            self._reject(self._misuse)
         unchanged = self.session.get_transaction() is self._session_transaction
         if unchanged and not self.session.is_active:
             raise TransactionMisused("a flush failed and rolled back the transaction; use begin_nested() to recover")
@@ -452,7 +454,8 @@ class GuardedSession:
 
     def _on_rollback(self, *_: Any) -> None:
         if not is_flushing(self.session):  # a failed flush rolls back and raises its own error
-            self._on_end()
+            # The worker cannot see whether an async handler is reacting to an exception, which is likely.
+            self._reject(_MISUSE_MESSAGE, repeats=self._loop is None)
 
     def _on_end(self, *_: Any) -> None:
         self._reject(_MISUSE_MESSAGE)
@@ -479,10 +482,12 @@ class GuardedSession:
         if _has_statement(sql, _WRITES):
             self._reject(_OTHER_BIND_MESSAGE.format(connection.engine.url.database))
 
-    def _reject(self, message: str) -> None:
+    def _reject(self, message: str, *, repeats: bool = True) -> None:
         self._state_unknown = True
-        self._misuse = self._misuse or message
-        raise TransactionMisused(self._misuse)
+        if self._misuse is None:
+            # After ``except OperationalError: session.rollback()``, the next attempt may well succeed.
+            self._misuse, self._misuse_repeats = message, repeats and sys.exception() is None
+        raise mark_misuse(TransactionMisused(self._misuse), repeats=self._misuse_repeats)
 
 
 # On the class, because adding and removing a listener for each job is slow.
@@ -530,7 +535,8 @@ def _invoke_callback(callback: Callable[[Any], Any], session: Session | AsyncSes
     if inspect.isawaitable(result) != is_async:
         if inspect.iscoroutine(result):
             result.close()
-        raise TypeError(f"on_success() needs {'an async' if is_async else 'a sync'} function here, got {callback!r}")
+        kind = "an async" if is_async else "a sync"
+        raise mark_misuse(TypeError(f"on_success() needs {kind} function here, got {callback!r}"))
     return result
 
 

@@ -114,14 +114,13 @@ class Worker:
         self._tracker.outcomes.wake = self._dispatchers.wake
 
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
-        self._autostop = AutoStop(
-            options, self._executor, self._tracker, config.shutdown_grace, self._scheduler, self._jobs_left
-        )
+        self._autostop = AutoStop(options, self._executor, self._tracker, self._scheduler, self._jobs_left)
         self._registration = Registration(self._shared, self.name, config, handlers)
-        self._services = {service.name: service for service in self._create_services() if service.enabled}
+        self._services = {service.name: service for service in self._create_services(options) if service.enabled}
         for service in self._services.values():
             service.queue_name = options.queue_name
         self._tracker.wake_resolver = self._services[Resolver.name].wake
+        options.on_created(self.name)
 
     def _create_planner(self, capacity: int) -> ClaimPlanner:
         topics = [LimitedTopic(name, handler.options) for name, handler in self._handlers.items()]
@@ -134,13 +133,14 @@ class Worker:
         self._tracker.on_removed = planner.released
         return planner
 
-    def _create_services(self) -> list[Service]:
+    def _create_services(self, options: RunOptions) -> list[Service]:
         """Return the background services in the order in which they start."""
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
         retention = Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count))
         sampler = Sampler(maintenance, self._metrics.samples)
         retention.temporary_connection = sampler.temporary_connection = connections.get("maintenance")
+        period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
         names = map(dispatcher_name, range(self._dispatcher_count))
         dispatchers = [Dispatcher(number, self._store(name), self._dispatchers) for number, name in enumerate(names)]
         for dispatcher in dispatchers[1:]:
@@ -148,7 +148,7 @@ class Worker:
         return [
             Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._autostop),
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
-            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, config.reaper_period.total_seconds()),
+            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, options.exited_workers),
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
             Resolver(self._shared, config, tracker.reporter, self.check_for_jobs),
@@ -191,6 +191,7 @@ class Worker:
             self._dispatchers.stop_claiming()
             self._registration.withdraw()
             self._executor.requeue_waiting()
+            self._executor.waits_for_given_up = self._autostop.time_to_kill() is None
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
             running = self._executor.running()
@@ -220,6 +221,10 @@ class Worker:
     def check_leases(self) -> None:
         """Detect lost leases without waiting for the next renewal."""
         self._services[Heartbeat.name].wake()
+
+    def check_exited_workers(self) -> None:
+        """Requeue the jobs of `RunOptions.exited_workers` without waiting for the reaper's next iteration."""
+        self._services[Reaper.name].wake()
 
     def health(self) -> Health:
         """Return the health of the worker."""

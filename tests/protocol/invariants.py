@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
@@ -95,7 +95,7 @@ def check_reap(change: Change) -> None:
         assert new.last_error == f"lease expired {old.requeues + 1} times"
     else:
         assert new.requeues == old.requeues + 1
-        assert new.available_at == change.at
+        assert change.at <= new.available_at <= change.at + timedelta(hours=1 if old.requeues else 0)
 
 
 def check_row(row: Row) -> None:

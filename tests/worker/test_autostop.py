@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import os
+import signal
+import sys
 from collections import Counter
 from datetime import timedelta
 from pathlib import Path
@@ -18,7 +21,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.commands import CommandResult, RunningWorker, invoke, render_url
+from tests.support.commands import COMMAND, CommandResult, RunningWorker, invoke, render_url
 from tests.support.graphs import chain
 from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import is_alive
@@ -68,6 +71,14 @@ async def cancelable():
 @queue.task(max_requeues=1)
 def freeze():
     ctypes.PyDLL(None).sleep(600)
+
+@queue.task
+def crash():
+    time.sleep(0.1)
+    os.kill(os.getpid(), 9)
+
+other = brooq.Queue(queue.database.engine, brooq.Config(shutdown_grace="8s"))
+other.task("other.wait")(wait.__wrapped__)
 """
 
 
@@ -266,6 +277,48 @@ def test_overrunning_handler_is_killed_before_its_retry(engine: Engine) -> None:
         rows = [wait_for(engine, job_id, "done") for job_id in (quick, slow, overrun)]
         assert [(row["attempts"], row["result"] == pid) for row in rows] == [(1, True), (1, False), (2, False)]
         assert worker.end() == 0
+
+
+@pytest.mark.slow
+def test_hard_kill_refunds_the_jobs_of_every_queue(engine: Engine) -> None:
+    Path("shop.py").write_text(APP + 'queue.reconfigure(shutdown_grace="0")')
+    with start(engine, "shop:other", "--processes=1") as worker:
+        (bystander,) = add(engine, Job("other.wait", {"name": "slow"}))
+        eventually(Path("slow.started").exists)
+        pid = serving_pid(engine)
+        add(engine, Job("overrun"))
+        eventually(lambda: not is_alive(pid))
+        Path("slow").touch()
+
+        row = wait_for(engine, bystander, "done")
+        assert (row["attempts"], row["requeues"]) == (1, 0)
+        assert worker.end() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [1, 2])
+def test_jobs_of_a_dead_process_are_requeued_at_once(engine: Engine, processes: int) -> None:
+    with start(engine, f"--processes={processes}", "--lease=1h") as worker:
+        worker.announcement()
+        job_id, pid = start_waiting(engine, "slow")
+        os.kill(pid, signal.SIGKILL)
+        eventually(lambda: not is_alive(pid))
+        Path("slow").touch()
+
+        row = wait_for(engine, job_id, "done")
+        assert (row["attempts"], row["requeues"]) == (2, 1)
+        assert worker.end() == 0
+
+
+@pytest.mark.slow
+def test_job_gets_away_from_one_that_kills_its_process(engine: Engine) -> None:
+    crash, healthy = add(engine, Job("crash"), Job("mail.send", {"seconds": 0.3}))
+    no_delay = "import sqlalchemy_brooq.cli.supervisor.parent as parent; parent.STABLE_UPTIME = 0"
+    worker_command = [*COMMAND, "run", "shop:queue", "--lease=3s"]
+    supervisor = (sys.executable, "-c", f"{no_delay}; parent.main({worker_command!r}, 1, None, None)")
+    with start(engine, command=supervisor, QUEUE_POLL_INTERVAL="50ms"):
+        assert wait_for(engine, healthy, "done")["requeues"] >= 2
+        assert job_row(engine, crash)["state"] != "dead"
 
 
 @pytest.mark.slow

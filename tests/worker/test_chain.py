@@ -98,7 +98,7 @@ def test_invalid_chained_job_fails_attempt_and_rolls_back(
 
     row = run_one(harness, handle, transactional=transactional)
 
-    assert (row["state"], harness.jobs("next")) == ("failed", [])
+    assert (row["state"], harness.jobs("next")) == ("dead", [])
     assert row["last_error"].startswith("PayloadError")
 
 

@@ -143,7 +143,9 @@ def test_failing_callback_fails_attempt_and_rolls_back(
 
     row = run_one(harness, handle, transactional=transactional)
 
-    assert row["state"] == "failed"
+    # An async handler's rollback may be its reaction to a transient error.
+    repeats = error == "TransactionMisused" and not (callback is rolls_back and harness.kind == "async")
+    assert row["state"] == ("dead" if repeats else "failed")
     assert row["last_error"].startswith(error)
     assert harness.jobs("next") == []
 

@@ -99,9 +99,9 @@ def test_async_session_cannot_end_transaction(make_harness: MakeHarness, *, swal
     harness.start()
 
     for job_id in ids:
-        assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("TransactionMisused")
+        assert harness.wait_for_state(job_id, "failed", "dead", "done")["last_error"].startswith("TransactionMisused")
     assert harness.notes() == []
-    assert harness.outcomes("t") == {"failed": len(actions)}
+    assert harness.outcomes("t") == {"dead": 3, "failed": 3}  # a rollback may be a reaction to a transient error
 
 
 async def commit_connection(session: AsyncSession) -> None:
@@ -231,6 +231,6 @@ def test_handler_modifying_own_row_is_rolled_back(engine: Engine, make_queue: Ma
 
     eventually(all_settled(engine))
     row = job_row(engine, job_id)
-    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 2, 0)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 1, 0)
     assert "raise brooq.CancelJob" in row["last_error"]
     assert count_rows(engine) == 0

@@ -10,7 +10,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -20,7 +20,7 @@ from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
 from sqlalchemy_brooq.runtime import QueueGroup
-from sqlalchemy_brooq.worker.autostop import RunOptions
+from sqlalchemy_brooq.worker.autostop import ProcessKiller, RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -54,6 +54,8 @@ class SupervisedWorker:
         self._signals = StopSignals(once=True)
         self._is_first = True
         self._must_die = False
+        self._group: QueueGroup | None = None
+        self._exited_workers: Sequence[str] = ()
         self._may_start = threading.Event()
         self._stopped = threading.Event()
         # Held from collecting to sending, so that older metrics never arrive after newer ones.
@@ -72,7 +74,7 @@ class SupervisedWorker:
 
     def run(self, group: QueueGroup, options: RunOptions) -> StopReport:
         """Wait for the supervisor's permission to start, and run *group* until it is stopped."""
-        config = group.config
+        self._group, config = group, group.config
         self._shutdown_grace = max(queue.config.shutdown_grace for queue in group.queues).total_seconds()
         self._collectors = {
             "health": group.health_report,
@@ -86,7 +88,14 @@ class SupervisedWorker:
         threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
         schedules = self._is_first or not options.burst
-        options = replace(options, schedules=schedules, on_drained=self._channel.send, request_kill=self._kill)
+        options = replace(
+            options,
+            schedules=schedules,
+            on_drained=self._channel.send,
+            killer=ProcessKiller(self._shutdown_grace, self._kill),
+            on_created=lambda name: self._channel.send("worker", name=name),
+            exited_workers=lambda: self._exited_workers,
+        )
 
         def report_ready() -> None:
             self._channel.send("ready", topics=sorted(group.topics - options.excluded_topics), slots=group.slots)
@@ -122,13 +131,22 @@ class SupervisedWorker:
             match message:
                 case {"type": "start"}:
                     self._is_first = message.get("first", True)
+                    self._exited_workers = message.get("exited", ())
                     self._may_start.set()
+                case {"type": "exited", "workers": names}:
+                    self._on_exited(names)
                 case {"type": "force_stop"}:
                     self._signals.force_stop()
                 case {"type": "request", "name": name}:
                     with self._lock:
                         self._channel.send("response", name=name, value=self._collect(name))
         self._exit_if_orphaned()
+
+    def _on_exited(self, names: Sequence[str]) -> None:
+        self._exited_workers = names
+        if self._group is not None:
+            for worker in list(self._group.workers.values()):
+                worker.check_exited_workers()
 
     def _push_metrics(self) -> None:
         """Send the metrics periodically and once after stopping, because a dead process cannot be queried."""

@@ -62,6 +62,7 @@ class Supervisor:
         self._command = command
         self._replicas = [Replica(index) for index in range(processes)]
         self._processes: dict[int, WorkerProcess] = {}
+        self._exited_workers: dict[str, float] = {}  # by name, the time at which their leases end anyway
         self._metrics = MetricsAggregator()
         self._server: HealthServer | None = None
 
@@ -214,6 +215,8 @@ class Supervisor:
             match message["type"]:
                 case "settings":
                     self._on_settings(process, message)
+                case "worker":
+                    process.worker_names.append(message["name"])
                 case "ready":
                     self._on_ready(process, message)
                 case "metrics":
@@ -243,7 +246,7 @@ class Supervisor:
     def _on_settings(self, process: WorkerProcess, message: Message) -> None:
         """Let the worker start once the health server is listening, so that no job is claimed if its port is busy."""
         process.shutdown_grace = message["grace"]
-        process.max_silence = message.get("lease", math.inf)
+        process.lease = process.max_silence = message.get("lease", math.inf)
         if not self._started and self._server is None and message["listen"] is not None:
             app = create_health_app(self._replicas, self._metrics, message["token"])
             try:
@@ -254,7 +257,7 @@ class Supervisor:
                 self._stop_all()
                 return
             self._server.start()
-        process.channel.send("start", first=not self._started)
+        process.channel.send("start", first=not self._started, exited=list(self._exited_workers))
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
@@ -283,6 +286,8 @@ class Supervisor:
                 return
             if process := self._processes.pop(pid, None):
                 self._close(process)
+                if status and process.worker_names:
+                    self._expire_leases(process)
                 self._on_exit(process, os.waitstatus_to_exitcode(status))
 
     def _close(self, process: WorkerProcess) -> None:
@@ -292,6 +297,15 @@ class Supervisor:
             self._selector.unregister(process.channel.socket)
         process.close()
         self._metrics.mark_exited(process.pid)
+
+    def _expire_leases(self, process: WorkerProcess) -> None:
+        """Have the other processes, or the next one, requeue the jobs of *process*. The supervisor has no database."""
+        now = time.monotonic()
+        self._exited_workers = {name: end for name, end in self._exited_workers.items() if end > now}
+        self._exited_workers |= dict.fromkeys(process.worker_names, now + process.lease)
+        for other in self._processes.values():
+            if other.lease:  # it has sent its settings; the others are told when they do
+                other.channel.send("exited", workers=list(self._exited_workers))
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
         replica = self._replicas[process.index]

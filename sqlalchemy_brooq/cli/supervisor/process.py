@@ -10,13 +10,15 @@ The channel is a socket pair that carries one JSON message per line::
       recycled    {}                       exiting at the limit on jobs or memory
       finished    {}                       exiting at the end of a burst
       kill        {at}                     a handler does not stop: kill the process by this monotonic time
+      worker      {name}                   the name under which one of its queues is about to claim jobs
       ready       {topics, slots}          the worker is running
       response    {name, value}            reply to a request
       metrics     {value}                  sent periodically, and before exiting
       fatal       {}                       the worker is exiting, and a new one would fail in the same way
 
     supervisor → worker
-      start       {first}                  the health server is listening; whether no worker ran before
+      start       {first, exited}          the health server is listening; whether no worker ran before; see below
+      exited      {workers}                the names from processes that have died within the last lease
       request     {name}                   "health", "metrics" or "table_metrics"
       force_stop  {}                       equivalent to a second signal
 
@@ -64,6 +66,8 @@ class WorkerProcess:
         self.index = index
         self.started_at = time.monotonic()
         self.shutdown_grace = 0.0
+        self.lease = 0.0
+        self.worker_names: list[str] = []
         self.ready = False
         self.stopping = False
         self.exit_reason: str | None = None

@@ -25,7 +25,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, FromClause
-from sqlalchemy.types import Boolean, Double, Integer, Interval, Text, Uuid
+from sqlalchemy.types import Boolean, Double, Integer, Text, Uuid
 
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.common import (
@@ -33,6 +33,7 @@ from sqlalchemy_brooq.db.sql.common import (
     INTEGER_ARRAY,
     JOB_ID,
     LEASE,
+    SECOND,
     TIMESTAMP,
     TIMESTAMP_ARRAY,
     TOPIC_ARRAY,
@@ -88,7 +89,6 @@ LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "skip_probe": Boolean
 """A priority, and whether to search it without first probing for a ready job."""
 
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
-_SECOND: Final = literal_column("interval '1 second'", Interval())
 _MIN_UUID: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
 _MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 
@@ -272,7 +272,7 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     return _done_values(outcome) | {
         "state": func.coalesce(outcome["state"], state_literal(JobState.DONE)),
         "attempts": func.greatest(JOB.c.attempts - func.coalesce(outcome["refund"], _ZERO), _ZERO),
-        "available_at": per_row(func.coalesce(func.now() + outcome["delay"] * _SECOND, JOB.c.available_at)),
+        "available_at": per_row(func.coalesce(func.now() + outcome["delay"] * SECOND, JOB.c.available_at)),
         "locked_by": case((runs_again, null()), else_=JOB.c.locked_by),
         "locked_until": case((runs_again, null()), else_=JOB.c.locked_until),
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),

@@ -62,6 +62,7 @@ CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": 
 """The columns that, together with the worker, identify a claim."""
 
 UTC_ZONE: Final = literal_column("'UTC'", Text())
+SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
 LEASE: Final = bindparam("lease", type_=Interval())

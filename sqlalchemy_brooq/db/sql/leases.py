@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import bindparam, case, cast, exists, func, null, select, true, update
+from sqlalchemy import any_, bindparam, case, cast, exists, func, null, select, true, update
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.expression import ColumnElement, Executable
-from sqlalchemy.types import BigInteger, Integer, Text
+from sqlalchemy.types import BigInteger, Double, Integer, Text
 
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.claim import claim_statuses
@@ -16,6 +16,8 @@ from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
     JOB_ID,
     LEASE,
+    SECOND,
+    TEXT_ARRAY,
     WORKER,
     AnySelect,
     append_error,
@@ -37,6 +39,9 @@ REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.state)
 """The columns returned for a requeued or expired job."""
 ONE_JOB: Final = JOB.c.id == JOB_ID
 """Restricts `reap` or `cancel_expired` to the job ``job_id``."""
+MAX_REQUEUE_DELAY: Final = 3_600
+"""The longest that a requeued job waits, in seconds."""
+_MAX_DOUBLINGS: Final = 62
 
 
 def renew() -> Executable:
@@ -93,6 +98,13 @@ def release() -> Executable:
     )
 
 
+def expire_leases() -> Executable:
+    """End the leases of the workers in the array ``workers`` now; returns the ID of each job."""
+    is_theirs = JOB.c.locked_by == any_(bindparam("workers", type_=TEXT_ARRAY))
+    jobs = update(JOB).where(skip_locked(leased(), _unexpired(), is_theirs))
+    return jobs.values(locked_until=func.now(), updated_at=func.now()).returning(JOB.c.id)
+
+
 @cache
 def reap(*conditions: ColumnElement[bool]) -> Executable:
     """Requeue up to ``batch`` jobs whose lease has expired and that meet *conditions*.
@@ -101,17 +113,21 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
 
     The arrays ``requeue_topic`` and ``requeue_limit`` hold the ``max_requeues`` of each topic. A job that has reached
     its limit becomes dead instead, with the error "lease expired N times".
+
+    From its second requeue on, a job waits for a random delay. Its maximum starts at ``first_delay`` seconds (by
+    default 0), and doubles up to `MAX_REQUEUE_DELAY`.
     """
     jobs = expired_leases(*conditions).cte("expired")
-    return update_joined(jobs).values(_reap_values(jobs.c.poisoned)).returning(*REAPED, jobs.c.held_by)
+    return update_joined(jobs).values(_reap_values(jobs.c.poisoned, jobs.c.delay)).returning(*REAPED, jobs.c.held_by)
 
 
 def expired_leases(*conditions: ColumnElement[bool]) -> AnySelect:
-    """Select and lock the jobs to reap: (id, poisoned, held_by). A poisoned job has reached its ``max_requeues``."""
+    """Select and lock the jobs to reap: (id, poisoned, held_by, delay). A poisoned job is at its ``max_requeues``."""
     limits = unnest_params("requeue", {"topic": Text(), "limit": Integer()})
     limit = select(func.min(limits.c.limit)).where(limits.c.topic == JOB.c.topic).scalar_subquery()
+    poisoned = (JOB.c.requeues >= limit).is_(true()).label("poisoned")
     return (
-        select(JOB.c.id, (JOB.c.requeues >= limit).is_(true()).label("poisoned"), JOB.c.locked_by.label("held_by"))
+        select(JOB.c.id, poisoned, JOB.c.locked_by.label("held_by"), _requeue_delay().label("delay"))
         .where(leased(), JOB.c.locked_until < func.now(), *conditions)
         .order_by(JOB.c.locked_until, JOB.c.id)
         .limit(bindparam("batch", type_=Integer))
@@ -142,14 +158,21 @@ def _unexpired() -> ColumnElement[bool]:
     return JOB.c.locked_until >= func.now()
 
 
-def _reap_values(poisoned: ColumnElement[bool]) -> dict[str, Any]:
+def _requeue_delay() -> ColumnElement[float]:
+    """Return random seconds, so that jobs that were claimed together with one that kills its process get away."""
+    factor = func.power(2, func.least(JOB.c.requeues - 1, _MAX_DOUBLINGS))
+    longest = func.least(bindparam("first_delay", 0.0, type_=Double) * factor, MAX_REQUEUE_DELAY)
+    return case((JOB.c.requeues > 0, func.random() * longest), else_=0)
+
+
+def _reap_values(poisoned: ColumnElement[bool], delay: ColumnElement[float]) -> dict[str, Any]:
     """Return the values to write for an expired lease: a requeue, or a failure if *poisoned*."""
     # Plain SQL may have set requeues to the maximum integer; an overflow would fail the whole batch.
     error = func.concat("lease expired ", cast(JOB.c.requeues, BigInteger) + 1, " times")
     return {
         "state": case((poisoned, entering(Event.DEAD)), else_=entering(Event.REQUEUED)),
         "requeues": case((poisoned, JOB.c.requeues), else_=func.least(JOB.c.requeues, MAX_INTEGER - 1) + 1),
-        "available_at": per_row(case((poisoned, JOB.c.available_at), else_=func.now())),
+        "available_at": per_row(case((poisoned, JOB.c.available_at), else_=func.now() + delay * SECOND)),
         "locked_by": case((poisoned, JOB.c.locked_by), else_=null()),
         "locked_until": case((poisoned, JOB.c.locked_until), else_=null()),
         "last_error": per_row(case((poisoned, error), else_=JOB.c.last_error)),

@@ -1,0 +1,208 @@
+"""A job is neither retried nor killed for something that a retry cannot change."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job
+from sqlalchemy_brooq.testing import run_job
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.waiting import eventually, job_row
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    return make_queue(engine)
+
+
+@pytest.mark.parametrize("result", [object(), float("nan"), "a\0b"], ids=["object", "nan", "nul"])
+def test_step_with_unstorable_result_runs_once(engine: Engine, queue: brooq.Queue, result: object) -> None:
+    charges: list[object] = []
+
+    def charge() -> object:
+        charges.append(result)
+        return result
+
+    @queue.task
+    def pay() -> None:
+        brooq.current_claim().step("charge", charge)
+
+    (job_id,) = add_jobs(engine, pay.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    row = job_row(engine, job_id)
+    assert (row["state"], len(charges)) == ("dead", 1)
+    assert row["last_error"].startswith("PayloadError: step 'charge' has run, but cannot be stored: ")
+
+
+def test_misuse_is_not_retried(session: Session, queue: brooq.Queue) -> None:
+    @queue.task
+    def greet(name: str) -> None: ...
+
+    async def in_group(claim: Claim) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(claim.astep("a", object))
+
+    def wrapped(claim: Claim) -> None:
+        try:
+            claim.step("a", object)
+        except brooq.PayloadError as error:
+            raise RuntimeError("no") from error
+
+    untyped: Any = greet
+    cases: list[Callable[[Any], Any]] = [
+        in_group,
+        wrapped,
+        lambda claim: [claim.step("a", int) for _ in range(2)],
+        lambda claim: claim.step("", int),
+        lambda claim: claim.step("a", asyncio.sleep, 0),
+        lambda claim: claim.sleep("a", "soon"),
+        lambda claim: claim.progress("half"),
+        lambda claim: claim.chain("next"),
+        lambda claim: claim.chain(Job("Not a topic")),
+        lambda claim: claim.chain(untyped.job(nam="Ada")),
+        lambda claim: claim.chain(untyped.job(object())),
+        lambda claim: claim.on_success(None),
+        lambda claim: claim.on_success(asyncio.sleep),
+        lambda claim: claim.on_success(Session.commit),
+        lambda claim: asyncio.sleep(0),
+    ]
+    for number, handler in enumerate(cases):
+        queue.register(f"t{number}", handler)
+
+    records = [run_job(session, queue, Job(f"t{number}")) for number in range(len(cases))]
+
+    assert [record for record in records if record.outcome != "dead"] == []
+    assert all("step 'a'" in str(record.error) for record in records[:2])
+
+
+def test_middleware_that_does_not_yield_is_not_retried(session: Session, queue: brooq.Queue) -> None:
+    @queue.middleware
+    def skip(claim: Claim) -> Iterator[None]:
+        yield from ()
+
+    queue.register("t", lambda _: None)
+
+    assert run_job(session, queue, Job("t")).outcome == "dead"
+
+
+def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Queue) -> None:
+    @queue.task(transactional=True)
+    def rolls_back(session: Session) -> None:
+        try:
+            session.execute(text("SELECT 1 / 0"))
+        except Exception:
+            session.rollback()
+            raise
+
+    @queue.task(transactional=True)
+    def replays_too_early(session: Session) -> None:
+        brooq.replay(session, brooq.current_claim().id)
+
+    @queue.task
+    def asks_for_a_retry() -> None:
+        try:
+            Job("Not a topic")
+        except brooq.InvalidJob as error:
+            raise brooq.RetryLater("1ms") from error
+
+    jobs = [rolls_back.job(), replays_too_early.job(), asks_for_a_retry.job()]
+
+    assert [run_job(session, queue, job).outcome for job in jobs] == ["failed"] * 3
+
+
+@dataclass
+class Order:
+    number: int
+
+
+@pytest.mark.parametrize(("backoff_max", "delay"), [("20s", 20), ("1h", 60)])
+def test_young_job_waits_for_a_newer_worker(
+    engine: Engine, make_queue: MakeQueue, backoff_max: str, delay: int
+) -> None:
+    queue = make_queue(engine, max_attempts=1, backoff_max=backoff_max)
+
+    @queue.task
+    def greet(name: str) -> None:
+        raise brooq.InvalidPayload("name: unknown customer")
+
+    @queue.task(on_invalid="dead")
+    def strict() -> None: ...
+
+    @queue.handler("typed")
+    def typed(claim: Claim, order: Order) -> None: ...
+
+    newer = {"name": "Ada", "language": "en"}
+    young = add_jobs(engine, Job("greet", newer), Job("typed", {"number": "A1"}))
+    old, *_ = add_jobs(engine, Job("greet", newer), Job("strict", newer), greet.job("Ada"))
+    with engine.begin() as connection:
+        connection.execute(text("UPDATE job SET created_at = now() - interval '15 min' WHERE id = :id"), {"id": old})
+    with queue:
+        eventually(lambda: count_by_state(engine).keys() <= {"failed", "dead"})
+
+    assert count_by_state(engine) == {"failed": 2, "dead": 3}
+    for row in (job_row(engine, job_id) for job_id in young):
+        assert (row["state"], row["attempts"]) == ("failed", 0)
+        assert row["available_at"] - row["updated_at"] == timedelta(seconds=delay)
+        assert row["last_error"].startswith("InvalidPayload: ")
+
+
+def test_test_helpers_count_an_invalid_payload(session: Session, queue: brooq.Queue) -> None:
+    @queue.task(max_attempts=1)
+    def greet() -> None: ...
+
+    assert run_job(session, queue, Job("greet", {"language": "en"})).outcome == "dead"
+
+
+def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) -> None:
+    longest = {0: 0, 1: 100, 2: 200, 3: 400, 7: 3_600, 2**31 - 2: 3_600}
+    insert = """INSERT INTO job (topic, state, attempts, requeues, claimed_at, locked_by, locked_until)
+    SELECT 'other', 'processing', n + 1, n, now(), 'gone', now() FROM unnest(:counts) AS n, generate_series(1, 60)"""
+    with engine.begin() as connection:
+        connection.execute(text(insert.replace(":counts", f"ARRAY{list(longest)}")))
+
+    with make_queue(engine, lease="100s"):
+        eventually(lambda: count_by_state(engine).keys() == {"pending"})
+
+    delay = "extract(epoch FROM available_at - updated_at)"
+    with engine.connect() as connection:
+        rows = connection.execute(text(f"SELECT requeues - 1, min({delay}), max({delay}) FROM job GROUP BY 1")).all()
+    assert len(rows) == len(longest)
+    for requeues, least, most in rows:
+        assert 0 <= least <= longest[requeues] / 2 <= most <= longest[requeues]
+
+
+@pytest.mark.parametrize(
+    ("signal", "message"),
+    [
+        (brooq.RetryLater("10ms"), "RetryLater: retry in 0:00:00.010000"),
+        (brooq.RetryLater("10ms", "busy"), "RetryLater: busy"),
+        (brooq.PreserveAttempt("busy"), "PreserveAttempt: busy"),
+        (brooq.FailJob(), "FailJob"),
+        (brooq.CancelJob("gone"), "CancelJob: gone"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_signal_names_its_cause(
+    session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture, signal: Exception, message: str
+) -> None:
+    @queue.task
+    def fetch() -> None:
+        raise signal from ConnectionError("no route to host")
+
+    with caplog.at_level(logging.INFO):
+        record = run_job(session, queue, fetch.job())
+
+    assert record.error == f"{message}; caused by ConnectionError: no route to host"
+    assert any(line.endswith(record.error) for line in caplog.messages)
