@@ -519,7 +519,8 @@ class Queue:
 
         Raises:
             SchemaMismatch: The table is missing or has an incompatible revision.
-            LifecycleError: It was not called in the main thread, or the queue is running or closed.
+            LifecycleError: It was not called in the main thread, or the queue is running or closed. Or the worker has
+                stopped, because its login was rejected for a whole ``lease`` or a hung handler blocked the event loop.
         """
         return QueueGroup({self: ""}).run(RunOptions(), ready, StopSignals())
 

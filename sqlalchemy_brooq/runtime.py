@@ -87,6 +87,8 @@ class QueueGroup:
                     if ready is not None:
                         ready()
                         ready = None
+                    for worker in self.workers.values():
+                        worker.check_can_recover()
                     signals.wait(HEALTH_CHECK_INTERVAL)
             finally:
                 reports = self._stop(signals)

@@ -291,6 +291,9 @@ def _check_indexes(connection: Connection) -> Iterator[Finding]:
         yield _note(_NOT_COMPARED)
         return
     findings = [_index_finding(connection, diff) for diff in table_differences(connection) if diff.kind == "index"]
+    for name, table, column in connection.execute(catalog_sql.unindexed_foreign_keys(translated_schema(connection))):
+        text = f"the foreign key {name} has no index, so retention reads all of {table} for each job that it deletes"
+        findings.append(_problem(text, f"CREATE INDEX CONCURRENTLY ON {table} ({column})"))
     yield from findings
     if not any(finding.level.needs_attention for finding in findings):
         yield _ok("all present and valid")

@@ -11,7 +11,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from io import StringIO
 from pathlib import Path
@@ -19,12 +19,13 @@ from types import ModuleType
 from typing import Any, Final
 
 import click
-from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy import URL, Dialect, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
+from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
@@ -356,6 +357,8 @@ def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) 
     # No prepared statements, so that the commands work behind a pooler in transaction mode.
     engine = create_engine(resolved, connect_args={"prepare_threshold": None}, pool_size=pool_size, max_overflow=0)
     event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the server version
+    if not (url and url.strip()):
+        _follow_rotation(engine)
     try:
         yield with_schema(engine, schema)
     finally:
@@ -382,7 +385,25 @@ def ensure_bound(queue: Queue) -> None:
     create = create_async_engine if queue.needs_async_engine() else create_engine
     # Polling suggests a pooler in transaction mode, which cannot keep prepared statements.
     arguments = {"prepare_threshold": None} if queue.config.wakeup == "poll" else {}
-    queue.bind(create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True))
+    engine = create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True)
+    _follow_rotation(sync_engine(engine))
+    queue.bind(engine)
+
+
+def _follow_rotation(engine: Engine) -> None:
+    """If the environment's URL is in a file, read the user name and password again for each new connection."""
+    origin = secret_origin(URL_VARIABLE)
+    if origin is None or origin.kind == "environment":
+        return
+    url = engine.url
+
+    @event.listens_for(engine, "do_connect")
+    def update_credentials(dialect: Dialect, _record: object, _arguments: object, options: dict[str, Any]) -> None:
+        nonlocal url
+        with suppress(ValueError, UsageError):  # the file is being replaced
+            url = _parse_url(read_secret(origin.name), URL_FILE_VARIABLE)
+        _, current = dialect.create_connect_args(url)
+        options.update(user=current.get("user"), password=current.get("password"))  # psycopg ignores None
 
 
 def resolve_url(option: str | None) -> URL:

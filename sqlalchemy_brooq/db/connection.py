@@ -99,6 +99,7 @@ class PrivateConnection:
         self._session_timeout: float | None = None  # the timeout that the session's settings enforce
         self._max_milliseconds = MAX_INTEGER  # the application's own statement_timeout
         self._closed = False
+        self.logins = LoginHistory()
         self.sent_at: float | None = None
         """The monotonic time at which the latest statement or transaction began, after any time spent connecting."""
 
@@ -292,7 +293,7 @@ class PrivateConnection:
             connection.execution_options(isolation_level="AUTOCOMMIT")
 
     def _check_out(self) -> PoolProxiedConnection:
-        with _wrap_errors(self._engine.dialect.loaded_dbapi), limit_connect():
+        with self.logins.recording(), _wrap_errors(self._engine.dialect.loaded_dbapi), limit_connect():
             return self._pool.connect()
 
     def _set_generic_plans(self, connection: Connection) -> None:
@@ -304,6 +305,32 @@ class PrivateConnection:
         if not self._owns_session:  # a pooler in session mode
             self._owns_session = True
             self._restore_autocommit(connection)
+
+
+class LoginHistory:
+    """Records for how long a server has rejected every login, as opposed to being unavailable."""
+
+    def __init__(self) -> None:
+        self._rejection: tuple[OperationalError, float, float] | None = None  # with the first and the latest time
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record whether the block manages to connect."""
+        try:
+            yield
+        except OperationalError as error:
+            now, earlier = time.monotonic(), self._rejection
+            since = now if earlier is None else earlier[1]
+            self._rejection = None if _may_connect_later(error) else (error, since, now)
+            raise
+        self._rejection = None
+
+    def rejected_for(self, seconds: float) -> OperationalError | None:
+        """Return the latest error, if the logins have been rejected for at least *seconds*."""
+        if (rejection := self._rejection) is None:
+            return None
+        error, since, latest = rejection
+        return error if latest - since >= seconds else None
 
 
 @contextlib.contextmanager

@@ -8,6 +8,8 @@ from __future__ import annotations
 import atexit
 import inspect
 import json
+import sys
+import traceback
 from _json import encode_basestring, make_encoder
 from _queue import SimpleQueue
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -130,6 +132,12 @@ def socket_of(driver_connection: Any) -> Any:
     """Return the object that has the ``fileno()`` of a psycopg, psycopg2 or asyncpg connection."""
     transport = getattr(driver_connection, "_transport", None)
     return driver_connection if transport is None else transport.get_extra_info("socket")
+
+
+def format_stack(thread_id: int) -> str:
+    """Return the current stack of a thread like that of a traceback; empty if it has exited."""
+    frame = sys._current_frames().get(thread_id)  # noqa: SLF001
+    return "" if frame is None else "".join(traceback.format_stack(frame))
 
 
 def run_exit_functions() -> None:

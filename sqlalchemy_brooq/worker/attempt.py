@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
+from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
 from sqlalchemy_brooq.producer.insert import InsertParams
 from sqlalchemy_brooq.states import Event, JobState, Outcome, Progress
@@ -78,6 +79,8 @@ class Attempt:
     hung: bool = False
     given_up: bool = False
     """Whether the outcome was decided without waiting for the handler."""
+    connecting: bool = False
+    """Whether a transactional handler still waits for its connection, or never got it and was not called."""
     outcome: Outcome | None = None
     chained: Sequence[InsertParams] = ()
     """The jobs that the dispatcher inserts together with the outcome."""
@@ -118,6 +121,19 @@ class Attempt:
             self.started_at = now
             return True
 
+    def start_connecting(self) -> None:
+        """Note that the handler will be called once it has a connection."""
+        with _lock:
+            self.connecting = not self._concluded
+
+    def finish_connecting(self) -> bool:
+        """Restart the timeouts. Return False instead if the attempt was given up since `start_connecting`."""
+        with _lock:
+            if self.connecting and self._concluded:
+                return False
+            self.connecting, self.started_at = False, time.monotonic()
+            return True
+
     def conclude_if_waiting(self) -> bool:
         """Like `conclude`, but return False if the handler has started."""
         with _lock:
@@ -153,9 +169,13 @@ class Attempt:
         """Interrupt the handler and `conclude` the attempt without waiting for it."""
         return self._interrupt(cause, give_up=True)
 
-    def _interrupt(self, cause: Interruption, *, give_up: bool) -> bool:
+    def give_up_if_connecting(self, cause: Interruption) -> bool:
+        """Like `give_up`, but only while the attempt is `connecting`. Its handler is then never called."""
+        return self._interrupt(cause, give_up=True, if_connecting=True)
+
+    def _interrupt(self, cause: Interruption, *, give_up: bool, if_connecting: bool = False) -> bool:
         with _lock:
-            if self._concluded:
+            if self._concluded or (if_connecting and not self.connecting):
                 return False
             if give_up:
                 self._concluded = self.given_up = True
@@ -210,6 +230,8 @@ class AttemptTracker:
         self.worker = worker
         self.reporter = reporter
         self.outcomes = OutcomeBuffer()
+        self.logins = LoginHistory()
+        """Those of the attempts' transactions, which use the application's pool."""
         self.wake_resolver: Callable[[], None] = lambda: None
         """Called when the outcome of an awaited job was committed."""
         self.on_removed: Callable[[Iterable[Attempt]], None] = lambda _: None

@@ -29,6 +29,8 @@ class HandlerLoop:
         self.loop = loop
         self._thread: threading.Thread | None = None
         self.closing = False
+        self.blocked = False
+        """Whether the loop has stopped running callbacks. Set by the `LoopMonitor`."""
 
     @property
     def alive(self) -> bool:

@@ -16,6 +16,7 @@ from typing import Final
 from sqlalchemy_brooq.errors import Interruption, Shutdown
 from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.runner import Runner
@@ -58,6 +59,8 @@ class Executor:
         self._condition = threading.Condition()
         self._waiting: deque[Attempt] = deque()
         self._running: dict[Attempt, None] = {}
+        # Async attempts that have a slot, but that the event loop has not reached. Whoever pops one takes care of it.
+        self._unstarted: dict[Attempt, bool] = {}
         self._admitting = True
         self._forced = False
         self._should_linger = False
@@ -95,6 +98,10 @@ class Executor:
         with self._condition:
             return list(self._running)
 
+    def started(self) -> list[Attempt]:
+        """Like `running`, without the attempts that wait for the event loop."""
+        return [attempt for attempt in self.running() if attempt not in self._unstarted]
+
     def submit(self, attempts: Sequence[Attempt]) -> None:
         """Run newly claimed attempts as soon as slots are free."""
         with self._condition:
@@ -125,6 +132,7 @@ class Executor:
         """
         self._reporter.handler_started(attempt.claim)
         if attempt.handler.is_async:
+            self._unstarted[attempt] = True
             return partial(self._start_task, attempt)
         self._run_sync(attempt)
         return None
@@ -142,10 +150,24 @@ class Executor:
         for attempt in waiting:
             self._tracker.release(attempt)
 
+    def requeue_unstarted(self) -> None:
+        """Requeue the async attempts whose handlers have not started, and free their slots."""
+        with self._condition:
+            waiting = [attempt for attempt in self._waiting if attempt.handler.is_async]
+            self._waiting = deque(attempt for attempt in self._waiting if not attempt.handler.is_async)
+        for attempt in waiting:
+            self._tracker.release(attempt)
+        self._requeue_if_unstarted(list(self._unstarted))
+
     def interrupt(self) -> None:
-        """Interrupt all running handlers with `Shutdown`."""
+        """Interrupt all running handlers with `Shutdown`, and requeue the jobs of those that have not started."""
+        self.requeue_unstarted()
         for attempt in self.running():
-            attempt.interrupt(Shutdown(SHUTDOWN_MESSAGE))
+            cause = Shutdown(SHUTDOWN_MESSAGE)
+            if attempt.give_up_if_connecting(cause):
+                self._tracker.settle(attempt, retry.RELEASED)
+            else:
+                attempt.interrupt(cause)
 
     def drain(self, grace: float, timeout: float) -> None:
         """Wait up to *grace* seconds for the handlers, interrupt the rest, and wait up to *timeout* seconds more.
@@ -172,7 +194,9 @@ class Executor:
         self._loop.close(timeout)
 
     def _is_drained(self) -> bool:
-        return all(attempt.given_up and not self.waits_for_given_up for attempt in self._running)
+        return all(
+            attempt.given_up and (attempt.connecting or not self.waits_for_given_up) for attempt in self._running
+        )
 
     def _admit(self) -> list[Attempt]:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
@@ -191,19 +215,23 @@ class Executor:
         async_attempts = [attempt for attempt in attempts if attempt.handler.is_async]
         sync_attempts = [attempt for attempt in attempts if not attempt.handler.is_async]
         if async_attempts:
+            self._unstarted.update(dict.fromkeys(async_attempts, True))
             try:
                 self._loop.call(partial(self._start_tasks, async_attempts))
             except RuntimeError as error:
                 if not self._loop_failed:
                     log.exception("the handlers' event loop is unavailable (%s); no more jobs will be claimed", error)
                 self._loop_failed = True
-                self._requeue(async_attempts)
+                self._requeue_if_unstarted(async_attempts)
         for index, attempt in enumerate(sync_attempts):
             try:
                 self._threads.submit(partial(self._run_sync, attempt))
             except RuntimeError:
                 self._requeue(sync_attempts[index:])
                 raise
+
+    def _requeue_if_unstarted(self, attempts: Sequence[Attempt]) -> None:
+        self._requeue([attempt for attempt in attempts if self._unstarted.pop(attempt, False)])
 
     def _requeue(self, attempts: Sequence[Attempt]) -> None:
         """Release attempts that could not be launched, and those of the same kind that inherit their slots."""
@@ -261,12 +289,19 @@ class Executor:
             self._start_task(attempt, loop)
 
     def _start_task(self, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> asyncio.Task[None]:
-        task = HandlerTask(self._runner.run_async(attempt, self._finish), loop=loop, context=self._context.copy())
+        task = HandlerTask(self._run_async(attempt), loop=loop, context=self._context.copy())
         task.on_loop_shutdown = partial(self._on_loop_shutdown, attempt)
         attempt.task, attempt.stop = task, _cancel_task
         if (cause := attempt.claim.cause) is not None:  # interrupted before the task existed
             _cancel_task(attempt, cause)
         return task
+
+    async def _run_async(self, attempt: Attempt) -> None:
+        attempt.started_at = time.monotonic()  # waiting for the loop does not count towards the timeouts
+        if self._unstarted.pop(attempt, False):
+            await self._runner.run_async(attempt, self._finish)
+        else:
+            attempt.task = None
 
     def _on_loop_shutdown(self, attempt: Attempt) -> None:
         """Treat the imminent cancellation of the attempt's task like a worker shutdown."""

@@ -14,10 +14,11 @@ from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
+from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.autostop import AutoStop
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.service import Service, WorkerConnections
+from sqlalchemy_brooq.worker.service import BatchSize, Service, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
 RENEWALS_PER_LEASE: Final = 3
@@ -145,6 +146,7 @@ class Reaper(Service):
         limits = {topic: handler.options.max_requeues for topic, handler in handlers.items()}
         self._max_requeues = {topic: limit for topic, limit in limits.items() if limit is not None}
         self._had_outage = False
+        self._batch_size = BatchSize(REAP_BATCH_SIZE)
 
     def run_once(self) -> float:
         """Process one batch of each kind, and continue immediately if either was full."""
@@ -152,19 +154,22 @@ class Reaper(Service):
         if workers := exited - self._expired_workers:
             self._store.expire_leases(workers)
         self._expired_workers = exited
-        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, REAP_BATCH_SIZE, self._first_delay)
+        limit = self._batch_size.value
+        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, limit, self._first_delay)
         self._reporter.reaped(jobs)
-        expired = self._store.cancel_expired(REAP_BATCH_SIZE)
+        expired = self._store.cancel_expired(limit)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)
         if self._had_outage:  # the table can be written again
             self._had_outage = False
             return REAP_DELAY_AFTER_OUTAGE
-        return 0.0 if max(len(jobs), len(expired)) >= REAP_BATCH_SIZE else self.period
+        self._batch_size.record_success()
+        return 0.0 if max(len(jobs), len(expired)) >= limit else self.period
 
     def recover(self) -> None:
-        """Note that the database was unavailable, probably to the other workers too."""
+        """Prepare for either cause: an outage, which the other workers probably had too, or a slow batch."""
         self._had_outage = True
+        self._batch_size.reduce()
 
 
 class Watchdog(Service):
@@ -232,6 +237,9 @@ class Watchdog(Service):
         options = attempt.handler.options
         if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
             return remaining
+        if attempt.connecting:
+            self._time_out_connecting(attempt)
+            return self.period
         if attempt.interrupted_at is None:
             timeout = timeout_error(options)
             if attempt.interrupt(timeout):
@@ -249,6 +257,13 @@ class Watchdog(Service):
             attempt.disconnect()  # the retry may need its locks
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
+
+    def _time_out_connecting(self, attempt: Attempt) -> None:
+        claim, options = attempt.claim, attempt.handler.options
+        limit = format_duration(options.attempt_timeout)
+        cause = AttemptTimeout(f"the handler got no database connection within {limit}; is the pool large enough?")
+        if attempt.give_up_if_connecting(cause):
+            self._tracker.settle(attempt, retry.preserved(claim.attempt - claim.requeues, options, cause))
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
         if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:

@@ -28,7 +28,7 @@ from sqlalchemy_brooq.db.sql.schedules import lateness
 from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.service import Service
+from sqlalchemy_brooq.worker.service import BatchSize, Service
 
 MAINTENANCE_TIMEOUT: Final = 60.0
 """Seconds that a transaction may take, and therefore how long one service can delay the other."""
@@ -44,6 +44,8 @@ LOCK_TIMEOUT: Final = "100ms"
 """How long a deletion waits for a lock, for example on a row that references the job."""
 MAX_LOCK_TIMEOUTS: Final = 5
 """The number of lock timeouts after which a batch is committed early."""
+MAX_INDIVIDUAL_TIME: Final = 5.0
+"""Seconds after which a batch whose jobs are deleted one by one is committed early."""
 
 SAMPLE_INTERVALS: Final = {
     SampleKind.READY_AGES: 15.0,
@@ -79,7 +81,8 @@ class Retention(Service):
         super().__init__()
         self._transactions = transactions
         self._on_deleted = on_deleted
-        self._batch_size = config.retention_batch
+        self._batch_size = BatchSize(config.retention_batch)
+        self._sweep_size = BatchSize(SWEEP_BATCH_SIZE)
         self._interval = config.retention_period.total_seconds()
         self._catch_up_delay = min(CATCH_UP_DELAY, self._interval)
         self._states_by_ttl = states_by_ttl(config)
@@ -114,11 +117,19 @@ class Retention(Service):
 
     def _sweep(self) -> None:
         """Delete the dependencies and steps of jobs that were deleted by hand."""
-        with self._transactions() as connection:
-            connection.execute(configure_transaction(lock_timeout="0"))
-            for table in retention_sql.OWNED_TABLES:
-                parameters = {"after_id": self._swept_until.get(table) or UUID(int=0), "batch": SWEEP_BATCH_SIZE}
-                self._swept_until[table] = connection.scalar(retention_sql.sweep(table), parameters)
+        size = self._sweep_size.value
+        try:
+            with self._transactions() as connection:
+                connection.execute(configure_transaction(lock_timeout="0"))
+                for table in retention_sql.OWNED_TABLES:
+                    parameters = {"after_id": self._swept_until.get(table) or UUID(int=0), "batch": size}
+                    self._swept_until[table] = connection.scalar(retention_sql.sweep(table), parameters)
+        except DBAPIError as error:
+            # Deleting jobs is more important, so the smaller batch waits for the next period.
+            if not self._sweep_size.reduce_after(error, "retention: searching for the steps of deleted jobs"):
+                raise
+        else:
+            self._sweep_size.record_success()
 
     def _delete_batches(self, ttl: timedelta) -> Iterator[Rows]:
         """Yield the deleted rows of each batch, advancing the cursor of *ttl*."""
@@ -126,22 +137,40 @@ class Retention(Service):
         for _ in range(MAX_BATCHES):
             if self._stopping.is_set():
                 return
-            parameters = {"ttl": ttl, "batch": self._batch_size, **self._cursors[ttl]}
+            parameters = {"ttl": ttl, "batch": self._batch_size.value, **self._cursors[ttl]}
             try:
-                deleted, visited = self._delete_batch(states, parameters)
-                is_last = len(visited) < self._batch_size
+                deleted, visited, is_last = self._delete(states, parameters)
             except DBAPIError as error:
-                if not _is_protected(error):
+                if self._batch_size.reduce_after(error, 'retention: deleting jobs (see "brooq-worker check")'):
+                    yield []
+                    continue
+                if errors.sqlstate(error) != errors.QUERY_CANCELED:
                     raise
-                deleted, visited = self._delete_individually(states, parameters)
-                is_last = not visited
+                # No job waits for retention, so this must not make the worker unhealthy.
+                message = 'retention: even deleting one job times out; retrying in %g s. Run "brooq-worker check".'
+                log.error(message, self._interval, extra={"event": LogEvent.DELETION_SKIPPED.value})
+                deleted, visited, is_last = [], [], True
+            else:
+                self._batch_size.record_success()
             yield deleted
             if is_last:
                 del self._cursors[ttl]
                 return
             self._cursors[ttl] = {"after_at": visited[-1].updated_at, "after_id": visited[-1].id}
         message = "retention: paused after %d batches, resuming in %g s. Raise QUEUE_RETENTION_BATCH to delete faster."
-        log.warning(message, MAX_BATCHES, self._catch_up_delay)
+        if self._batch_size.value == self._batch_size.maximum:  # otherwise that would not help
+            log.warning(message, MAX_BATCHES, self._catch_up_delay)
+
+    def _delete(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows, bool]:
+        """Delete one batch. Return the deleted rows, the rows that were tried, and whether no others are left."""
+        try:
+            deleted, visited = self._delete_batch(states, parameters)
+        except DBAPIError as error:
+            if not _is_protected(error):
+                raise
+            deleted, visited = self._delete_individually(states, parameters)
+            return deleted, visited, not visited
+        return deleted, visited, len(visited) < parameters["batch"]
 
     def _delete_batch(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
         """Delete a batch with one statement. Return the deleted rows and, in order, the rows that were tried."""
@@ -161,8 +190,9 @@ class Retention(Service):
                 deleted.extend(_purge(connection, single))
 
         with self._transactions() as connection:
-            connection.execute(retention_sql.check_constraints_immediately())
-            singles = [[row] for row in _lock_candidates(connection, states, parameters)]
+            rows = _lock_candidates(connection, states, parameters)
+            deadline = time.monotonic() + MAX_INDIVIDUAL_TIME
+            singles = ([row] for row in rows if time.monotonic() < deadline)
             for row, error in errors.isolate_rejected_rows(singles, delete, _is_protected):
                 self._log_skipped(row, error)
                 lock_timeouts += errors.sqlstate(error) == errors.LOCK_NOT_AVAILABLE
@@ -268,6 +298,7 @@ def states_by_ttl(config: Config) -> dict[timedelta, set[JobState]]:
 
 def _lock_candidates(connection: Connection, states: Collection[JobState], parameters: dict[str, Any]) -> Rows:
     connection.execute(configure_transaction(LOCK_TIMEOUT))
+    connection.execute(retention_sql.check_constraints_immediately())  # no statement_timeout applies to a commit
     return connection.execute(retention_sql.candidates(states), parameters).all()
 
 

@@ -88,11 +88,18 @@ class ClaimPlanner:
         capacity: The number of jobs that the executor can hold, including prefetched ones.
         free: Returns how many more jobs the executor can accept.
         poll_interval: Seconds between claims while idle.
+        unavailable: Returns the topics whose jobs the executor cannot start at the moment.
     """
 
     def __init__(
-        self, round_robin: RoundRobin | None, capacity: int, free: Callable[[], int], poll_interval: float
+        self,
+        round_robin: RoundRobin | None,
+        capacity: int,
+        free: Callable[[], int],
+        poll_interval: float,
+        unavailable: Callable[[], Collection[str]] = tuple,
     ) -> None:
+        self._unavailable = unavailable
         self.poll_interval = poll_interval
         self.min_batch_size = min(max(1, capacity // 4), MAX_BATCH_SIZE // 2)
         """The number of free slots or outcomes that justifies an extra statement."""
@@ -126,9 +133,13 @@ class ClaimPlanner:
             is_due = now >= self._next_claim_at or (self.last_claim_full and want >= self.min_batch_size)
             if want <= 0 or not is_due:
                 return None
-            self._reserved_slots += want
             self._next_claim_at = now + self.poll_interval  # done() may bring it forward
-            return self._round_robin.request(want, from_start=self._should_rescan(now))
+            request = self._round_robin.request(want, self._unavailable(), from_start=self._should_rescan(now))
+            if not request.branches:
+                self.last_claim_full = False
+                return None
+            self._reserved_slots += want
+            return request
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, started: float, finished: float) -> None:
         """Release the reserved slots and schedule the next claim.
@@ -236,8 +247,11 @@ class LimitPlanner(ClaimPlanner):
         executor: Executor,
         poll_interval: float,
         limited: Mapping[str, LimitedTopic],
+        unavailable: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        super().__init__(round_robin, capacity, lambda: executor.free(prefetch=self._prefetching), poll_interval)
+        super().__init__(
+            round_robin, capacity, lambda: executor.free(prefetch=self._prefetching), poll_interval, unavailable
+        )
         self._claiming = True
         self._executor = executor
         self._limited = limited
@@ -319,6 +333,8 @@ class LimitPlanner(ClaimPlanner):
             self._limited[name].request_claim()
 
     def _local_slots(self, topic: LimitedTopic) -> int:
+        if topic.name in self._unavailable():
+            return 0
         limit = topic.options.local_concurrency
         return MAX_LIMITED_BATCH_SIZE if limit is None else limit - self._executor.count(topic.name)
 
@@ -338,15 +354,18 @@ class RoundRobin:
         self._latest_request: ClaimRequest | None = None
         self._latest_offsets = self._offsets
 
-    def request(self, want: int, *, from_start: bool = True) -> ClaimRequest:
-        """Return a request for *want* jobs."""
+    def request(self, want: int, excluded: Collection[str] = (), *, from_start: bool = True) -> ClaimRequest:
+        """Return a request for *want* jobs of the topics that are not *excluded*."""
         count = len(self._topics)
         share = max(1, math.ceil(want / count))
         cursors = {} if from_start else self._cursors
         # A probe would step over the dead index entries that a cursor avoids.
         resumed = {priority for priority, _ in cursors}
         skip_probe = [count <= MAX_TOPICS_WITHOUT_PROBE or priority in resumed for priority in reversed(PRIORITIES)]
-        request = ClaimRequest(want, list(self._branches(want, share, cursors)), skip_probe, from_start)
+        branches = list(self._branches(want, share, cursors))
+        if excluded:
+            branches = [branch for branch in branches if branch.topic not in excluded]
+        request = ClaimRequest(want, branches, skip_probe, from_start)
         self._latest_request, self._latest_offsets = request, self._offsets
         # Assume that every topic has jobs, in case another request is made before this one returns.
         served = math.ceil(want / share)

@@ -26,10 +26,12 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, ServiceConnection
+from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, Service, ServiceConnection
 
 BATCH_SIZE: Final = 200
 """Blocked jobs per transaction."""
+MAX_STATEMENT_MILLISECONDS: Final = 2_000
+"""How long a statement for several jobs may occupy the shared connection. Its time grows with their parents."""
 REPAIR_BATCH_SIZE: Final = 1_000
 """Blocked jobs per reaper period that are checked for a deleted parent."""
 MIN_DELAY: Final = 0.005
@@ -43,10 +45,11 @@ Cursor = tuple[UUID, UUID]
 
 
 class ResolverBatch:
-    """Resolves some of the due jobs in the transaction of *connection*, and records what it did."""
+    """Resolves up to *size* of the due jobs in the transaction of *connection*, and records what it did."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, size: int = BATCH_SIZE) -> None:
         self._connection = connection
+        self._size = size
         self.topics: set[str] = set()
         """The topics with a job that was released, or that a claim may have skipped while it was locked."""
         self.canceled: list[Any] = []
@@ -65,7 +68,7 @@ class ResolverBatch:
         ended = connection.scalars(sql.ended_parents(), {"after_parent": after_parent, "batch": BATCH_SIZE}).all()
         parents = sorted(id_ for id_ in {*ended, *lost, UNRESOLVED} if id_ >= after_parent)[:BATCH_SIZE]
         after_ids = [after_id if id_ == after_parent else _MIN_ID for id_ in parents]
-        parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": BATCH_SIZE}
+        parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": self._size}
         children = connection.execute(sql.lock_children(), parameters).all()
         ids = [child.id for child in children]
         if ids and isolate:
@@ -74,7 +77,7 @@ class ResolverBatch:
             self._resolve(ids)
         if ended:
             connection.execute(sql.unflag_parents(), {"job_id": ended})
-        if len(children) == BATCH_SIZE:
+        if len(children) == self._size:
             return children[-1].waits_for, children[-1].id
         return None if parents[-1] == UNRESOLVED else (parents[-1], UNRESOLVED)
 
@@ -121,6 +124,7 @@ class Resolver(Service):
         self._repair_at = 0.0
         self._repair_cursor = _MIN_ID
         self._rejected: set[UUID] = set()
+        self._batch_size = BatchSize(BATCH_SIZE)
 
     def wake(self) -> None:
         """Look for work now, and again soon: producers do not notify for commits that follow closely."""
@@ -148,15 +152,20 @@ class Resolver(Service):
         return [parent.id for parent in parents if not parent.awaited]
 
     def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
+        size = self._batch_size.value
+        limit = MAX_STATEMENT_MILLISECONDS if size > 1 else None
         try:
-            with self._connection.transaction() as connection:
-                batch = ResolverBatch(connection)
+            with self._connection.transaction(max_milliseconds=limit) as connection:
+                batch = ResolverBatch(connection, size)
                 next_cursor = batch.run(cursor, lost, isolate=isolate)
                 notify.send_unthrottled(connection, notify.PendingChanges(), batch.topics)
         except DBAPIError as error:
+            if self._batch_size.reduce_after(error, "resolver: examining the parents of blocked jobs"):
+                return self._run_batch(cursor, lost, isolate=isolate)
             if isolate or not is_row_rejected(error):
                 raise
             return self._run_batch(cursor, lost, isolate=True)
+        self._batch_size.record_success()
         self._report(batch)
         return next_cursor
 

@@ -105,6 +105,12 @@ def await_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseExcept
     return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
 
 
+def preserved(failures: int, options: ResolvedOptions, error: BaseException) -> Outcome:
+    """Return ``failed`` with the handler's backoff, without counting the attempt."""
+    delay = _retry_delay(failures, options, error)
+    return Outcome(Event.FAILED, delay=delay, refund=True, error=_describe_signal(error))
+
+
 def snooze(delay: timedelta) -> Outcome:
     """Return the outcome that makes the job pending again after *delay*, without counting the attempt."""
     return replace(RELEASED, delay=delay)
@@ -137,8 +143,7 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
     if (delay := signal.delay if signal else sleep_delay(error)) is not None:
         return snooze(delay)
     if find_exception(error, errors.PreserveAttempt):
-        delay = _retry_delay(attempts - requeues, options, error)
-        return Outcome(Event.FAILED, delay=delay, refund=True, error=_describe_signal(error))
+        return preserved(attempts - requeues, options, error)
     if (requested := errors.delay_of(error)) is not None:
         outcome = failure(attempts, requeues, options, error, min(requested, options.backoff_max))
         return replace(outcome, error=_state_delay(_describe_signal(error), requested, outcome.delay))

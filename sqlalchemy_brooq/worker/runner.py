@@ -14,6 +14,8 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Engine
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, object_session
 
@@ -52,6 +54,7 @@ _MAX_BATCHED_CHARS: Final = 2**14
 """For the same reason, a chain with more jobs, or with longer payloads in total, gets a transaction of its own."""
 _BATCH_RETRY_DELAY: Final = 10.0
 """Seconds for which chains are not batched after a batch has failed."""
+_CONNECT_ERRORS: Final = (OperationalError, PoolTimeoutError, OSError)  # asyncpg's are not wrapped
 
 
 class Runner:
@@ -261,6 +264,8 @@ class Runner:
 
     def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
         claim, options = attempt.claim, attempt.handler.options
+        if attempt.connecting and isinstance(error, _CONNECT_ERRORS):
+            return retry.preserved(claim.attempt - claim.requeues, options, error)  # the handler was never called
         if self._expects_deployments and (outcome := retry.await_newer_worker(claim, options, error)):
             return outcome
         return retry.decide(

@@ -14,7 +14,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, Executable
 
 from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions, reconnect_delays
-from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
@@ -29,6 +29,38 @@ SHARED: Final = "shared"
 """The name of the connection for all short, occasional work. Claims and renewals never wait for it."""
 TRANSACTION_TIMEOUT: Final = 10.0
 """Seconds that a service's transaction may occupy the shared connection."""
+SUCCESSES_PER_DOUBLING: Final = 20
+"""The number of batches after which a reduced `BatchSize` doubles."""
+
+
+class BatchSize:
+    """A batch size that shrinks after a timeout, and slowly grows back to *maximum*."""
+
+    def __init__(self, maximum: int) -> None:
+        self.value = self.maximum = maximum
+        self._smallest_logged = maximum
+        self._successes = 0
+
+    def reduce(self) -> bool:
+        """Make the next batch smaller. Return False if that is impossible."""
+        previous, self.value, self._successes = self.value, max(1, self.value // 4), 0
+        return self.value < previous
+
+    def reduce_after(self, error: BaseException, subject: str) -> bool:
+        """Like `reduce`, if *error* is a statement timeout. *subject* begins a warning about each new minimum."""
+        if sqlstate(error) != QUERY_CANCELED or not self.reduce():
+            return False
+        if self.value < self._smallest_logged:
+            self._smallest_logged = self.value
+            extra = {"event": LogEvent.BATCH_REDUCED.value, "count": self.value}
+            log.warning("%s timed out; continuing in batches of %d", subject, self.value, extra=extra)
+        return True
+
+    def record_success(self) -> None:
+        """Note that a batch has finished in time."""
+        self._successes += 1
+        if self._successes >= SUCCESSES_PER_DOUBLING:
+            self.value, self._successes = min(self.value * 2, self.maximum), 0
 
 
 class Service(ABC):
@@ -197,7 +229,7 @@ class ServiceConnection:
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
     @contextmanager
-    def transaction(self, **timeouts: str) -> Iterator[Connection]:
+    def transaction(self, **timeouts: Any) -> Iterator[Connection]:
         """Yield a connection in a new transaction. The *timeouts* are those of `configure_transaction`."""
         with self._connection.transaction(timeout=TRANSACTION_TIMEOUT) as connection:
             connection.execute(configure_transaction(**timeouts))

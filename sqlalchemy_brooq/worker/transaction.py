@@ -105,10 +105,12 @@ class AttemptTransaction:
         """
         with self._settling(session):
             try:
-                self._begin()
                 if callable(outcome):
+                    self._begin_for_handler()
                     with self._calling_handler():
                         outcome = outcome(session)
+                else:
+                    self._begin()
                 for callback in claim_state(self._claim).drain_callbacks():
                     with self._guarded.guard(), ExitIfForked():
                         _invoke_callback(callback, session)
@@ -128,10 +130,12 @@ class AttemptTransaction:
         """Run the steps of `run_sync` without blocking the event loop."""
         with self._settling(session.sync_session):
             try:
-                await _run_shielded(session, self._begin)
                 if callable(outcome):
+                    await _run_shielded(session, self._begin_for_handler)
                     with self._calling_handler():
                         outcome = await outcome(session)
+                else:
+                    await _run_shielded(session, self._begin)
                 for callback in claim_state(self._claim).drain_callbacks():
                     with self._guarded.guard(), ExitIfForked():
                         await _invoke_callback(callback, session, is_async=True)
@@ -180,8 +184,15 @@ class AttemptTransaction:
         self._tracker.fail(attempt, mark_misuse(TransactionMisused(message)))
 
     def _begin(self) -> None:
-        self._guarded.begin(self._watch_ping)
+        with self._tracker.logins.recording():
+            self._guarded.begin(self._watch_ping)
         self._attempt.abort_handler = self._guarded.abort
+
+    def _begin_for_handler(self) -> None:
+        self._attempt.start_connecting()
+        self._begin()
+        if not self._attempt.finish_connecting():
+            self._claim.check()  # raises the reason why the attempt was given up
 
     @contextlib.contextmanager
     def _watch_ping(self, connection: Connection) -> Iterator[None]:
@@ -350,8 +361,13 @@ class GuardedSession:
             listeners.update(commit=self._on_end, rollback=self._on_rollback)
             vars(self.session)[_ON_BEGIN] = self._on_begin
         vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
-        with listening(self.connection, listeners):
-            yield
+        try:
+            with listening(self.connection, listeners):
+                yield
+        except Exception as error:
+            if self._misuse_repeats:  # the application may have suppressed that error, and run into another one
+                mark_misuse(error)
+            raise
         self._check_intact()
 
     def prepare_for_abort(self) -> None:

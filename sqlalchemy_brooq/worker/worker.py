@@ -13,13 +13,15 @@ from typing import Final
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.engines import Database
+from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql.burst import jobs_left
-from sqlalchemy_brooq.errors import AttemptTimeout, Shutdown
+from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, Shutdown
 from sqlalchemy_brooq.schedules import Declaration
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
+from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
@@ -31,6 +33,7 @@ from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
 from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.listener import Listener
+from sqlalchemy_brooq.worker.loopmonitor import LoopMonitor
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, LimitPlanner, RoundRobin
 from sqlalchemy_brooq.worker.registration import Registration
@@ -92,6 +95,7 @@ class Worker:
         handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
         self._handlers = handlers
         self._metrics = metrics
+        self._exited_workers = options.exited_workers
 
         pooler_mode = config.wakeup == "poll"
         self._engine = database.worker_engine(pooler_mode=pooler_mode)
@@ -103,7 +107,12 @@ class Worker:
         serializer = json_serializer(self._engine.dialect)
         sessions = database.sessions(self._engine), database.async_sessions()
         runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED), batch_engine=database.common_engine)
-        self._executor = Executor(self._tracker, runner, HandlerLoop(loop), config.workers, config.prefetch)
+        self._loop = HandlerLoop(loop)
+        self._executor = Executor(self._tracker, runner, self._loop, config.workers, config.prefetch)
+        self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
+        self._loop_monitor = LoopMonitor(
+            self._loop, self._executor, self.check_for_jobs, enabled=bool(self._async_topics)
+        )
 
         capacity = config.workers + config.prefetch
         planner = self._create_planner(capacity)
@@ -116,7 +125,7 @@ class Worker:
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
         self._autostop = AutoStop(options, self._executor, self._tracker, self._scheduler, self._jobs_left)
         self._registration = Registration(self._shared, self.name, config, handlers)
-        self._services = {service.name: service for service in self._create_services(options) if service.enabled}
+        self._services = {service.name: service for service in self._create_services() if service.enabled}
         for service in self._services.values():
             service.queue_name = options.queue_name
         self._tracker.wake_resolver = self._services[Resolver.name].wake
@@ -128,12 +137,15 @@ class Worker:
         round_robin = RoundRobin(others) if (others := self._handlers.keys() - limited) else None
         poll_interval = self._config.poll_interval.total_seconds()
         if not limited:
-            return ClaimPlanner(round_robin, capacity, self._executor.free, poll_interval)
-        planner = LimitPlanner(round_robin, capacity, self._executor, poll_interval, limited)
+            return ClaimPlanner(round_robin, capacity, self._executor.free, poll_interval, self._unavailable_topics)
+        planner = LimitPlanner(round_robin, capacity, self._executor, poll_interval, limited, self._unavailable_topics)
         self._tracker.on_removed = planner.released
         return planner
 
-    def _create_services(self, options: RunOptions) -> list[Service]:
+    def _unavailable_topics(self) -> Collection[str]:
+        return self._async_topics if self._loop.blocked else ()
+
+    def _create_services(self) -> list[Service]:
         """Return the background services in the order in which they start."""
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
@@ -146,9 +158,10 @@ class Worker:
         for dispatcher in dispatchers[1:]:
             dispatcher.temporary_connection = connections.get(dispatcher.name)
         return [
-            Watchdog(tracker, self._executor.running, connections, config, self._handlers, self._autostop),
+            Watchdog(tracker, self._executor.started, connections, config, self._handlers, self._autostop),
+            self._loop_monitor,
             Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
-            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, options.exited_workers),
+            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
             Resolver(self._shared, config, tracker.reporter, self.check_for_jobs),
@@ -194,7 +207,7 @@ class Worker:
             self._executor.waits_for_given_up = self._autostop.time_to_kill() is None
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
-            running = self._executor.running()
+            running = [attempt for attempt in self._executor.running() if not attempt.connecting]
             self._fail_hung(hung)
             self._abandon()
             abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
@@ -233,6 +246,16 @@ class Worker:
         hung = sum(attempt.hung for attempt in running)
         healthy = all(service.healthy for service in services) and hung < slots and self._executor.healthy
         return Health(healthy, self.name, len(self._tracker), slots, hung, services, len(running))
+
+    def check_can_recover(self) -> None:
+        """Raise `LifecycleError` if the worker cannot work, and is unlikely to recover without a restart."""
+        lease = self._config.lease
+        for logins in (self._tracker.logins, *(connection.logins for connection in self._connections)):
+            if error := logins.rejected_for(lease.total_seconds()):
+                problem = f"the database has rejected the login of worker {self._label} for {format_duration(lease)}"
+                raise LifecycleError(f"{problem}: {format_error(error)}") from error
+        if self._loop_monitor.is_stuck():
+            raise LifecycleError("a hung handler blocks the event loop (see the log for its stack): restart the worker")
 
     def detach_after_fork(self) -> None:
         """Detach a forked child process from the parent's connections."""

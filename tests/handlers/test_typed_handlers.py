@@ -8,6 +8,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
@@ -134,6 +135,12 @@ def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> 
 Kind = Callable[..., None]
 KINDS = [non_transactional, transactional, transactional_last, interruptible]
 kinds = pytest.mark.parametrize("kind", KINDS)
+
+
+@pytest.fixture(autouse=True)
+def _no_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat every job as too old to wait for a newer worker."""
+    monkeypatch.setattr("sqlalchemy_brooq.worker.retry.DEPLOYMENT_WINDOW", timedelta(0))
 
 
 @kinds

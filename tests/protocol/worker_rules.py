@@ -185,7 +185,8 @@ class QueueModel(StoreRules):
         assert (key_of(attempt) in worker.known()) == (not responded)
         if not responded:  # recorded as a failure, which the fence rejects if the commit succeeded
             assert attempt.outcome
-            assert attempt.outcome.event is expected_outcome(Action.FAIL, attempt.claim)[0]
+            action = Action.FAIL_JOB if attempt.fenced_out else Action.FAIL
+            assert attempt.outcome.event is expected_outcome(action, attempt.claim)[0]
         if committed and not responded:
             worker.maybe_written[key_of(attempt)].add(JobState.DONE)
         self.check_reported_outcomes(worker)

@@ -41,6 +41,8 @@ class Case(NamedTuple):
     """The expected prefix of ``last_error``."""
     label: str = ""
     """The expected ``outcome`` label. Defaults to the state."""
+    async_state: str = ""
+    """The state after an async handler, if it differs."""
 
 
 def divide_by_zero(session: Session) -> None:
@@ -136,7 +138,9 @@ CASES: dict[str, Case] = {
     "a savepoint left open": Case(in_open_savepoint(lambda session: session.add(Note(n=2000))), "done"),
     "a savepoint of the connection left open": Case(lambda session: session.connection().begin_nested(), "done"),
     "session.begin()": Case(lambda session: session.begin(), "failed", "InvalidRequestError: A trans"),
-    "the session as a context": Case(lambda session: session.__exit__(None, None, None), "failed", "TransactionMis"),
+    "the session as a context": Case(
+        lambda session: session.__exit__(None, None, None), "dead", "TransactionMis", async_state="failed"
+    ),
     "it raises": Case(raising(ValueError("no")), "failed", "ValueError: no"),
     "SystemExit": Case(raising(SystemExit(3)), "failed", "SystemExit: 3"),
     "RetryLater": Case(raising(brooq.RetryLater(timedelta(minutes=5))), "failed", "RetryLater"),
@@ -145,12 +149,15 @@ CASES: dict[str, Case] = {
 }
 for _name, (_target, _methods) in TARGETS.items():
     for _method in _methods:
-        CASES[f"{_name}.{_method}()"] = Case(call_method(_target, _method), "failed", "TransactionMisused")
-        CASES[f"{_name}.{_method}(), swallowed"] = Case(
-            swallowing(call_method(_target, _method)), "failed", "TransactionMisused"
-        )
-        CASES[f"{_name}.{_method}(), swallowed, then a write"] = Case(
-            then_write(swallowing(call_method(_target, _method))), "failed"
+        _action = call_method(_target, _method)
+        # An async handler's rollback may be its reaction to a transient error.
+        _case = Case(_action, "dead", "TransactionMisused", async_state="dead" if _method == "commit" else "failed")
+        if (_name, _method) == ("connection", "invalidate"):  # indistinguishable from a lost connection
+            _case = _case._replace(state="failed")
+        CASES[f"{_name}.{_method}()"] = _case
+        CASES[f"{_name}.{_method}(), swallowed"] = _case._replace(action=swallowing(_action))
+        CASES[f"{_name}.{_method}(), swallowed, then a write"] = _case._replace(
+            action=then_write(swallowing(_action)), error=""
         )
 for _sql in SQL:
-    CASES[_sql] = Case(partial(_execute, _sql), "failed", "TransactionMisused")
+    CASES[_sql] = Case(partial(_execute, _sql), "dead", "TransactionMisused")

@@ -248,7 +248,7 @@ def test_sync_async_callback_mismatch_fails_attempt(make_harness: MakeHarness, *
         transactional=transactional,
     )
 
-    assert row["state"] == "failed"
+    assert row["state"] == "dead"
     assert row["last_error"].startswith("TypeError: on_success()")
 
 

@@ -49,7 +49,7 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
     results = {}
     for name, n in numbers.items():
         (job,) = harness.jobs(f"case.{n}")
-        harness.wait_for_state(job.id, "done", "failed", "canceled")
+        harness.wait_for_state(job.id, "done", "failed", "dead", "canceled")
         (job,) = harness.jobs(f"case.{n}")
         error = job.last_error or ""
         if SECRET not in error:
@@ -58,9 +58,10 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
     return results
 
 
-def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
+def expected(cases: dict[str, Case], kind: str) -> dict[str, tuple[Any, ...]]:
+    states = {name: (kind == "async" and case.async_state) or case.state for name, case in cases.items()}
     return {
-        name: (case.state, case.error, case.state == "done", {case.label or case.state: 1})
+        name: (states[name], case.error, case.state == "done", {case.label or states[name]: 1})
         for name, case in cases.items()
     }
 
@@ -70,7 +71,7 @@ def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
 def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
 
-    assert run(harness, CASES) == expected(CASES)
+    assert run(harness, CASES) == expected(CASES, harness.kind)
 
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(IDLE) == 0)

@@ -15,10 +15,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final
 
+from sqlalchemy.exc import OperationalError
+
 from sqlalchemy_brooq.cli.errors import ApplicationError
 from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
-from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
+from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch, find_exception
 from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.worker.autostop import ProcessKiller, RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
@@ -104,8 +106,10 @@ class SupervisedWorker:
         pusher.start()
         try:
             return group.run(options, report_ready, self._signals)
-        except SchemaMismatch:
-            self._channel.send("fatal")
+        except Exception as error:
+            # The worker waits for a database that is down, so an OperationalError means a rejected login.
+            if isinstance(error, SchemaMismatch) or find_exception(error, OperationalError):
+                self._channel.send("fatal")
             raise
         finally:
             self._stopped.set()

@@ -13,9 +13,9 @@ from sqlalchemy import and_, any_, bindparam, cast, column, exists, func, litera
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause, literal_column
-from sqlalchemy.types import BigInteger, Float, Integer, Interval, Text
+from sqlalchemy.types import BigInteger, Float, Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect
+from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, statement_timeout
 from sqlalchemy_brooq.models import JOB, library_tables
 
 INVALID_SUFFIX: Final = " (not valid)"
@@ -112,6 +112,23 @@ def definitions(schema: str | None, table_name: str) -> TextClause:
         ) AS properties (property, holds)
     """
     return _with_target_table(schema, sql, table_name)
+
+
+def unindexed_foreign_keys(schema: str | None) -> TextClause:
+    """Select (name, table_name, column_name) of the foreign keys to ``job`` that have no index. Names are quoted."""
+    sql = """
+        SELECT quote_ident(conname) AS name, conrelid::regclass::text AS table_name, quote_ident(attname) AS column_name
+        FROM pg_catalog.pg_constraint JOIN target ON confrelid = target.oid
+        JOIN pg_catalog.pg_class AS referencing ON referencing.oid = conrelid AND referencing.relkind = 'r'
+        JOIN pg_catalog.pg_attribute ON attrelid = conrelid AND attnum = conkey[1]
+        WHERE contype = 'f' AND NOT EXISTS (
+            SELECT FROM pg_catalog.pg_index
+            WHERE indrelid = conrelid AND indisvalid AND indkey[0] = ANY (conkey)
+            AND (indpred IS NULL OR pg_get_expr(indpred, indrelid) = '(' || quote_ident(attname) || ' IS NOT NULL)')
+        )
+        ORDER BY table_name, name
+    """
+    return _with_target_table(schema, sql)
 
 
 def privileges(schema: str | None) -> AnySelect:
@@ -273,11 +290,10 @@ def is_blocking_lock_holder() -> Executable:
 @cache
 def describe_session() -> Executable:
     """Select the session's ``pid``, its default ``isolation`` level, and its ``statement_timeout`` in milliseconds."""
-    timeout = func.extract("epoch", func.current_setting("statement_timeout").cast(Interval)) * 1_000
     return select(
         func.pg_backend_pid().label("pid"),
         func.current_setting("default_transaction_isolation").label("isolation"),
-        timeout.cast(Integer).label("statement_timeout"),
+        statement_timeout().label("statement_timeout"),
     )
 
 

@@ -234,19 +234,31 @@ def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime
 
 
 @cache
-def configure_transaction(lock_timeout: str = "1s", idle_timeout: str = "5s") -> AnySelect:
+def configure_transaction(
+    lock_timeout: str = "1s", idle_timeout: str = "5s", max_milliseconds: int | None = None
+) -> AnySelect:
     """Apply the settings for a worker's transaction of several statements.
 
     Args:
         lock_timeout: How long it waits for a lock.
         idle_timeout: How long it keeps its own locks if the worker freezes.
+        max_milliseconds: An upper bound for its ``statement_timeout``.
     """
     # With outdated statistics, the planner would read a whole backlog, or compile a statement for 100 ms.
     settings = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
     settings |= {"lock_timeout": lock_timeout, "idle_in_transaction_session_timeout": idle_timeout}
     # Literals, because every limited claim sends them, and each parameter takes time.
     pairs: Any = ([literal_column(f"'{text}'") for text in pair] for pair in settings.items())
-    return select(*(func.set_config(name, value, true()) for name, value in pairs))
+    statement = select(*(func.set_config(name, value, true()) for name, value in pairs))
+    if max_milliseconds is None:
+        return statement
+    timeout = func.least(func.nullif(statement_timeout(), 0), max_milliseconds)
+    return statement.add_columns(func.set_config("statement_timeout", cast(timeout, Text), true()))
+
+
+def statement_timeout() -> ColumnElement[int]:
+    """Return the current ``statement_timeout`` in milliseconds; 0 if there is none."""
+    return cast(func.extract("epoch", cast(func.current_setting("statement_timeout"), Interval)) * 1_000, Integer)
 
 
 @cache
