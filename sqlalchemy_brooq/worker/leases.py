@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
-from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
@@ -238,7 +238,8 @@ class Watchdog(Service):
         if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
             return remaining
         if attempt.connecting:
-            self._time_out_connecting(attempt)
+            if elapsed >= CONNECT_TIMEOUT:  # with a very short attempt_timeout, it might never get to start
+                self._time_out_connecting(attempt, elapsed)
             return self.period
         if attempt.interrupted_at is None:
             timeout = timeout_error(options)
@@ -258,10 +259,9 @@ class Watchdog(Service):
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
 
-    def _time_out_connecting(self, attempt: Attempt) -> None:
+    def _time_out_connecting(self, attempt: Attempt, elapsed: float) -> None:
         claim, options = attempt.claim, attempt.handler.options
-        limit = format_duration(options.attempt_timeout)
-        cause = AttemptTimeout(f"the handler got no database connection within {limit}; is the pool large enough?")
+        cause = AttemptTimeout(f"the handler got no database connection in {elapsed:.0f} s; is the pool large enough?")
         if attempt.give_up_if_connecting(cause):
             self._tracker.settle(attempt, retry.preserved(claim.attempt - claim.requeues, options, cause))
 

@@ -130,7 +130,10 @@ def test_job_waiting_for_a_connection_is_requeued_at_shutdown(engine: Engine, ma
     application.dispose()
 
 
-@pytest.mark.parametrize(("pool_timeout", "error"), [(0.1, "TimeoutError: QueuePool"), (600, "AttemptTimeout: ")])
+@pytest.mark.parametrize(
+    ("pool_timeout", "error"),
+    [(0.1, "TimeoutError: QueuePool"), pytest.param(600, "AttemptTimeout: ", marks=pytest.mark.slow)],
+)
 def test_job_that_gets_no_connection_keeps_its_attempt(
     make_harness: MakeHarness, pool_timeout: float, error: str
 ) -> None:
