@@ -115,6 +115,10 @@ class Retention(Service):
         self._disconnect()
         return self._catch_up_delay if self._cursors else self._interval
 
+    def recover(self) -> None:
+        """Reduce the batches: deferred constraints are checked by the commit, which has no ``statement_timeout``."""
+        self._batch_size.reduce()
+
     def _sweep(self) -> None:
         """Delete the dependencies and steps of jobs that were deleted by hand."""
         size = self._sweep_size.value
@@ -190,6 +194,7 @@ class Retention(Service):
                 deleted.extend(_purge(connection, single))
 
         with self._transactions() as connection:
+            connection.execute(retention_sql.check_constraints_immediately())
             rows = _lock_candidates(connection, states, parameters)
             deadline = time.monotonic() + MAX_INDIVIDUAL_TIME
             singles = ([row] for row in rows if time.monotonic() < deadline)
@@ -298,7 +303,6 @@ def states_by_ttl(config: Config) -> dict[timedelta, set[JobState]]:
 
 def _lock_candidates(connection: Connection, states: Collection[JobState], parameters: dict[str, Any]) -> Rows:
     connection.execute(configure_transaction(LOCK_TIMEOUT))
-    connection.execute(retention_sql.check_constraints_immediately())  # no statement_timeout applies to a commit
     return connection.execute(retention_sql.candidates(states), parameters).all()
 
 
