@@ -26,7 +26,7 @@ from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable
+from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable, mark_misuse
 from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
 from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
 from sqlalchemy_brooq.producer import session as orm
@@ -347,7 +347,7 @@ def resolve_session(caller: str, session: SessionLike) -> Session | Connection:
         hint = f": await a{caller}() instead"
     elif name == "Engine":
         hint = ": open a Session on it, or use Queue.begin()"
-    raise TypeError(f"{caller}() takes a Session, scoped_session or Connection, not {name}{hint}")
+    raise mark_misuse(TypeError(f"{caller}() takes a Session, scoped_session or Connection, not {name}{hint}"))
 
 
 async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[Any], _T]) -> _T:
@@ -358,12 +358,14 @@ async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[A
         return await session.run_sync(function)
     name = type(session).__name__
     hint = f": call {caller[1:]}() instead" if isinstance(session, Session | scoped_session | Connection) else ""
-    raise TypeError(f"{caller}() takes an AsyncSession, async_scoped_session or AsyncConnection, not {name}{hint}")
+    raise mark_misuse(
+        TypeError(f"{caller}() takes an AsyncSession, async_scoped_session or AsyncConnection, not {name}{hint}")
+    )
 
 
 def _require_job(caller: str, job: object) -> Job:
     if not isinstance(job, Job):
-        raise TypeError(f"{caller}() takes Job objects, not {type(job).__name__}")
+        raise mark_misuse(TypeError(f"{caller}() takes Job objects, not {type(job).__name__}"))
     return job
 
 

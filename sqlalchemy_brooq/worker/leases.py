@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
 from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
+from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.autostop import AutoStop
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.service import Service, WorkerConnections
+from sqlalchemy_brooq.worker.service import BatchSize, Service, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
 RENEWALS_PER_LEASE: Final = 3
@@ -24,6 +26,8 @@ LOCKED_RENEWALS_PER_LEASE: Final = 12
 """Renewals are more frequent while another transaction has locked one of the rows."""
 REAP_BATCH_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
+REAP_DELAY_AFTER_OUTAGE: Final = 1.5 * MAX_RECONNECT_DELAY
+"""Seconds in which all workers can write the outcomes that an outage has held up, before those jobs are requeued."""
 WATCHDOG_BUSY_INTERVAL: Final = 0.05
 """The longest time between two checks while handlers are running, in seconds."""
 WATCHDOG_MIN_INTERVAL: Final = 0.005
@@ -110,28 +114,62 @@ class ProgressWriter(Service):
 
 
 class Reaper(Service):
-    """Requeues jobs whose lease has expired, and cancels expired jobs. Every worker does this for all topics."""
+    """Requeues jobs whose lease has expired, and cancels expired jobs. Every worker does this for all topics.
+
+    Args:
+        store: Runs the statements.
+        reporter: Reports the jobs.
+        handlers: The handlers by topic.
+        period: Seconds between iterations.
+        first_delay: The longest that a job waits after its second requeue, in seconds.
+        exited_workers: Returns the names of workers whose process is known to have exited recently.
+    """
 
     name = "reaper"
 
     def __init__(
-        self, store: JobStore, reporter: EventReporter, handlers: Mapping[str, Handler], period: float
+        self,
+        store: JobStore,
+        reporter: EventReporter,
+        handlers: Mapping[str, Handler],
+        period: float,
+        first_delay: float = 0.0,
+        exited_workers: Callable[[], Collection[str]] = tuple,
     ) -> None:
         super().__init__()
+        self._first_delay = first_delay
+        self._exited_workers = exited_workers
+        self._expired_workers: set[str] = set()
         self.period = period
         self._store = store
         self._reporter = reporter
         limits = {topic: handler.options.max_requeues for topic, handler in handlers.items()}
         self._max_requeues = {topic: limit for topic, limit in limits.items() if limit is not None}
+        self._had_outage = False
+        self._batch_size = BatchSize(REAP_BATCH_SIZE)
 
     def run_once(self) -> float:
         """Process one batch of each kind, and continue immediately if either was full."""
-        jobs = self._store.reap(self._max_requeues, REAP_BATCH_SIZE)
+        exited = set(self._exited_workers())
+        if workers := exited - self._expired_workers:
+            self._store.expire_leases(workers)
+        self._expired_workers = exited
+        limit = self._batch_size.value
+        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, limit, self._first_delay)
         self._reporter.reaped(jobs)
-        expired = self._store.cancel_expired(REAP_BATCH_SIZE)
+        expired = self._store.cancel_expired(limit)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)
-        return 0.0 if max(len(jobs), len(expired)) >= REAP_BATCH_SIZE else self.period
+        if self._had_outage:  # the table can be written again
+            self._had_outage = False
+            return REAP_DELAY_AFTER_OUTAGE
+        self._batch_size.record_success()
+        return 0.0 if max(len(jobs), len(expired)) >= limit else self.period
+
+    def recover(self) -> None:
+        """Prepare for either cause: an outage, which the other workers probably had too, or a slow batch."""
+        self._had_outage = True
+        self._batch_size.reduce()
 
 
 class Watchdog(Service):
@@ -199,6 +237,10 @@ class Watchdog(Service):
         options = attempt.handler.options
         if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
             return remaining
+        if attempt.connecting:
+            if elapsed >= CONNECT_TIMEOUT:  # with a very short attempt_timeout, it might never get to start
+                self._time_out_connecting(attempt, elapsed)
+            return self.period
         if attempt.interrupted_at is None:
             timeout = timeout_error(options)
             if attempt.interrupt(timeout):
@@ -213,8 +255,15 @@ class Watchdog(Service):
         gave_up = attempt.give_up(cause)
         self._autostop.kill(attempt)
         if gave_up:
+            attempt.disconnect()  # the retry may need its locks
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
+
+    def _time_out_connecting(self, attempt: Attempt, elapsed: float) -> None:
+        claim, options = attempt.claim, attempt.handler.options
+        cause = AttemptTimeout(f"the handler got no database connection in {elapsed:.0f} s; is the pool large enough?")
+        if attempt.give_up_if_connecting(cause):
+            self._tracker.settle(attempt, retry.preserved(claim.attempt - claim.requeues, options, cause))
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
         if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import inspect
 import re
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
@@ -20,7 +21,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out, end_with_client
 from sqlalchemy_brooq.db.errors import (
     IN_FAILED_TRANSACTION,
     LOCK_ERRORS,
@@ -31,7 +32,7 @@ from sqlalchemy_brooq.db.errors import (
 )
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
-from sqlalchemy_brooq.errors import BrooqError, TransactionMisused
+from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, conflict_key
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
@@ -110,10 +111,12 @@ class AttemptTransaction:
         """
         with self._settling(session):
             try:
-                self._begin()
                 if callable(outcome):
+                    self._begin_for_handler()
                     with self._calling_handler():
                         outcome = outcome(session)
+                else:
+                    self._begin()
                 for callback in claim_state(self._claim).drain_callbacks():
                     with self._guarded.guard(), ExitIfForked():
                         _invoke_callback(callback, session)
@@ -133,10 +136,12 @@ class AttemptTransaction:
         """Run the steps of `run_sync` without blocking the event loop."""
         with self._settling(session.sync_session):
             try:
-                await _run_shielded(session, self._begin)
                 if callable(outcome):
+                    await _run_shielded(session, self._begin_for_handler)
                     with self._calling_handler():
                         outcome = await outcome(session)
+                else:
+                    await _run_shielded(session, self._begin)
                 for callback in claim_state(self._claim).drain_callbacks():
                     with self._guarded.guard(), ExitIfForked():
                         await _invoke_callback(callback, session, is_async=True)
@@ -182,11 +187,18 @@ class AttemptTransaction:
         # handler changed its own row, that has now been rolled back and the job still needs an outcome.
         attempt.fenced_out = True
         message = "the handler modified its own job row and was rolled back; raise brooq.CancelJob to cancel the job"
-        self._tracker.fail(attempt, TransactionMisused(message))
+        self._tracker.fail(attempt, mark_misuse(TransactionMisused(message)))
 
     def _begin(self) -> None:
-        self._guarded.begin(self._watch_ping)
+        with self._tracker.logins.recording():
+            self._guarded.begin(self._watch_ping)
         self._attempt.abort_handler = self._guarded.abort
+
+    def _begin_for_handler(self) -> None:
+        self._attempt.start_connecting()
+        self._begin()
+        if not self._attempt.finish_connecting():
+            self._claim.check()  # raises the reason why the attempt was given up
 
     @contextlib.contextmanager
     def _watch_ping(self, connection: Connection) -> Iterator[None]:
@@ -208,6 +220,7 @@ class AttemptTransaction:
         # Our own query must be answered within a lease. The handler's writes below are subject to its timeouts.
         self._attempt.watch_connection(self._guarded.abort)
         self._guarded.check_not_ended()
+        self._guarded.prepare_for_abort()
         if self._outcome is None:  # a concluded attempt has no timeouts
             self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
         session = self._guarded.session
@@ -306,7 +319,9 @@ class GuardedSession:
         self._checked_out: Connection | None = None
         self._state_unknown = False
         self._misuse: str | None = None
+        self._misuse_repeats = False
         self._has_begun = False  # drivers send BEGIN with the first statement
+        self._is_prepared_for_abort = False
         self._started_at: object = None
         self._other_binds: dict[Connection, bool] = {}  # and whether the server can report their writes
 
@@ -352,9 +367,28 @@ class GuardedSession:
             listeners.update(commit=self._on_end, rollback=self._on_rollback)
             vars(self.session)[_ON_BEGIN] = self._on_begin
         vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
-        with listening(self.connection, listeners):
-            yield
+        try:
+            with listening(self.connection, listeners):
+                yield
+        except Exception as error:
+            if self._misuse_repeats:  # the application may have suppressed that error, and run into another one
+                mark_misuse(error)
+            raise
         self._check_intact()
+
+    def prepare_for_abort(self) -> None:
+        """Make `abort`, or the death of the process, release the transaction's locks even during a statement.
+
+        This waits for the first statement, so that a handler does not open its transaction earlier than it needs to.
+        """
+        if self._is_prepared_for_abort:
+            return
+        self._is_prepared_for_abort = True
+        try:
+            end_with_client(self.connection)
+        except BaseException:
+            self._state_unknown = True
+            raise
 
     def check_not_ended(self) -> None:
         """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
@@ -429,7 +463,7 @@ class GuardedSession:
 
     def _check_intact(self) -> None:
         if self._misuse is not None:  # the application suppressed the error
-            raise TransactionMisused(self._misuse)
+            self._reject(self._misuse)
         unchanged = self.session.get_transaction() is self._session_transaction
         if unchanged and not self.session.is_active:
             raise TransactionMisused("a flush failed and rolled back the transaction; use begin_nested() to recover")
@@ -442,7 +476,8 @@ class GuardedSession:
 
     def _on_rollback(self, *_: Any) -> None:
         if not is_flushing(self.session):  # a failed flush rolls back and raises its own error
-            self._on_end()
+            # The worker cannot see whether an async handler is reacting to an exception, which is likely.
+            self._reject(_MISUSE_MESSAGE, repeats=self._loop is None)
 
     def _on_end(self, *_: Any) -> None:
         self._reject(_MISUSE_MESSAGE)
@@ -452,6 +487,7 @@ class GuardedSession:
             self._reject(_ENDED_MESSAGE)
         if _has_statement(sql, _ENDS_TRANSACTION):
             self._reject(_MISUSE_MESSAGE)
+        self.prepare_for_abort()
         return sql, parameters
 
     def _after_statement(self, *_: Any) -> None:
@@ -468,10 +504,12 @@ class GuardedSession:
         if _has_statement(sql, _WRITES):
             self._reject(_OTHER_BIND_MESSAGE.format(connection.engine.url.database))
 
-    def _reject(self, message: str) -> None:
+    def _reject(self, message: str, *, repeats: bool = True) -> None:
         self._state_unknown = True
-        self._misuse = self._misuse or message
-        raise TransactionMisused(self._misuse)
+        if self._misuse is None:
+            # After ``except OperationalError: session.rollback()``, the next attempt may well succeed.
+            self._misuse, self._misuse_repeats = message, repeats and sys.exception() is None
+        raise mark_misuse(TransactionMisused(self._misuse), repeats=self._misuse_repeats)
 
 
 # On the class, because adding and removing a listener for each job is slow.
@@ -520,7 +558,8 @@ def _invoke_callback(callback: Callable[[Any], Any], session: Session | AsyncSes
     if inspect.isawaitable(result) != is_async:
         if inspect.iscoroutine(result):
             result.close()
-        raise TypeError(f"on_success() needs {'an async' if is_async else 'a sync'} function here, got {callback!r}")
+        kind = "an async" if is_async else "a sync"
+        raise mark_misuse(TypeError(f"on_success() needs {kind} function here, got {callback!r}"))
     return result
 
 

@@ -63,6 +63,7 @@ class Supervisor:
         self._command = command
         self._replicas = [Replica(index) for index in range(processes)]
         self._processes: dict[int, WorkerProcess] = {}
+        self._exited_workers: dict[str, float] = {}  # by name, the time at which their leases end anyway
         self._metrics = MetricsAggregator()
         self._server: HealthServer | None = None
 
@@ -256,6 +257,8 @@ class Supervisor:
             match message["type"]:
                 case "settings":
                     self._on_settings(process, message)
+                case "worker":
+                    process.worker_names.append(message["name"])
                 case "ready":
                     self._on_ready(process, message)
                 case "metrics":
@@ -285,7 +288,7 @@ class Supervisor:
     def _on_settings(self, process: WorkerProcess, message: Message) -> None:
         """Let the worker start once the health server is listening, so that no job is claimed if its port is busy."""
         process.shutdown_grace = message["grace"]
-        process.max_silence = message.get("lease", math.inf)
+        process.lease = process.max_silence = message.get("lease", math.inf)
         if not self._started and self._server is None and message["listen"] is not None:
             app = create_health_app(self._replicas, self._metrics, message["token"])
             try:
@@ -304,7 +307,9 @@ class Supervisor:
             self._start(process)
 
     def _start(self, process: WorkerProcess) -> None:
-        process.channel.send("start", first=not self._started, standby=self._wants_standby)
+        process.channel.send(
+            "start", first=not self._started, standby=self._wants_standby, exited=list(self._exited_workers)
+        )
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
@@ -334,6 +339,8 @@ class Supervisor:
                 return
             if process := self._processes.pop(pid, None):
                 self._close(process)
+                if status and process.worker_names:
+                    self._expire_leases(process)
                 on_exit = self._on_standby_exit if process.index == STANDBY_INDEX else self._on_exit
                 on_exit(process, os.waitstatus_to_exitcode(status))
 
@@ -344,6 +351,15 @@ class Supervisor:
             self._selector.unregister(process.channel.socket)
         process.close()
         self._metrics.mark_exited(process.pid)
+
+    def _expire_leases(self, process: WorkerProcess) -> None:
+        """Have the other processes, or the next one, requeue the jobs of *process*. The supervisor has no database."""
+        now = time.monotonic()
+        self._exited_workers = {name: end for name, end in self._exited_workers.items() if end > now}
+        self._exited_workers |= dict.fromkeys(process.worker_names, now + process.lease)
+        for other in self._processes.values():
+            if other.lease:  # it has sent its settings; the others are told when they do
+                other.channel.send("exited", workers=list(self._exited_workers))
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
         replica = self._replicas[process.index]

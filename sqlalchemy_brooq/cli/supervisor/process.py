@@ -10,15 +10,17 @@ The channel is a socket pair that carries one JSON message per line::
       recycled    {}                       exiting at the limit on jobs or memory
       finished    {}                       exiting at the end of a burst
       kill        {at}                     a handler does not stop: kill the process by this monotonic time
+      worker      {name}                   the name under which one of its queues is about to claim jobs
       ready       {topics, slots}          the worker is running
       response    {name, value}            reply to a request
       metrics     {value}                  sent periodically, and before exiting
       fatal       {}                       the worker is exiting, and a new one would fail in the same way
 
     supervisor → worker
-      start       {first, standby}         the health server is listening; whether no worker ran before, and
-                                           whether a standby process is kept
+      start       {first, standby, exited} the health server is listening; whether no worker ran before, whether
+                                           a standby process is kept, and the names as in "exited"
       standby     {}                       the standby process has loaded the application
+      exited      {workers}                the names from processes that have died within the last lease
       request     {name}                   "health", "metrics" or "table_metrics"
       force_stop  {}                       equivalent to a second signal
 
@@ -69,6 +71,8 @@ class WorkerProcess:
         self.started_at = time.monotonic()
         self.shutdown_grace = 0.0
         self.loaded = False
+        self.lease = 0.0
+        self.worker_names: list[str] = []
         self.ready = False
         self.stopping = False
         self.exit_reason: str | None = None

@@ -62,6 +62,7 @@ CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": 
 """The columns that, together with the worker, identify a claim."""
 
 UTC_ZONE: Final = literal_column("'UTC'", Text())
+SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
 LEASE: Final = bindparam("lease", type_=Interval())
@@ -238,19 +239,47 @@ def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime
 
 
 @cache
-def configure_transaction(lock_timeout: str = "1s", idle_timeout: str = "5s") -> AnySelect:
+def configure_transaction(
+    lock_timeout: str = "1s", idle_timeout: str = "5s", max_milliseconds: int | None = None
+) -> AnySelect:
     """Apply the settings for a worker's transaction of several statements.
 
     Args:
         lock_timeout: How long it waits for a lock.
         idle_timeout: How long it keeps its own locks if the worker freezes.
+        max_milliseconds: An upper bound for its ``statement_timeout``.
     """
     # With outdated statistics, the planner would read a whole backlog, or compile a statement for 100 ms.
     settings = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
     settings |= {"lock_timeout": lock_timeout, "idle_in_transaction_session_timeout": idle_timeout}
     # Literals, because every limited claim sends them, and each parameter takes time.
     pairs: Any = ([literal_column(f"'{text}'") for text in pair] for pair in settings.items())
-    return select(*(func.set_config(name, value, true()) for name, value in pairs))
+    statement = select(*(func.set_config(name, value, true()) for name, value in pairs))
+    if max_milliseconds is None:
+        return statement
+    timeout = func.least(func.nullif(statement_timeout(), 0), max_milliseconds)
+    return statement.add_columns(func.set_config("statement_timeout", cast(timeout, Text), true()))
+
+
+def statement_timeout() -> ColumnElement[int]:
+    """Return the current ``statement_timeout`` in milliseconds; 0 if there is none."""
+    return cast(func.extract("epoch", cast(func.current_setting("statement_timeout"), Interval)) * 1_000, Integer)
+
+
+@cache
+def limit_statements(*, local: bool) -> Executable:
+    """Limit the statements of the session or, if *local*, of the transaction.
+
+    Parameters, in milliseconds: ``statement_timeout``, ``idle_timeout`` for an open transaction, and
+    ``check_interval`` for a client that has disconnected.
+    """
+    parameters = {
+        "statement_timeout": "statement_timeout",
+        "idle_in_transaction_session_timeout": "idle_timeout",
+        "client_connection_check_interval": "check_interval",
+    }
+    values = {name: cast(bindparam(parameter, type_=Integer), Text) for name, parameter in parameters.items()}
+    return select(*(func.set_config(name, value, local) for name, value in values.items()))
 
 
 def set_statement_timeout() -> Executable:
