@@ -37,9 +37,12 @@ WHERE job.topic = :topic GROUP BY job.id
 """
 ORPHAN_EFFECTS: Final = "SELECT count(*) FROM effect WHERE NOT EXISTS (SELECT FROM job WHERE job.id = effect.job_id)"
 """Effects of jobs that don't exist, such as a follow-up that ran although its enqueue was rolled back."""
-UNFENCED_WRITES: Final = """
-SELECT count(*) FROM transition WHERE new IN ('done', 'failed', 'dead') AND writer IS DISTINCT FROM holder
+UNFENCED_WRITES: Final = f"""
+SELECT count(*) FROM transition JOIN job ON job.id = job_id
+WHERE new IN ('done', 'failed', 'dead') AND writer IS DISTINCT FROM holder
+AND (topic = '{POISON_TOPIC}' AND new = 'dead' AND NOT held) IS NOT TRUE
 """
+"""The reaper may end the job that has reached its ``max_requeues``."""
 EARLY_REQUEUES: Final = """
 SELECT count(*) FROM transition WHERE old = 'processing' AND new = 'pending' AND held AND writer NOT IN (holder, '')
 """
