@@ -552,6 +552,8 @@ class _PydanticAdapter:
         if any(_is_model(type(part)) and type(part).__name__ not in self._declared for part in walk(value)):
             return value  # it may be an instance of a subclass, whose own fields would be lost
         try:
+            if "typed-dict" in self._declared:
+                self.validate(value)  # dumping would drop the keys that a TypedDict does not declare
             return self._dump(value, round_trip=False, warnings="error")
         except (TypeError, ValueError):
             return value

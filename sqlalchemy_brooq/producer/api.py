@@ -58,7 +58,8 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     object for that job, the new object only receives its id and stays transient. With a ``Connection`` the object
     always stays transient.
 
-    With autoflush, the session is flushed before a job with an idempotency or debounce key is written. In an
+    With autoflush, the session is flushed before a job with a debounce key is written, and for an idempotency key
+    if stored objects have changed. In an
     ``after_commit`` listener, the job is enqueued in a transaction of its own.
 
     Args:
@@ -75,10 +76,10 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     """
     target = resolve_session("enqueue", session)
     _require_job("enqueue", job)
+    extensions.announce_write(target)
     if after_commit.is_running(target):
         return after_commit.enqueue(target, [job])[0]
     if isinstance(target, Session):
-        extensions.announce_write(target)
         return orm.enqueue(target, job)
     changes = JobChanges()
     result = _enqueue_on_connection(target, job, changes)
@@ -111,6 +112,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     """
     target = resolve_session("enqueue_many", session)
     if after_commit.is_running(target):
+        extensions.announce_write(target)  # after a savepoint, the transaction continues
         return after_commit.enqueue(target, [_require_job("enqueue_many", job) for job in jobs])
     changes: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
     inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)

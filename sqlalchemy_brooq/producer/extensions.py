@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import NoReturn
+from contextvars import ContextVar
+from typing import Final, NoReturn
 
-from sqlalchemy import Connection, event, false, update
+from sqlalchemy import Connection, false, update
 from sqlalchemy.orm import ORMExecuteState, Session
 
 from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.util.compat import execute_with_listener
+
+_announcing: Final = ContextVar("brooq_announcing", default=False)
 
 
 class _Announced(Exception):  # noqa: N818
@@ -24,14 +28,17 @@ def announce_write(target: Session | Connection) -> None:
     """
     if not (isinstance(target, Session) and target.dispatch.do_orm_execute):
         return
-
-    def stop(_state: ORMExecuteState) -> NoReturn:
-        raise _Announced
-
-    event.listen(target, "do_orm_execute", stop)  # runs after those that are already registered
+    if _announcing.get():  # one of the listeners is enqueuing
+        return
+    token = _announcing.set(True)
     try:
         with suppress(_Announced):
             statement = update(Job).where(false()).values(topic=Job.topic)
-            target.execute(statement, bind_arguments={"shard_id": ""})  # or a ShardedSession would choose shards
+            # Without a shard_id, a ShardedSession would ask the application to choose shards.
+            execute_with_listener(target, statement, _stop, bind_arguments={"shard_id": ""})
     finally:
-        event.remove(target, "do_orm_execute", stop)
+        _announcing.reset(token)
+
+
+def _stop(_state: ORMExecuteState) -> NoReturn:
+    raise _Announced

@@ -56,6 +56,8 @@ class SessionState:
 
     def __init__(self) -> None:
         self.committing = False
+        self.interruption: BaseException | None = None
+        """A cancellation that arrived after the commit. It is raised when the transaction has ended."""
         self.has_flush_listener = False
         self.past_insert = True
         """Whether the running flush is past `_insert_added`. True at first, for a state created during a flush."""
@@ -135,6 +137,8 @@ def enqueue(session: Session, job: Job) -> Enqueued:
         get_preparer(session)(job)
         add_quietly(session, job)
         return Enqueued(job.id, created=is_new)
+    if deferred := get_state(session).deferred:
+        _insert_deferred(session, _sharing_keys(deferred, [job]))
     if job not in _flush_before_keys(session, [job]):
         _insert(session, [*_jobs_to_autoflush(session), job])
     return Enqueued(job.id, created=bool(job.created))
@@ -244,6 +248,8 @@ def _flush_before_keys(session: Session, jobs: Collection[Job]) -> set[Job]:
     written = [*_jobs_to_autoflush(session), *unsaved, *graph.new_ancestors(unsaved)]
     if not (_can_autoflush(session) and any(map(conflict_key, written))):
         return set()
+    if not (session.dirty or session.deleted or any(job.debounce_key for job in written)):
+        return set()  # new objects lock no shared rows, and one of them may be waiting for the id of this job
     pending = {job for job in unsaved if job in session}
     if instances.find_referenced(session, [job for job in unsaved if job not in pending]):
         return set()  # the flush would miss its row
@@ -258,12 +264,17 @@ def _has_other_changes(session: Session) -> bool:
 
 def _find_needed(session: Session, jobs: Collection[Job]) -> list[Job]:
     """Return those of *jobs* that must be written before the flush, and those whose order relative to them matters."""
+    return _sharing_keys(jobs, instances.find_referenced(session, jobs))
+
+
+def _sharing_keys(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
+    """Return those of *jobs* that are among *others*, or have a topic and key in common with one of them."""
 
     def keys(job: Job) -> set[object]:
         return {job, *((job.topic, key) for key in (conflict_key(job), job.concurrency_key) if key)}
 
-    needed = {key for job in instances.find_referenced(session, jobs) for key in keys(job)}
-    return [job for job in jobs if not needed.isdisjoint(keys(job))]
+    taken = {key for job in others for key in keys(job)}
+    return [job for job in jobs if not taken.isdisjoint(keys(job))]
 
 
 def _defer(session: Session, jobs: Collection[Job]) -> None:
@@ -463,6 +474,8 @@ def _after_transaction_create(session: Session, _transaction: SessionTransaction
 def _after_flush(session: Session, _context: object) -> None:
     if state := _find_state(session):
         state.past_insert = False  # jobs added from now on wait for the next flush
+        if state.deferred:
+            _insert_deferred(session, state.deferred)
         changes: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
         for job in state.left_to_flush:
             if job.created is None:
@@ -475,7 +488,7 @@ def _after_flush(session: Session, _context: object) -> None:
 
 @event.listens_for(Session, "after_flush_postexec")
 def _after_flush_postexec(session: Session, _context: object) -> None:
-    if (state := _find_state(session)) and state.deferred:
+    if (state := _find_state(session)) and state.deferred:  # the session's first job, from an after_flush listener
         _insert_deferred(session, state.deferred)
 
 
@@ -493,8 +506,11 @@ def _after_commit(session: Session) -> None:
             committed[connection].merge(changes)
         unwritten = [*state.deferred, *state.pending_jobs(session)]  # such as those added after session.prepare()
         state.reset()
-        for connection, changes in committed.items():
-            notify.report(connection, changes)
+        try:
+            for connection, changes in committed.items():
+                notify.report(connection, changes)
+        except BaseException as error:  # noqa: BLE001 - it would skip the application's listeners, and wedge the session
+            state.interruption = error
         for job in unwritten:
             after_commit.add(session, job)
 
@@ -519,3 +535,6 @@ def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
         state.rollback(session, ended)
         state.added = state.pending_jobs(session)
         state.reset()
+    if state and (interruption := state.interruption):
+        state.interruption = None
+        raise interruption

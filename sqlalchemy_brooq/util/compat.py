@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from sqlalchemy import Connection, Dialect, Engine, MetaData, Pool, Table
+from sqlalchemy import Connection, Dialect, Engine, Executable, MetaData, Pool, Table
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import concurrency
 
@@ -51,6 +51,16 @@ def is_flushing(session: Session) -> bool:
 def add_quietly(session: Session, instance: object) -> None:
     """Add *instance* to *session*, without SQLAlchemy's warning about objects that are added while a flush executes."""
     session.add(instance, _warn=False)
+
+
+def execute_with_listener(
+    session: Session, statement: Executable, listener: Callable[..., Any], **options: Any
+) -> None:
+    """Execute *statement* with one more ``do_orm_execute`` listener, which runs last.
+
+    ``event.listen`` cannot be used while the session is calling these listeners.
+    """
+    session.execute(statement, _add_event=listener, **options)
 
 
 def fire_after_begin(session: Session, connection: Connection) -> None:

@@ -241,9 +241,10 @@ class AttemptTransaction:
         PostgreSQL detects it and aborts one of the transactions.
         """
         session, connection = self._guarded.session, self._guarded.connection
+        session.flush()
         while True:
             try:
-                with session.begin_nested():
+                with connection.begin_nested():  # that of the session would call its after_commit listeners
                     previous = connection.scalar(set_lock_timeout(), {"limit": _CHAIN_LOCK_TIMEOUT})
                     api.enqueue_many(session, jobs)
                     connection.execute(set_lock_timeout(), {"limit": previous})

@@ -111,7 +111,10 @@ def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> bro
         _register_sync(queue, external, seconds)
     queue.register(GRAPH_TOPIC, run_node)
     queue.register(POISON_TOPIC, lambda _: os.kill(os.getpid(), signal.SIGKILL), max_requeues=POISON_REQUEUES)
-    queue.task(CHANGED_TOPIC)((lambda n: n) if version == 1 else (lambda n, unit: f"{n} {unit}"))
+    if version == 1:
+        queue.task(CHANGED_TOPIC)(lambda n: n)
+    else:
+        queue.task(CHANGED_TOPIC)(lambda n, unit: f"{n} {unit}")
     add_host_tasks(queue, "host.*" if kind == "batching" else "*")
     return queue
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, select, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job
+from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.catalogs import run_sql
 from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, create_job_in_state, open_transaction
@@ -188,6 +188,44 @@ def test_notification_keeps_isolation_level_and_needs_no_second_connection(datab
         assert notifications() == ["t"]
 
 
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_cancellation_during_notification_lets_commit_finish(engine: Engine, driver: str) -> None:
+    async_engine = create_async_engine(engine.url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+
+    async def request() -> None:
+        async with AsyncSession(async_engine) as session:
+            event.listen(session.sync_session, "after_commit", lambda each: each.add(Job("purge")))
+            session.add(Job("t"))
+            try:
+                await session.commit()
+            finally:
+                await session.rollback()
+
+    async def main() -> None:
+        task = asyncio.create_task(request())
+
+        @event.listens_for(async_engine.sync_engine, "before_cursor_execute")
+        def cancel(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+            if "pg_notify" in statement and not task.cancelling():
+                task.cancel()
+
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(main())
+
+    assert [job.topic for job in committed_jobs(engine)] == ["t", "purge"]
+
+
+def test_notification_leaves_no_timeout_in_a_test(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    session.add(queue.task("t", transactional=True)(lambda session: session.add(Job("next"))).job())
+
+    testing.drain(session, queue)
+
+    assert session.scalar(text("SHOW lock_timeout")) == "0"
+
+
 @pytest.mark.slow
 @needs_pgbouncer
 def test_session_notifies_through_pgbouncer() -> None:
@@ -282,6 +320,22 @@ def test_referenced_key_is_written_before_flush(shop: Engine, session: Session, 
     session.commit()
 
     assert [row.id for row in committed_jobs(shop)] == [job.id]
+
+
+def test_new_object_can_wait_for_id_of_idempotent_job(shop: Engine, session: Session) -> None:
+    session.add(entry := Entry())
+    entry.job_id = brooq.enqueue(session, Job("t", idempotency_key="k")).id
+    session.commit()
+
+
+def test_flush_listeners_find_keyed_job_written(shop: Engine, session: Session) -> None:
+    first, other = Job("t", 1, concurrency_key="c", idempotency_key="k"), Job("other", 3, debounce_key="k")
+    event.listen(Order, "after_insert", lambda *_: brooq.enqueue(session, Job("t", 2, concurrency_key="c")), once=True)
+    listen_once(session, "after_flush", lambda: session.execute(insert(Entry).values(job_id=other.id)).close())
+    session.add_all([Order(), first, other])
+    session.commit()
+
+    assert list(session.scalars(select(Job.payload).order_by(Job.created_at))) == [1, 2, 3]
 
 
 def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> None:

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import venusian
 import zope.sqlalchemy
-from sqlalchemy import URL, Engine, create_engine, event, text
+from sqlalchemy import URL, Engine, create_engine, event, text, update
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import ORMExecuteState, Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
@@ -82,6 +82,26 @@ def test_sharded_session_commits(engine: Engine) -> None:
         brooq.enqueue(session, Job("t"))
 
     assert len(committed_jobs(engine)) == 1
+
+
+def test_job_enqueued_after_savepoint_is_committed(host: Host) -> None:
+    with host.request() as session, session.begin_nested():
+        session.execute(text("SELECT 1"))
+        event.listen(session, "after_commit", lambda each: brooq.enqueue(each, Job("t")), once=True)
+
+    assert len(committed_jobs(host.engine)) == 1
+
+
+def test_execute_listener_can_enqueue(shop: Engine, session: Session) -> None:
+    @event.listens_for(session, "do_orm_execute")
+    def reindex(state: ORMExecuteState) -> None:
+        if state.is_update:
+            brooq.enqueue(session, Job("reindex", debounce_key="k"))
+
+    session.execute(update(Order).values(payload=b""))
+    session.commit()
+
+    assert len(committed_jobs(shop)) == 1
 
 
 def test_task_runs_inside_middleware(host: Host) -> None:
@@ -178,12 +198,13 @@ def test_after_commit_of_transactional_task(engine: Engine, make_queue: MakeQueu
     @queue.task(transactional=True)
     def edit(session: Session) -> None:
         event.listen(session, "after_commit", lambda each: each.add(purge.job()))
+        brooq.current_claim().chain(purge.using(idempotency_key="needs a savepoint").job())
 
     queue.enqueue(edit.job())
     with queue:
-        eventually(lambda: len(committed_jobs(engine)) == 2 and all_settled(engine)())
+        eventually(lambda: len(committed_jobs(engine)) >= 3 and all_settled(engine)())
 
-    assert [(job.state, job.attempts) for job in committed_jobs(engine)] == [("done", 1)] * 2
+    assert [(job.state, job.attempts) for job in committed_jobs(engine)] == [("done", 1)] * 3
 
 
 @pytest.mark.parametrize("selected_by", ["listener", "option"])

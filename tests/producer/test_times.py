@@ -88,6 +88,19 @@ def test_only_advance_makes_time_pass_in_a_test(engine: Engine, make_queue: Make
         assert expiring.state == "canceled"
 
 
+def test_max_delay_is_exact_in_a_test(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    task = queue.task("t", debounce_key="k", delay="1m", max_delay="2m")(lambda: None)
+    clock(session)
+    for _ in range(4):
+        session.add(task.job())
+        assert testing.drain(session, queue) == []
+        testing.advance(session, "30s")
+    session.add(task.job())
+
+    assert len(testing.drain(session, queue)) == 1
+
+
 # -- debouncing
 
 

@@ -6,11 +6,13 @@ import asyncio
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
+from uuid import UUID
 
 import pydantic
 import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
+from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import drain, run_job
@@ -48,6 +50,14 @@ def test_result_is_encoded_by_its_annotation(engine: Engine, session: Session) -
         (Engine, 1e23, 1e23),
     ]:
         assert result_of(engine, session, annotation, value) == (stored, None), annotation
+
+
+class Summary(TypedDict):
+    id: UUID
+
+
+def test_result_keeps_keys_that_its_annotation_lacks(engine: Engine, session: Session) -> None:
+    assert result_of(engine, session, Summary, {"id": ID, "errors": 1})[0] == {"id": str(ID), "errors": 1}
 
 
 def test_result_that_would_lose_a_part_is_dropped(engine: Engine, session: Session) -> None:

@@ -234,11 +234,11 @@ def notify(*, limit_wait: bool = False) -> Executable:
         limit_wait: Let the commit fail after `NOTIFY_LOCK_TIMEOUT`. The transaction must contain nothing else.
     """
     statement = select(func.pg_notify(schema_channel(), func.unnest(bind("wakeups", type_=TEXT_ARRAY))))
-    if limit_wait:
-        return statement.add_columns(
-            func.set_config(_constant("lock_timeout"), _constant(NOTIFY_LOCK_TIMEOUT), sa.true())
-        )
-    return statement
+    if not limit_wait:
+        return statement
+    limit = func.set_config(_constant("lock_timeout"), _constant(NOTIFY_LOCK_TIMEOUT), sa.true())
+    # With the test helpers, this is a savepoint in a transaction that has written, and the setting would outlast it.
+    return statement.add_columns(sa.case((func.pg_current_xact_id_if_assigned().is_(None), limit)))
 
 
 @cache

@@ -38,6 +38,9 @@ def advance_time() -> Executable:
     timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
     elapsed = func.greatest(JOB.c.updated_at, func.now(), type_=TIMESTAMP) - func.now()
     timestamps["updated_at"] -= elapsed
+    # max_delay counts from created_at, which otherwise has to keep the FIFO order.
+    is_debounced = JOB.c.debounce_key.is_not(None) & JOB.c.concurrency_key.is_(None)
+    timestamps["created_at"] = case((is_debounced, timestamps["created_at"] - elapsed), else_=timestamps["created_at"])
     # An attempt overwrites updated_at, but began after the enqueue.
     timestamps["expires_at"] -= (
         func.greatest(JOB.c.updated_at, JOB.c.claimed_at, func.now(), type_=TIMESTAMP) - func.now()
