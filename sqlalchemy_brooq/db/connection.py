@@ -41,8 +41,9 @@ SERVER_TIMEOUT_SHARE: Final = 0.9
 """The part of a call's timeout after which the server cancels a statement. The client aborts only if that fails."""
 _TRANSIENT_REJECTION: Final = re.compile(
     "the database system is|shutting down|recovery|too many (clients|connections)|connection slots|terminating conn"
+    "|no more connections|server login has been failing"
 )
-"""Matches the messages with which a server temporarily rejects connections."""
+"""Matches the messages with which a server or PgBouncer temporarily rejects connections."""
 _PERMANENT_FAILURE: Final = re.compile(
     "FATAL|fe_sendauth|authentication method|channel binding|(SSL was|encryption) required|sslmode|certificate"
     "|private key|unknown ca|invalid (?!socket|response)|bad value|definition of service|service file|could not match"

@@ -114,6 +114,26 @@ def test_wait_retries_by_sqlstate_in_any_language(
     engine.dispose()
 
 
+@pytest.mark.parametrize(
+    "message",
+    [
+        "no more connections allowed (max_client_conn)",
+        "server login has been failing, try again later (server_login_retry)",
+    ],
+)
+def test_unavailable_pooler_is_not_a_rejected_login(message: str) -> None:
+    def refuse() -> None:
+        raise psycopg.OperationalError(f"connection failed: FATAL:  {message}")
+
+    connection = PrivateConnection(create_engine("postgresql+psycopg://", creator=refuse))
+
+    with pytest.raises(OperationalError):
+        connection.fetch_all(select(1), {}, timeout=TIMEOUT)
+
+    assert connection.logins.rejected_for(0) is None
+    connection.close()
+
+
 def test_wait_raises_permanent_error(database_url: URL) -> None:
     engine = create_engine(database_url)
 
