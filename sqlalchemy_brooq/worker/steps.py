@@ -68,6 +68,7 @@ class AttemptSteps:
         self._run_blocking = run_blocking
         self._stored: dict[str, Any] | None = None
         self._used: set[str] = set()
+        self._failed: set[str] = set()
         self._running: set[str] = set()
         self._remaining: dict[str, timedelta] = {}  # of the unfinished sleeps
         self.suspended: Suspended | None = None
@@ -133,12 +134,17 @@ class AttemptSteps:
         if self.suspended is not None:
             raise self.suspended
         if name in self._used:
-            raise LifecycleError(f"the step name {name!r} was used twice in one attempt; in a loop, add the item's id")
+            message = f"the step name {name!r} was used twice in one attempt; in a loop, add the item's id"
+            # The handler may be retrying a step whose error will not recur.
+            raise mark_misuse(LifecycleError(message), repeats=name not in self._failed)
         self._used.add(name)
         self._running.add(name)
         token = _enclosing_steps.set((*_enclosing_steps.get(), name))
         try:
             yield
+        except BaseException:  # including the cancellation by asyncio.timeout()
+            self._failed.add(name)
+            raise
         finally:
             self._running.discard(name)
             _enclosing_steps.reset(token)

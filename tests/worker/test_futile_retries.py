@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -120,6 +121,19 @@ def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Que
     jobs = [rolls_back.job(), replays_too_early.job(), asks_for_a_retry.job()]
 
     assert [run_job(session, queue, job).outcome for job in jobs] == ["failed"] * 3
+
+
+def test_step_that_is_called_again_after_an_error_is_retried(session: Session, queue: brooq.Queue) -> None:
+    def fetch() -> None:
+        raise ConnectionError
+
+    @queue.task
+    def download() -> None:
+        for _ in range(2):
+            with suppress(ConnectionError):
+                brooq.current_claim().step("fetch", fetch)
+
+    assert run_job(session, queue, download.job()).outcome == "failed"
 
 
 @dataclass
