@@ -508,7 +508,9 @@ class GuardedSession:
         self._state_unknown = True
         if self._misuse is None:
             # After ``except OperationalError: session.rollback()``, the next attempt may well succeed.
-            self._misuse, self._misuse_repeats = message, repeats and sys.exception() is None
+            # A failed flush has ended the transaction by itself.
+            follows_error = sys.exception() is not None or self.connection.get_transaction() is not self._transaction
+            self._misuse, self._misuse_repeats = message, repeats and not follows_error
         raise mark_misuse(TransactionMisused(self._misuse), repeats=self._misuse_repeats)
 
 

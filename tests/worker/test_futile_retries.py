@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
@@ -134,6 +135,35 @@ def test_step_that_is_called_again_after_an_error_is_retried(session: Session, q
                 brooq.current_claim().step("fetch", fetch)
 
     assert run_job(session, queue, download.job()).outcome == "failed"
+
+
+def test_write_after_a_failed_flush_is_retried(engine: Engine, queue: brooq.Queue) -> None:
+    class Base(DeclarativeBase): ...
+
+    class Tag(Base):
+        __tablename__ = "tag"
+        name: Mapped[str] = mapped_column(primary_key=True)
+
+    Base.metadata.create_all(engine)
+
+    @queue.task(transactional=True)
+    def get_or_create(session: Session) -> None:
+        if session.get(Tag, "new") is None:
+            with Session(engine) as other, other.begin():
+                other.add(Tag(name="new"))
+            try:
+                session.add(Tag(name="new"))
+                session.flush()
+            except IntegrityError:
+                session.rollback()
+        session.execute(text("DELETE FROM tag"))
+
+    (job_id,) = add_jobs(engine, get_or_create.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"]) == ("done", 2)
 
 
 @dataclass
