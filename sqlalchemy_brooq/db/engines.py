@@ -26,7 +26,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED
 from sqlalchemy_brooq.db.errors import format_error
-from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.errors import LifecycleError, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
 from sqlalchemy_brooq.util import compat
 
@@ -348,7 +348,9 @@ def _call_listener(name: str, listener: Callable[..., Any], *args: Any) -> Any:
     except Exception as error:
         if name == "connect":
             args[0].close()  # SQLAlchemy 2.0.40 leaves it open
-        raise _unsupported(f"{name} listener, which raised {format_error(error)}") from error
+        unsupported = _unsupported(f"{name} listener, which raised {format_error(error)}")
+        # Once the worker is running, the listener has worked before. It may need a service that is down.
+        raise mark_misuse(unsupported, repeats=False) from error
 
 
 def _unsupported(setting: str) -> LifecycleError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, NullPool, create_engine, event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -164,6 +165,37 @@ def test_write_after_a_failed_flush_is_retried(engine: Engine, queue: brooq.Queu
 
     row = job_row(engine, job_id)
     assert (row["state"], row["attempts"]) == ("done", 2)
+
+
+def test_step_is_retried_if_a_connect_listener_fails(engine: Engine, make_queue: MakeQueue) -> None:
+    application = create_engine(engine.url.set(drivername="postgresql+psycopg2"), poolclass=NullPool)
+    queue, is_down = make_queue(application), threading.Event()
+
+    @event.listens_for(application, "do_connect")
+    def fetch_token(*_: object) -> None:
+        if is_down.is_set():
+            raise RuntimeError("the token service is unavailable")
+
+    @queue.task
+    def pay() -> None:
+        claim = brooq.current_claim()
+        if claim.attempt == 1:
+            is_down.set()
+            others = "pg_stat_activity WHERE datname = current_database() AND application_name <> 'test'"
+            with observer.begin() as connection:
+                connection.execute(text(f"SELECT pg_terminate_backend(pid, 10000) FROM {others}"))
+        try:
+            claim.step("charge", int)
+        finally:
+            is_down.clear()
+
+    observer = create_engine(engine.url, poolclass=NullPool, connect_args={"application_name": "test"})
+    (job_id,) = add_jobs(observer, pay.job())
+    engine.dispose()
+    with queue:
+        eventually(all_settled(observer))
+
+    assert job_row(observer, job_id)["state"] == "done"
 
 
 @dataclass
