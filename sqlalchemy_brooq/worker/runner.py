@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session, object_session
 
 from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
+from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, sqlstate
 from sqlalchemy_brooq.errors import (
     Interruption,
     InvalidPayload,
@@ -54,7 +55,6 @@ _MAX_BATCHED_CHARS: Final = 2**14
 """For the same reason, a chain with more jobs, or with longer payloads in total, gets a transaction of its own."""
 _BATCH_RETRY_DELAY: Final = 10.0
 """Seconds for which chains are not batched after a batch has failed."""
-_CONNECT_ERRORS: Final = (OperationalError, PoolTimeoutError, OSError)  # asyncpg's are not wrapped
 
 
 class Runner:
@@ -265,7 +265,7 @@ class Runner:
 
     def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
         claim, options = attempt.claim, attempt.handler.options
-        if attempt.connecting and isinstance(error, _CONNECT_ERRORS):
+        if attempt.connecting and _is_unavailable(error):
             return retry.preserved(claim.attempt - claim.requeues, options, error)  # the handler was never called
         if self._expects_deployments and (outcome := retry.await_newer_worker(claim, options, error)):
             return outcome
@@ -307,6 +307,12 @@ class Runner:
                 self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
         if span is not None:
             span.end(attempt.outcome, trace)
+
+
+def _is_unavailable(error: BaseException) -> bool:
+    """Return whether the pool or the database is unavailable. SQLAlchemy does not wrap all errors of asyncpg."""
+    is_outage = (sqlstate(error) or "").startswith(OUTAGE_CLASSES)
+    return is_outage or isinstance(error, OperationalError | PoolTimeoutError | OSError)
 
 
 def _needs_transaction(job: Job) -> bool:

@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import asyncpg
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -160,6 +162,27 @@ def test_job_that_gets_no_connection_keeps_its_attempt(
     assert last_error.startswith(error)
     assert harness.wait_for_state(job_id, "done", "dead")["state"] == "done"
     assert runs == [1]
+
+
+def test_job_keeps_its_attempt_if_the_driver_s_error_is_not_wrapped(engine: Engine, make_queue: MakeQueue) -> None:
+    """SQLAlchemy 2.0 does not wrap the errors that asyncpg raises while connecting."""
+    application = create_async_engine(engine.url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)
+    queue = make_queue(application, options={"worker_engine": engine}, max_attempts=1)
+    errors = [asyncpg.TooManyConnectionsError("too many clients"), asyncpg.CannotConnectNowError("starting up")]
+
+    @event.listens_for(application.sync_engine, "do_connect")
+    def refuse(*_: object) -> None:
+        if errors:
+            raise errors.pop()
+
+    @queue.task(transactional=True)
+    async def post(session: AsyncSession) -> None: ...
+
+    (job_id,) = add_jobs(engine, post.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    assert job_row(engine, job_id)["state"] == "done"
 
 
 # -- a rotated password
