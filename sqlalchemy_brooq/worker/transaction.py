@@ -15,9 +15,9 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
@@ -367,6 +367,7 @@ class GuardedSession:
             listeners.update(commit=self._on_end, rollback=self._on_rollback)
             vars(self.session)[_ON_BEGIN] = self._on_begin
         vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
+        vars(self.session)["begin"] = self._begin_again
         try:
             with listening(self.connection, listeners):
                 yield
@@ -417,7 +418,7 @@ class GuardedSession:
 
     def close(self) -> None:
         """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
-        for name in (_ON_BEGIN, "connection"):
+        for name in (_ON_BEGIN, "connection", "begin"):
             vars(self.session).pop(name, None)
         for connection in self._other_binds:
             event.remove(connection, "before_cursor_execute", self._on_other_statement)
@@ -460,6 +461,14 @@ class GuardedSession:
         if connection is self.connection and not (self._started_at or kwargs.get("bind_arguments")):
             self._started_at = _query(connection, transaction_start())
         return connection
+
+    def _begin_again(self, nested: bool = False) -> SessionTransaction:
+        """Wrap ``Session.begin``, which fails in every attempt unless it creates a savepoint."""
+        try:
+            return type(self.session).begin(self.session, nested=nested)
+        except InvalidRequestError as error:
+            mark_misuse(error, repeats=not nested)
+            raise
 
     def _check_intact(self) -> None:
         if self._misuse is not None:  # the application suppressed the error

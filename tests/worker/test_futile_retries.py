@@ -20,6 +20,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import run_job
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually, job_row
 
 
@@ -98,6 +99,16 @@ def test_middleware_that_does_not_yield_is_not_retried(session: Session, queue: 
     queue.register("t", lambda _: None)
 
     assert run_job(session, queue, Job("t")).outcome == "dead"
+
+
+def test_beginning_a_second_transaction_is_not_retried(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+    harness.transactional("t", lambda _, session: session.begin())
+    (job_id,) = harness.add(Job("t"))
+
+    harness.start()
+
+    assert harness.wait_for_state(job_id, "dead")["attempts"] == 1
 
 
 def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Queue) -> None:
