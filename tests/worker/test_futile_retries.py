@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy import Engine, NullPool, create_engine, event, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import run_job
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually, job_row
 
 
@@ -97,6 +101,16 @@ def test_middleware_that_does_not_yield_is_not_retried(session: Session, queue: 
     assert run_job(session, queue, Job("t")).outcome == "dead"
 
 
+def test_beginning_a_second_transaction_is_not_retried(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+    harness.transactional("t", lambda _, session: session.begin())
+    (job_id,) = harness.add(Job("t"))
+
+    harness.start()
+
+    assert harness.wait_for_state(job_id, "dead")["attempts"] == 1
+
+
 def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Queue) -> None:
     @queue.task(transactional=True)
     def rolls_back(session: Session) -> None:
@@ -120,6 +134,79 @@ def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Que
     jobs = [rolls_back.job(), replays_too_early.job(), asks_for_a_retry.job()]
 
     assert [run_job(session, queue, job).outcome for job in jobs] == ["failed"] * 3
+
+
+def test_step_that_is_called_again_after_an_error_is_retried(session: Session, queue: brooq.Queue) -> None:
+    def fetch() -> None:
+        raise ConnectionError
+
+    @queue.task
+    def download() -> None:
+        for _ in range(2):
+            with suppress(ConnectionError):
+                brooq.current_claim().step("fetch", fetch)
+
+    assert run_job(session, queue, download.job()).outcome == "failed"
+
+
+def test_write_after_a_failed_flush_is_retried(engine: Engine, queue: brooq.Queue) -> None:
+    class Base(DeclarativeBase): ...
+
+    class Tag(Base):
+        __tablename__ = "tag"
+        name: Mapped[str] = mapped_column(primary_key=True)
+
+    Base.metadata.create_all(engine)
+
+    @queue.task(transactional=True)
+    def get_or_create(session: Session) -> None:
+        if session.get(Tag, "new") is None:
+            with Session(engine) as other, other.begin():
+                other.add(Tag(name="new"))
+            try:
+                session.add(Tag(name="new"))
+                session.flush()
+            except IntegrityError:
+                session.rollback()
+        session.execute(text("DELETE FROM tag"))
+
+    (job_id,) = add_jobs(engine, get_or_create.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"]) == ("done", 2)
+
+
+def test_step_is_retried_if_a_connect_listener_fails(engine: Engine, make_queue: MakeQueue) -> None:
+    application = create_engine(engine.url.set(drivername="postgresql+psycopg2"), poolclass=NullPool)
+    queue, is_down = make_queue(application), threading.Event()
+
+    @event.listens_for(application, "do_connect")
+    def fetch_token(*_: object) -> None:
+        if is_down.is_set():
+            raise RuntimeError("the token service is unavailable")
+
+    @queue.task
+    def pay() -> None:
+        claim = brooq.current_claim()
+        if claim.attempt == 1:
+            is_down.set()
+            others = "pg_stat_activity WHERE datname = current_database() AND application_name <> 'test'"
+            with observer.begin() as connection:
+                connection.execute(text(f"SELECT pg_terminate_backend(pid, 10000) FROM {others}"))
+        try:
+            claim.step("charge", int)
+        finally:
+            is_down.clear()
+
+    observer = create_engine(engine.url, poolclass=NullPool, connect_args={"application_name": "test"})
+    (job_id,) = add_jobs(observer, pay.job())
+    engine.dispose()
+    with queue:
+        eventually(all_settled(observer))
+
+    assert job_row(observer, job_id)["state"] == "done"
 
 
 @dataclass
