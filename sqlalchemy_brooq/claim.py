@@ -181,7 +181,9 @@ class Claim:
             self._state.callbacks += (callback,)
 
     def parents(self) -> list[Parent]:
-        """Query the jobs in this job's ``depends_on`` and ``after``, ordered by id. Deleted ones are omitted.
+        """Query the jobs in this job's ``depends_on`` and then ``after``, in the order in which they were listed.
+
+        The copy of a replayed parent takes the place of its original. Deleted parents are omitted.
 
         This blocks the thread. In an ``async def`` handler, use `aparents` instead.
 

@@ -34,10 +34,12 @@ from sqlalchemy_brooq.util.compat import add_table
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
 
-REVISION: Final = "brooq0002"
+REVISION: Final = "brooq0003"
 """The migration that creates the tables as the models describe them."""
 VERSION_MARK: Final = "sqlalchemy-brooq: "
 """The prefix of the table comment; the revision follows."""
+TABLE_COMMENT: Final = f"{VERSION_MARK}{REVISION} (compatible with brooq0002)"
+"""The comment of ``job``. It also names the oldest revision whose code can use the tables."""
 LAST_TOPIC: Final = "_last_topic"
 """The attribute that keeps the topic of an enqueued job for its ``repr``, since a commit expires the columns."""
 TABLE_PREFIX: Final = "brooq_"
@@ -228,7 +230,7 @@ class Job(Base):
         ),
         # The year 9000. PostgreSQL would print a timestamp literal differently in each time zone.
         CheckConstraint("waits_for IS NULL OR available_at >= to_timestamp(221845392000)", name="job_blocked"),
-        {"comment": VERSION_MARK + REVISION},
+        {"comment": TABLE_COMMENT},
     )
 
     # insert_sentinel: a flush can then insert many rows with one statement, and match them to the objects by their ids.
@@ -428,9 +430,13 @@ DEPENDENCY: Final = _MovableTable(
     sa.Column("job_id", sa.Uuid, primary_key=True),
     sa.Column("parent_id", sa.Uuid, primary_key=True),
     sa.Column("required", sa.Boolean, nullable=False, server_default=text("true")),
+    sa.Column("position", sa.Integer),
     Index("brooq_dependency_parent", "parent_id", postgresql_where=text("job_id <> parent_id")),
 )
-"""The parents of each job. ``required`` is true for ``depends_on`` and false for ``after``."""
+"""The parents of each job. ``required`` is true for ``depends_on`` and false for ``after``.
+
+``position`` is the order in which they were listed. It is NULL in rows that version 0.1.0 wrote.
+"""
 
 STEP: Final = _MovableTable(
     "brooq_step",

@@ -146,6 +146,7 @@ for _column in (
     Column("fired_until", _TIMESTAMP, nullable=False, server_default=_PRESENT, onupdate=_SKIP_PAUSE),
     *map(_planned_column, TIMING),
     Column("due_at", _TIMESTAMP, sa.Computed(_DUE_AT, persisted=True)),
+    Column("earlier_job_ids", ARRAY(sa.Uuid)),  # those that were unfinished when an operator added an extra job
 ):
     SCHEDULE.append_column(_column)
 sa.Index("brooq_schedule_due", SCHEDULE.c.due_at)

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.insert import insert_transient
-from sqlalchemy_brooq.producer.ticks import prepare_job
+from sqlalchemy_brooq.producer.ticks import prepare_job, unfinished_jobs
 from sqlalchemy_brooq.schedules import restart
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util import short_repr
@@ -104,6 +104,8 @@ def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:
 def run_now(transactions: Transactions, name: str) -> UUID:
     """Enqueue an extra job of a schedule, whatever its status and ``overlap``, and return the job's ID.
 
+    With ``overlap="skip"``, ticks are dropped until it has ended, and so have the jobs that it overlaps.
+
     Raises:
         ScheduleNotFoundError: There is no such schedule.
         InvalidJob: Its topic, priority or headers are invalid.
@@ -111,7 +113,8 @@ def run_now(transactions: Transactions, name: str) -> UUID:
     with notify.transaction(transactions) as (connection, changes):
         row = _lock(connection, name)
         [job] = insert_transient(connection, [prepare_job(row, row.as_of)], changes)
-        connection.execute(sql.set_columns(name, last_job_id=job.id))
+        earlier = sorted(unfinished_jobs(connection, [row]))
+        connection.execute(sql.set_columns(name, last_job_id=job.id, earlier_job_ids=earlier))
     return job.id
 
 

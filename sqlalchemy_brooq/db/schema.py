@@ -18,9 +18,9 @@ from sqlalchemy.dialects import postgresql
 
 from sqlalchemy_brooq.db.sql.catalog import definitions, table_comments
 from sqlalchemy_brooq.errors import SchemaMismatch
-from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, VERSION_MARK, library_tables
+from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, TABLE_COMMENT, VERSION_MARK, library_tables
 
-REVISIONS: Final = ("brooq0001", "brooq0002")
+REVISIONS: Final = ("brooq0001", "brooq0002", "brooq0003")
 """All known revisions, oldest first."""
 VERSIONS: Final = "sqlalchemy_brooq:migrations/versions"
 """The alembic version location of the revisions of version 0.1.0."""
@@ -139,7 +139,7 @@ class SchemaState:
                 return (
                     f"{self.found} (its comment names no revision); this version needs revision {REVISION}: if the "
                     "queue is in another schema, pass --schema or call brooq.set_schema(); if a restore or Citus "
-                    f"dropped the comment, run `COMMENT ON TABLE {name} IS '{VERSION_MARK}{REVISION}'`; "
+                    f"dropped the comment, run `COMMENT ON TABLE {name} IS '{TABLE_COMMENT}'`; "
                     f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:

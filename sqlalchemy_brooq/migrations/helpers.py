@@ -48,6 +48,11 @@ def is_skipped(context: MigrationContext) -> bool:
     return True
 
 
+def is_applied(op: Op, revision: str) -> bool:
+    """Return whether the table has *revision* already, as after an upgrade that alembic did not get to record."""
+    return not op.get_context().as_sql and read_state(op).revision == revision
+
+
 def begin(op: Op, since: str | None) -> str | None:
     """Check that the table has the revision *since*, and return the schema to pass to each operation.
 

@@ -5,15 +5,14 @@ Nothing here is recursive, because a chain can be deeper than Python's stack.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
+from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from uuid import UUID
 
 from sqlalchemy import Connection
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.db.sql.dependencies import keep_parents
+from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import Job, parents_of
 
@@ -30,17 +29,14 @@ def new_ancestors(jobs: Iterable[Job]) -> list[Job]:
     return found[given:]
 
 
-def cascade(connection: Connection, jobs: list[Job]) -> tuple[list[Job], datetime | None]:
+def cascade(connection: Connection, jobs: list[Job]) -> list[Job]:
     """Return the ancestors to insert with *jobs*, and keep retention from deleting the parents that exist.
-
-    Also returns the ``created_at`` of the newest stored parent, if that is later than the start of the transaction.
 
     Raises:
         JobNotFound: A parent neither exists nor can be inserted.
     """
     ancestors: list[Job] = []
     known: set[UUID] = set()
-    times: list[datetime] = []
     while jobs:
         new = new_ancestors(jobs)
         ancestors += new
@@ -48,9 +44,7 @@ def cascade(connection: Connection, jobs: list[Job]) -> tuple[list[Job], datetim
         stored = {
             id_: parent for job in jobs + new for parent in parents_of(job) if (id_ := _id_of(parent)) not in known
         }
-        found = connection.execute(keep_parents(), {"job_id": list(stored)}).all() if stored else ()
-        known.update(id_ for id_, _ in found)
-        times += (created_at.astimezone(UTC) for _, created_at in found if created_at)
+        known |= keep_parents(connection, stored)
         jobs = []
         for id_ in stored.keys() - known:
             parent = stored[id_]
@@ -60,7 +54,12 @@ def cascade(connection: Connection, jobs: list[Job]) -> tuple[list[Job], datetim
                 raise error
             jobs.append(parent)  # it was enqueued without a session, which would have reset it after the rollback
         ancestors += jobs
-    return ancestors, max(times, default=None)
+    return ancestors
+
+
+def keep_parents(connection: Connection, ids: Collection[UUID]) -> set[UUID]:
+    """Keep retention from deleting the jobs *ids* until the transaction ends, and return those that exist."""
+    return set(connection.scalars(sql.keep_parents(), {"job_id": list(ids)})) if ids else set()
 
 
 def reject_cycles(jobs: Iterable[Job]) -> None:
@@ -96,7 +95,7 @@ def parents_first(parents: Mapping[UUID, Iterable[UUID]]) -> list[UUID]:
 
 
 def parent_ids(job: Job, final_ids: Mapping[UUID, UUID]) -> dict[UUID, bool]:
-    """Return whether each parent of *job* is required, by its ID. *final_ids* maps duplicates to their rows."""
+    """Return the IDs of the parents of *job* in order, and whether each is required. *final_ids* maps duplicates."""
     ids: dict[UUID, bool] = {}
     for parent, required in parents_of(job).items():  # the required ones come first
         id_ = _id_of(parent)

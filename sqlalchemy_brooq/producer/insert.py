@@ -5,7 +5,7 @@ The functions work on a connection and know nothing about sessions.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -20,7 +20,7 @@ from sqlalchemy.util import await_only
 from sqlalchemy_brooq.db.connection import is_autocommit
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
-from sqlalchemy_brooq.db.sql.dependencies import with_new_edges
+from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import (
     BLOCKED_UNTIL,
@@ -147,11 +147,9 @@ def insert_graph(
         JobNotFound: A parent does not exist. Nothing was written.
     """
     if any("waits_for" in row.extra for row in rows):
-        ancestors, newest = graph.cascade(connection, [row.job for row in rows])
+        ancestors = graph.cascade(connection, [row.job for row in rows])
         rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
         graph.reject_cycles(row.job for row in rows)
-        if newest is not None:
-            rows = [_order_after(newest, row) for row in rows]
         results = _insert_parents_first(connection, rows, options)
         changes.has_blocked = True
     else:
@@ -246,39 +244,54 @@ def _insert_parents_first(
     by_id: dict[UUID, InsertParams] = {}
     parents = {row.id: graph.parent_ids(row.job, {}) for row in rows if by_id.setdefault(row.id, row) is row}
     groups: list[dict[UUID, InsertParams]] = [{}]
-    for job_id in graph.parents_first(parents):
-        if any(parent in groups[-1] and by_id[parent].unique_key for parent in parents[job_id]):
+    ordered = [by_id[job_id]._replace(parents=parents[job_id]) for job_id in graph.parents_first(parents)]
+    for row in _assign_fifo_order(connection, ordered):
+        if any(parent in groups[-1] and by_id[parent].unique_key for parent in parents[row.id]):
             groups.append({})
-        groups[-1][job_id] = by_id[job_id]
+        groups[-1][row.id] = row
     results: dict[UUID, InsertResult] = {}
     final_ids: dict[UUID, UUID] = {}
+    parent_ids = set().union(*parents.values())
     for group in groups:
         linked = [row._replace(parents=graph.parent_ids(row.job, final_ids)) for row in group.values()]
-        if debounced := [
-            each.created_at for id_, each in results.items() if "debounce_key" in by_id[id_].extra and each.created_at
-        ]:
-            linked = [_order_after(max(debounced), row) for row in linked]
-        for job_id, result in zip(group, insert_rows(connection, linked, **options), strict=True):
-            results[job_id], final_ids[job_id] = result, result.id
+        results |= _insert_and_keep(connection, linked, parent_ids, options)
+        final_ids |= {job_id: results[job_id].id for job_id in group}
     return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
 
+def _insert_and_keep(
+    connection: Connection, rows: Sequence[InsertParams], parent_ids: Collection[UUID], options: Mapping[str, bool]
+) -> dict[UUID, InsertResult]:
+    """Insert *rows*. A parent that turns out to be a duplicate is locked like one that was given by id."""
+    results: dict[UUID, InsertResult] = {}
+    for _ in range(MAX_TRIES):
+        results.update(zip((row.id for row in rows), insert_rows(connection, rows, **options), strict=True))
+        duplicates = [row for row in rows if row.id in parent_ids and not results[row.id].created]
+        kept = graph.keep_parents(connection, [results[row.id].id for row in duplicates])
+        rows = [row for row in duplicates if results[row.id].id not in kept]  # deleted since they were found
+        if not rows:
+            return results
+    raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {CONFLICT_HINT}")
+
+
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
-    """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts."""
-    if indexes := [index for index, row in enumerate(rows) if "concurrency_key" in row.extra]:
+    """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts.
+
+    The others keep the start of the transaction, up to the first that has to follow a parent with a key.
+    """
+    keyed = {row.id for row in rows if "concurrency_key" in row.extra}
+    if not keyed or len(rows) == 1:
+        return rows
+    followers = (n for n, row in enumerate(rows) if row.id not in keyed and not keyed.isdisjoint(row.parents or ()))
+    first_follower = next(followers, len(rows))
+    indexes = [n for n, row in enumerate(rows) if row.id in keyed or n >= first_follower]
+    if any("created_at" not in rows[index].extra for index in indexes):
         start = connection.execute(sql.statement_time()).scalar_one().astimezone(UTC)
         # Inserting a row takes longer than a microsecond, so the next batch starts after this one.
         for offset, index in enumerate(indexes):
             extra = {"created_at": start + timedelta(microseconds=offset), **rows[index].extra}
             rows[index] = rows[index]._replace(extra=extra)
     return rows
-
-
-def _order_after(newest_parent: datetime, row: InsertParams) -> InsertParams:
-    """Keep a child without a key behind its parents. With ``fifo``, they would otherwise wait for each other."""
-    if "waits_for" not in row.extra or "concurrency_key" in row.extra:
-        return row
-    return row._replace(extra={"created_at": newest_parent + timedelta(microseconds=1), **row.extra})
 
 
 def savepoint(connection: Connection) -> AbstractContextManager[Any]:
@@ -328,7 +341,7 @@ def _insert_or_find(
 
 def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
     """Insert *rows*, and return the result of `sql.insert_jobs`."""
-    edges = [(row.id, *parent) for row in rows if row.parents for parent in row.parents.items()]
+    edges = [(row.id, *parent, n) for row in rows if row.parents for n, parent in enumerate(row.parents.items())]
     if len(rows) > 1:
         arrays = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
         parameters = {name: values for name, values in arrays.items() if any(values)}  # the others get their defaults
@@ -340,7 +353,7 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
         parameters = _to_parameters(rows[0])
         statement = sql.insert_job(*sorted(parameters), timestamps=timestamps)
     if edges:
-        parameters["edge_job_id"], parameters["edge_parent_id"], parameters["edge_required"] = zip(*edges, strict=True)
+        parameters |= edge_parameters(edges)
     return connection.execute(with_new_edges(statement) if edges else statement, parameters).all()
 
 

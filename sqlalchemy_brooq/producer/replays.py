@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 from uuid import UUID
 
@@ -57,6 +57,8 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges
     while remaining:
         originals = {new_id(): job_id for job_id in dict.fromkeys(remaining[:_MAX_STATEMENT_JOBS])}
         del remaining[:_MAX_STATEMENT_JOBS]
+        locked = connection.execute(dependencies_sql.lock_originals(), {"job_id": list(originals.values())})
+        follow_replays(connection, [job.id for job in locked if job.waits_for])  # those that never ran
         rows = connection.execute(jobs_sql.replay_batch(), _parameters(originals)).all()
         inserted = {row.id: originals[row.id] for row in rows}
         children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
@@ -72,12 +74,31 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges
     return copies
 
 
+def follow_replays(connection: Connection, ids: Collection[UUID]) -> set[UUID]:
+    """Replace the dead and canceled parents of the locked jobs *ids* with their latest copies.
+
+    A replay does that for the children that it can see. This is for those that were enqueued during or after it.
+
+    Returns:
+        The jobs whose parents have changed.
+    """
+    changed: set[UUID] = set()
+    while ids and (edges := connection.execute(dependencies_sql.replayed_parents(), {"job_id": ids}).all()):
+        old = [(edge.job_id, edge.parent_id, edge.required, edge.position) for edge in edges]
+        new = [(edge.job_id, edge.copy_id, edge.required, edge.position) for edge in edges]
+        connection.execute(dependencies_sql.delete_edges(), dependencies_sql.edge_parameters(old))
+        connection.execute(dependencies_sql.merge_edges(), dependencies_sql.edge_parameters(new))
+        ids = {edge.job_id for edge in edges}
+        changed |= ids
+    return changed
+
+
 def _parameters(originals: dict[UUID, UUID]) -> dict[str, list[UUID]]:
     return {"copy_id": list(originals), "copy_job_id": list(originals.values())}
 
 
 def _move_descendants_back(connection: Connection, copies: list[UUID]) -> None:
-    """Keep parents before their children in FIFO order. A blocked job holds its place, so they would deadlock."""
+    """Make the blocked descendants of *copies* follow them in FIFO order, and keep their order among themselves."""
     parents = defaultdict(list)
     for job_id, parent_id in connection.execute(dependencies_sql.blocked_descendants(), {"job_id": copies}):
         parents[job_id].append(parent_id)

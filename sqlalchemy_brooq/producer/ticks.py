@@ -60,14 +60,19 @@ def plan_ticks(
         limit: The maximum number of jobs per row. A row with more ticks stays due.
         ahead: How much time a test skips.
     """
-    # A separate statement, because the locking one cannot see the jobs of a transaction that committed meanwhile.
-    previous = [row.last_job_id for row in rows if row.overlap == "skip" and row.last_job_id]
-    unfinished = set(connection.scalars(sql.unfinished_jobs(), {"ids": previous})) if previous else set()
+    unfinished = unfinished_jobs(connection, [row for row in rows if row.overlap == "skip"])
     for row in rows:
         try:
             yield _plan(row, unfinished, limit, ahead)
         except Exception as error:  # noqa: BLE001 - plain SQL can write anything, and one row must not stop the others
             yield _plan_retry(row, error)
+
+
+def unfinished_jobs(connection: Connection, rows: Rows) -> set[UUID]:
+    """Return the IDs of the unfinished jobs among those that the locked *rows* remember."""
+    # A separate statement, because the locking one cannot see the jobs of a transaction that committed meanwhile.
+    ids = [job_id for row in rows for job_id in _job_ids(row)]
+    return set(connection.scalars(sql.unfinished_jobs(), {"ids": ids})) if ids else set()
 
 
 def fire(connection: Connection, plans: list[Plan], changes: JobChanges) -> None:
@@ -92,13 +97,17 @@ def prepare_job(row: Any, tick: datetime) -> InsertParams:
     return prepare(job, None)._replace(payload=row.payload)  # decoding it could change its numbers
 
 
+def _job_ids(row: Any) -> list[UUID]:
+    return [job_id for job_id in (row.last_job_id, *(row.earlier_job_ids or ())) if job_id]
+
+
 def _plan(row: Any, unfinished: Collection[UUID], limit: int | None, ahead: timedelta) -> Plan:
     ticks, catch_up = _read_timing(row)
     if catch_up == _DEFAULT_CATCH_UP:  # or a test that skips a week would get a weekly tick only on some days
         catch_up += ahead
     now = max(row.as_of.astimezone(UTC), row.since.astimezone(UTC)) + ahead
     start = max(row.since.astimezone(UTC), now - max(catch_up, MIN_CATCH_UP))
-    if row.paused or row.last_job_id in unfinished:
+    if row.paused or any(job_id in unfinished for job_id in _job_ids(row)):
         due = []
     elif row.missed == "latest" or row.overlap == "skip":
         due = ticks.latest(start, now)

@@ -183,8 +183,8 @@ class InlineWorker:
         """Release and cancel blocked jobs, including the descendants of canceled ones."""
         with short_transaction(self.engine) as connection:
             batch, count = ResolverBatch(connection), -1
-            while len(batch.canceled) > count and connection.execute(probe()).one().is_due:
-                cursor, count = None, len(batch.canceled)
+            while len(batch.canceled) + batch.repaired > count and connection.execute(probe()).one().is_due:
+                cursor, count = None, len(batch.canceled) + batch.repaired
                 while cursor := batch.run(cursor):
                     pass
         for job in batch.canceled:

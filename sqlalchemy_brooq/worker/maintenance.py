@@ -147,7 +147,8 @@ class Retention(Service):
         """Delete a batch with one statement. Return the deleted rows and, in order, the rows that were tried."""
         with self._transactions() as connection:
             visited = _lock_candidates(connection, states, parameters)
-            return _purge(connection, visited), visited
+            deleted = _purge(connection, visited)
+            return [*deleted, *_purge_descendants(connection, deleted, states, parameters)], visited
 
     def _delete_individually(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
         """Delete the unprotected jobs of a batch. Return the deleted rows and all rows that were tried."""
@@ -273,6 +274,19 @@ def _lock_candidates(connection: Connection, states: Collection[JobState], param
 
 def _purge(connection: Connection, jobs: Rows) -> Rows:
     return connection.execute(retention_sql.purge(), {"job_id": [job.id for job in jobs]}).all() if jobs else []
+
+
+def _purge_descendants(
+    connection: Connection, parents: Rows, states: Collection[JobState], parameters: dict[str, Any]
+) -> Rows:
+    """Delete up to a batch of the jobs that were kept for a replay of *parents*, instead of one generation per run."""
+    deleted: list[Any] = []
+    while failed := [parent.id for parent in parents if parent.state != JobState.DONE]:
+        limits = {"ttl": parameters["ttl"], "batch": parameters["batch"] - len(deleted)}
+        children = connection.execute(retention_sql.candidates_among_children(states), {"job_id": failed, **limits})
+        parents = _purge(connection, children.all())
+        deleted += parents
+    return deleted
 
 
 def _is_protected(error: Exception) -> bool:

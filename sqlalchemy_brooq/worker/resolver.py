@@ -5,6 +5,13 @@ that parent ends, even with plain SQL, PostgreSQL adds it to the partial index `
 resolver's work list, so no event can be lost, and jobs that merely wait cost nothing. A job watches its parents in
 descending ID order and never looks back, which keeps the work linear in their number.
 
+A job whose parents or place in the FIFO order have changed is `UNRESOLVED`, as is a new one. Before it watches a
+parent, the resolver repairs what concurrent enqueues and replays cannot see of each other:
+
+- A failed parent that has a replay is replaced by that copy.
+- A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` they would wait for each other.
+  This is checked from both ends of an edge, so it does not matter which of the two jobs commits last.
+
 Every worker runs a resolver. None of them waits for a lock; a locked job is tried again in the next pass.
 """
 
@@ -23,6 +30,7 @@ from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_re
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.producer.replays import follow_replays
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.events import EventReporter
@@ -51,6 +59,9 @@ class ResolverBatch:
         """The topics with a job that was released, or that a claim may have skipped while it was locked."""
         self.canceled: list[Any] = []
         self.rejected: dict[UUID, Exception] = {}
+        self.repaired = 0
+        """How many jobs got another parent or place, and are due again."""
+        self._unresolved: set[UUID] = set()
 
     def run(self, cursor: Cursor | None, lost: Sequence[UUID] = (), *, isolate: bool = False) -> Cursor | None:
         """Resolve the jobs after *cursor*, and return the next cursor. A pass begins and ends with ``None``.
@@ -68,6 +79,7 @@ class ResolverBatch:
         parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": BATCH_SIZE}
         children = connection.execute(sql.lock_children(), parameters).all()
         ids = [child.id for child in children]
+        self._unresolved = {child.id for child in children if child.waits_for == UNRESOLVED}
         if ids and isolate:
             self.rejected.update(isolate_rejected_rows([ids], self._resolve_in_savepoint))
         elif ids:
@@ -84,16 +96,44 @@ class ResolverBatch:
 
     def _resolve(self, ids: list[UUID]) -> None:
         execute = self._connection.execute
-        children = execute(sql.next_parents(), {"job_id": ids}).all()
+        unresolved = self._unresolved.intersection(ids)
+        postponed = self._follow_replays(unresolved)
+        misplaced = execute(sql.misplaced_edges(), {"job_id": unresolved}).all() if unresolved else []
+        postponed |= unresolved.intersection(job_id for edge in misplaced for job_id in edge)
+        children = execute(sql.next_parents(), {"job_id": set(ids) - postponed}).all()
         if parents := {child.parent_id for child in children if child.parent_id}:
             flagged = {parent.id: parent.topic for parent in execute(sql.flag_parents(), {"job_id": parents})}
             watches = {child.id: child.parent_id for child in children if child.parent_id in flagged}
             execute(sql.watch_parents(), {"watch_id": list(watches), "watch_parent_id": list(watches.values())})
             self.topics.update(flagged.values())
-        if ready := [child.id for child in children if not (child.parent_id or child.failure)]:
+        ready = {child.id for child in children if not (child.parent_id or child.has_unsuccessful_parent)}
+        if unsuccessful := {child.id for child in children if child.has_unsuccessful_parent}:
+            ready |= self._cancel_failed(unsuccessful)
+        if ready:
             self.topics.update(execute(sql.release_children(), {"job_id": ready}).scalars())
-        if failed := [child.id for child in children if child.failure]:
+        if misplaced:  # last, so that a moved job of this batch stays unresolved
+            moved = execute(sql.move_behind_parents(), {"job_id": {edge.job_id for edge in misplaced}}).scalars().all()
+            self.topics.update(moved)
+            self.repaired += len(moved)
+
+    def _cancel_failed(self, ids: set[UUID]) -> set[UUID]:
+        """Cancel those of *ids* whose required parent has failed and has no replay. Return those that can run.
+
+        A replay does not see a child that commits after it. Canceling that child before the replay has committed would
+        leave it out of the resumed workflow.
+        """
+        execute = self._connection.execute
+        ids = ids.difference(execute(sql.lock_failed_parents(), {"job_id": ids}).scalars())
+        ids -= self._follow_replays(ids)
+        if failed := set(execute(sql.failed_children(), {"job_id": ids}).scalars()):
             self.canceled += execute(sql.cancel_children(), {"job_id": failed})
+        return ids - failed
+
+    def _follow_replays(self, ids: set[UUID]) -> set[UUID]:
+        if changed := follow_replays(self._connection, ids):
+            self._connection.execute(sql.examine_again(), {"job_id": changed})
+            self.repaired += len(changed)
+        return changed
 
 
 class Resolver(Service):
@@ -163,6 +203,8 @@ class Resolver(Service):
     def _report(self, batch: ResolverBatch) -> None:
         if batch.topics:
             self._on_ready()
+        if batch.repaired:
+            self.wake()
         for job in batch.canceled:
             self._reporter.canceled(job, job.last_error)
             self.wake()  # it may have children

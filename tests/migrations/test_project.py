@@ -60,7 +60,7 @@ def test_revision_upgrades_and_downgrades(project: Project, empty_engine: Engine
     project.init(template)
     project.autogenerate("customers")
 
-    assert f'upgrade(op, to="{NEWEST}")' in init(project.directory).read_text()
+    assert f'upgrade(op, to="{NEWEST}", since=' in init(project.directory).read_text()
 
     assert "No new upgrade operations" in project.alembic("upgrade head", "check")
     assert tables(empty_engine) > LIBRARY_TABLES

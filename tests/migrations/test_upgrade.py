@@ -1,4 +1,4 @@
-"""Upgrading a populated brooq0001 database to brooq0002 and back, through each migration path."""
+"""Upgrading a populated database to the newest revision and back, through each migration path."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from sqlalchemy import Engine, MetaData, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.database import migrate_command
+from sqlalchemy_brooq.db.schema import REVISIONS
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import library_tables
 from tests.support.alembic_chains import CONVENTION, EMPTY, MERGE, Chain
+from tests.support.alembic_projects import NEWEST
 from tests.support.catalogs import catalog, drift, list_objects, run_sql, tables
 from tests.support.rows import insert_jobs
 
 Steps = tuple[Callable[[], Any], Callable[[], Any]]
-"""The upgrade and the downgrade of a database that is at brooq0001."""
+"""The upgrade and the downgrade of a database that is at an older revision."""
 
 CALL = """
     import sqlalchemy_brooq as brooq
@@ -35,33 +37,37 @@ CALL = """
     """
 
 
-def merged(engine: Engine, directory: Path) -> Steps:
-    first = MERGE.replace("brooq0002", "brooq0001")
+def merged(engine: Engine, directory: Path, start: str) -> Steps:
+    first = MERGE.replace(NEWEST, start)
     second = MERGE.replace('"merge"', '"second"').replace('"customer"', '"merge"')
     options = {"target_metadata": MetaData(naming_convention=CONVENTION)}
     chain = Chain(directory, engine, EMPTY, first, second, options=options)
     chain.upgrade("merge")
-    return chain.upgrade, lambda: chain.downgrade("brooq0001")
+    return chain.upgrade, lambda: chain.downgrade(f"{NEWEST}@{start}")
 
 
-def called(engine: Engine, directory: Path) -> Steps:
-    revisions = CALL.format(to="brooq0001", since=None), CALL.format(to="brooq0002", since="brooq0001")
+def called(engine: Engine, directory: Path, start: str) -> Steps:
+    revisions = CALL.format(to=start, since=None), CALL.format(to=NEWEST, since=start)
     chain = Chain(directory, engine, *revisions, locations=())
-    chain.upgrade("brooq0001")
-    return chain.upgrade, lambda: chain.downgrade("brooq0001")
+    chain.upgrade(start)
+    return chain.upgrade, lambda: chain.downgrade(start)
 
 
-def standalone(engine: Engine, directory: Path) -> Steps:
-    migrate(engine, to="brooq0001")
-    return lambda: migrate(engine), lambda: migrate(engine, to="brooq0001")
+def standalone(engine: Engine, directory: Path, start: str) -> Steps:
+    migrate(engine, to=start)
+    return lambda: migrate(engine), lambda: migrate(engine, to=start)
 
 
-def offline(engine: Engine, directory: Path) -> Steps:
+def offline(engine: Engine, directory: Path, start: str) -> Steps:
     def apply(options: str) -> None:
         run_sql(engine, CliRunner().invoke(migrate_command, f"--sql {options}", catch_exceptions=False).stdout)
 
-    apply("--to brooq0001")
-    return lambda: apply("--from brooq0001"), lambda: apply("--from brooq0002 --to brooq0001")
+    apply(f"--to {start}")
+    return lambda: apply(f"--from {start}"), lambda: apply(f"--from {NEWEST} --to {start}")
+
+
+PATHS = [merged, called, standalone, offline]
+MigrationPath = Callable[[Engine, Path, str], Steps]
 
 
 def stored_rows(engine: Engine) -> list[Any]:
@@ -71,16 +77,18 @@ def stored_rows(engine: Engine) -> list[Any]:
         return list(connection.execute(text(query)))
 
 
-def definition(engine: Engine) -> tuple[Any, Any]:
+def definition(engine: Engine) -> tuple[Any, ...]:
+    columns = "SELECT table_name, column_name FROM information_schema.columns WHERE table_schema = 'public'"
     with engine.connect() as connection:
-        return catalog(connection), list_objects(engine)
+        return catalog(connection), list_objects(engine), set(connection.execute(text(columns)))
 
 
-@pytest.mark.parametrize("path", [merged, called, standalone, offline])
+@pytest.mark.parametrize("start", REVISIONS[:-1])
+@pytest.mark.parametrize("path", PATHS)
 def test_jobs_survive_upgrade_and_downgrade(
-    empty_engine: Engine, tmp_path: Path, path: Callable[[Engine, Path], Steps]
+    empty_engine: Engine, tmp_path: Path, path: MigrationPath, start: str
 ) -> None:
-    upgrade, downgrade = path(empty_engine, tmp_path)
+    upgrade, downgrade = path(empty_engine, tmp_path, start)
     for state in brooq.JobState:
         insert_jobs(empty_engine, state)
     rows, before = stored_rows(empty_engine), definition(empty_engine)

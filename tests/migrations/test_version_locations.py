@@ -12,7 +12,7 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 from sqlalchemy import URL, NullPool, create_engine
 
-from sqlalchemy_brooq.db.schema import VERSIONS, version_location
+from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
 from tests.support.alembic_chains import CUSTOMER, MERGE, ORDER, Chain
 from tests.support.alembic_projects import BOTH_TARGETS, NEWEST, NEXT, PROJECT_LOCATION, Project
 from tests.support.catalogs import drift, list_objects, run_sql
@@ -124,7 +124,9 @@ def copy_versions(tmp_path: Path) -> Path:
 
 def test_later_revision_requires_its_location(tmp_path: Path) -> None:
     package = copy_versions(tmp_path)
-    library_locations = [version_location(revision).replace(VERSIONS, str(package)) for revision in (NEWEST, NEXT)]
+    library_locations = [
+        version_location(revision).replace(VERSIONS, str(package)) for revision in (*REVISIONS[1:], NEXT)
+    ]
     Path(library_locations[-1]).mkdir()
     Path(library_locations[-1], f"{NEXT}.py").write_text(f"revision, down_revision = '{NEXT}', '{NEWEST}'")
     chain = [f"\n    {location}" for location in (tmp_path / "alembic/versions", *library_locations)]

@@ -24,4 +24,4 @@ def test_released_revisions_are_unchanged() -> None:
         if path.name != "__init__.py"
     }
 
-    assert found == RELEASED
+    assert {name: found.get(name) for name in RELEASED} == RELEASED

@@ -108,8 +108,8 @@ class Project:
     def set_targets(self, expression: str) -> None:
         self._substitute("alembic/env.py", r"^target_metadata = .*", f"target_metadata = {expression}")
 
-    def add_library_revisions(self) -> None:
-        locations = [PROJECT_LOCATION, *LIBRARY_LOCATIONS]
+    def add_library_revisions(self, library: tuple[str, ...] = LIBRARY_LOCATIONS) -> None:
+        locations = [PROJECT_LOCATION, *library]
         if (self.directory / "pyproject.toml").exists():
             self._substitute("pyproject.toml", r"^script_location = .*", rf"\g<0>\nversion_locations = {locations}")
         else:

@@ -146,7 +146,8 @@ def test_callback_runs_once_and_sees_its_parents(engine: Engine, make_queue: Mak
     eventually(all_settled(engine))
 
     outcomes = [("done", [n], None) if n % 5 else ("dead", None, "FailJob: no") for n in range(20)]
-    assert seen == [[(job.id, "part", *outcome) for job, outcome in zip(parts, outcomes, strict=True)]] * 2
+    expected = [(job.id, "part", *outcome) for job, outcome in zip(parts, outcomes, strict=True)]
+    assert sorted(seen) == [expected, expected[::-1]]
     assert [event.topic for event in eventually(lambda: events)] == ["t"]
 
 

@@ -253,8 +253,9 @@ def advisory_lock_holders(key: int) -> AnySelect:
 
 
 def table_lock_holders() -> AnySelect:
-    """Select the process IDs of the other sessions that hold a lock on a ``job`` table in any schema."""
-    return _lock_holders().where(_PG_LOCKS.c.relation == _PG_CLASS.c.oid, _PG_CLASS.c.relname == JOB.name)
+    """Select the process IDs of the other sessions that hold a lock on the library's tables, in any schema."""
+    names = [table.name for table in library_tables()]
+    return _lock_holders().where(_PG_LOCKS.c.relation == _PG_CLASS.c.oid, _PG_CLASS.c.relname.in_(names))
 
 
 @cache

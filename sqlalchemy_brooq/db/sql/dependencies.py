@@ -7,13 +7,28 @@ that only the intended index can serve.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import and_, bindparam, case, cast, func, literal_column, null, or_, select, true, tuple_, update
+from sqlalchemy import (
+    and_,
+    bindparam,
+    case,
+    cast,
+    delete,
+    false,
+    func,
+    literal_column,
+    null,
+    or_,
+    select,
+    true,
+    tuple_,
+    update,
+)
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import ColumnElement, Executable, Insert
+from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause, Insert
 from sqlalchemy.types import Boolean, Integer, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -26,7 +41,6 @@ from sqlalchemy_brooq.db.sql.common import (
     PackedArray,
     blocked,
     cancel_where,
-    clamp_timestamp,
     in_array,
     in_states,
     job_column,
@@ -38,7 +52,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, DEPENDENCY, JOB, UNRESOLVED
-from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, JobState
 
 FAILURE_PREFIX: Final = "DependencyFailed: "
 """How ``last_error`` begins if a job was canceled because of a parent."""
@@ -51,6 +65,19 @@ _BATCH: Final = bindparam("batch", type_=Integer)
 _AFTER_PARENT: Final = bindparam("after_parent", type_=Uuid)
 _DONE: Final = state_literal(JobState.DONE)
 _ACTIVE: Final = frozenset(JobState) - TERMINAL
+_FAILED: Final = TERMINAL - {JobState.DONE}
+_MICROSECOND: Final = literal_column("interval '1 microsecond'")
+_GIVEN_EDGES: Final = select(
+    unnest_params(
+        "edge",
+        {
+            "job_id": UUID_ARRAY,
+            "parent_id": UUID_ARRAY,
+            "required": PackedArray(Boolean(), str),
+            "position": PackedArray(Integer(), lambda position: "NULL" if position is None else str(position)),
+        },
+    )
+)
 _PARENT_STATE: Final = job_column("state", _EDGE.parent_id)
 _CHILD_STATE: Final = job_column("state", _EDGE.job_id)
 _ENDED_PARENTS: Final = select(JOB.c.id).where(JOB.c.awaited, in_states(TERMINAL)).order_by(JOB.c.id)
@@ -61,23 +88,23 @@ _ENDED_PARENTS: Final = select(JOB.c.id).where(JOB.c.awaited, in_states(TERMINAL
 
 @cache
 def keep_parents() -> Executable:
-    """Select the IDs in the array ``job_id`` that exist, each with its ``created_at`` if that is after ``now()``.
+    """Select the IDs in the array ``job_id`` that exist. The lock stops retention, but neither claims nor outcomes."""
+    return select(JOB.c.id).where(IN_BATCH).with_for_update(read=True, key_share=True)
 
-    The lock stops retention, but neither claims nor outcomes.
-    """
-    later = case((JOB.c.created_at > func.now(), clamp_timestamp(JOB.c.created_at)))
-    return select(JOB.c.id, later).where(IN_BATCH).with_for_update(read=True, key_share=True)
+
+def edge_parameters(edges: Iterable[Sequence[Any]]) -> dict[str, Any]:
+    """Return the arrays ``edge_*`` for one or more *edges*: (job_id, parent_id, required, position)."""
+    return {f"edge_{name}": values for name, values in zip(_EDGE.keys(), zip(*edges, strict=True), strict=True)}
 
 
 @cache
 def with_new_edges(insert_jobs: Insert) -> Executable:
-    """Apply `with_edges` to the arrays ``edge_job_id``, ``edge_parent_id`` and ``edge_required``."""
-    columns = {"job_id": UUID_ARRAY, "parent_id": UUID_ARRAY, "required": PackedArray(Boolean(), str)}
-    return with_edges(insert_jobs, select(unnest_params("edge", columns)))
+    """Apply `with_edges` to the `edge_parameters`."""
+    return with_edges(insert_jobs, _GIVEN_EDGES)
 
 
 def with_edges(insert_jobs: Insert, edges: AnySelect) -> Executable:
-    """Make *insert_jobs*, which returns IDs, also insert the *edges* (job_id, parent_id, required) of the new rows.
+    """Make *insert_jobs*, which returns IDs, also insert the *edges* of the new rows.
 
     With two statements in autocommit mode, the resolver could release a job before it has parents.
     """
@@ -88,16 +115,39 @@ def with_edges(insert_jobs: Insert, edges: AnySelect) -> Executable:
 
 @cache
 def parents() -> Executable:
-    """Select (id, topic, state, result, last_error, result_dropped) of the parents of the job ``job_id``."""
-    ids = select(_EDGE.parent_id).where(_EDGE.job_id == JOB_ID)
+    """Select (id, topic, state, result, last_error, result_dropped) of the parents of the job ``job_id``, in order."""
     columns = JOB.c["id", "topic", "state", "result", "last_error"]
-    return select(*columns, result_dropped()).where(in_array(JOB.c.id, ids)).order_by(JOB.c.id)
+    parent = select(*columns, result_dropped()).where(JOB.c.id == _EDGE.parent_id).limit(1).lateral("parent")
+    rows = select(parent).join_from(DEPENDENCY, parent, true()).where(_EDGE.job_id == JOB_ID)
+    return rows.order_by(_EDGE.position, _EDGE.parent_id)
 
 
 def is_needed() -> ColumnElement[bool]:
-    """Match parents of an unfinished job, and ``done`` parents of a failed one, which its replay would need."""
+    """Match the finished jobs that a workflow still needs.
+
+    These are the parents of an unfinished job, the ``done`` parents of a failed one, which its replay would need, and
+    the canceled jobs that a replay of their parent would resume.
+    """
     needs_parent = case((JOB.c.state == _DONE, _CHILD_STATE != _DONE), else_=_is_one_of(_CHILD_STATE, _ACTIVE))
-    return _first(_children(JOB.c.id).where(needs_parent)).is_not(None)
+    parent = JOB.alias("parent")
+    can_resume = select(parent.c.id).where(parent.c.id == _EDGE.parent_id, _has_failed(parent))
+    can_resume = can_resume.where(_replay_id(parent).is_(None))
+    resuming = _edges().where(_EDGE.required, can_resume.scalar_subquery().is_not(None))
+    was_canceled = and_(JOB.c.waits_for.is_not(None), JOB.c.last_error.startswith(FAILURE_PREFIX))
+    can_be_resumed = case((was_canceled, and_(_first(resuming).is_not(None), _replay_id(JOB).is_(None))), else_=false())
+    return or_(_first(_children(JOB.c.id).where(needs_parent)).is_not(None), can_be_resumed)
+
+
+def has_children() -> ColumnElement[bool]:
+    """Match the jobs that are the parent of another one."""
+    return _first(_children(JOB.c.id)).is_not(None)
+
+
+def child_ids() -> AnySelect:
+    """Select the IDs of the children of the jobs in the array ``job_id``."""
+    given = JOB_IDS.subquery("given")
+    child = _children(given.c.id).lateral("child")
+    return select(child).join_from(given, child, true())
 
 
 def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
@@ -150,15 +200,74 @@ def lock_children() -> Executable:
 
 
 @cache
-def next_parents() -> Executable:
-    """Select (id, parent_id, failure) of the jobs in the array ``job_id``.
+def misplaced_edges() -> Executable:
+    """Select the edges (job_id, parent_id) whose child is ahead of its parent in FIFO order, and both are unfinished.
 
-    ``parent_id`` is the next unfinished parent to watch. Only if there is none is the `failure` looked up.
+    The search covers the parents and the children of the jobs in the array ``job_id``.
+    """
+    job, other = JOB.alias("examined"), JOB.alias("other")
+    given = select(job.c.id, job.c.created_at).where(in_array(job.c.id, JOB_IDS)).cte("given")
+    given = given.prefix_with("MATERIALIZED")
+    place, other_place = tuple_(given.c.created_at, given.c.id), tuple_(other.c.created_at, other.c.id)
+
+    def find(edges: AnySelect, other_id: ColumnElement[Any], is_misplaced: ColumnElement[bool]) -> AnySelect:
+        verdict = select(and_(_is_one_of(other.c.state, _ACTIVE), is_misplaced)).where(other.c.id == other_id)
+        edges = edges.with_only_columns(_EDGE.job_id, _EDGE.parent_id).correlate(given)
+        found = edges.where(verdict.correlate_except(other).scalar_subquery()).lateral()
+        return select(found).join_from(given, found, true())
+
+    to_parents = find(_edges(given.c.id), _EDGE.parent_id, other_place > place)
+    return to_parents.union_all(find(_children(given.c.id), _EDGE.job_id, other_place < place))
+
+
+@cache
+def move_behind_parents() -> Executable:
+    """Move the unlocked jobs in the array ``job_id`` to just behind their unfinished parents; returns their topics."""
+    parent = JOB.alias("parent")
+    created_at = select(parent.c.created_at).where(parent.c.id == _EDGE.parent_id, _is_one_of(parent.c.state, _ACTIVE))
+    latest = _edges().with_only_columns(func.max(created_at.scalar_subquery())).order_by(None).correlate(JOB)
+    place = func.greatest(JOB.c.created_at, latest.scalar_subquery() + _MICROSECOND)
+    moved = update_keeping_timestamp(skip_locked(IN_BATCH, blocked().is_(true())))
+    return moved.values(created_at=per_row(place), waits_for=UNRESOLVED).returning(JOB.c.topic)
+
+
+@cache
+def next_parents() -> Executable:
+    """Select (id, parent_id, has_unsuccessful_parent) of the jobs in the array ``job_id``.
+
+    ``parent_id`` is the next unfinished parent to watch. The last column is only looked up if there is none.
     """
     remaining = select(_EDGE.parent_id).where(_EDGE.job_id == JOB.c.id, _EDGE.parent_id <= JOB.c.waits_for)
     parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, _ACTIVE)).order_by(_EDGE.parent_id.desc()))
     jobs = select(JOB.c.id, parent_id.label("parent_id")).where(IN_BATCH).cte("jobs").prefix_with("MATERIALIZED")
-    return select(jobs, case((jobs.c.parent_id.is_(None), failure(jobs.c.id))).label("failure"))
+    unsuccessful = _first(_edges(jobs.c.id).where(_PARENT_STATE.is_distinct_from(_DONE))).is_not(None)
+    return select(jobs, case((jobs.c.parent_id.is_(None), unsuccessful)).label("has_unsuccessful_parent"))
+
+
+@cache
+def lock_failed_parents() -> Executable:
+    """Keep the failed parents of the jobs in the array ``job_id`` from being replayed until the transaction ends.
+
+    Returns the IDs of those jobs of which one is locked, as it is by a replay that has not committed.
+    """
+    given = JOB_IDS.subquery("given")
+    parent = JOB.alias("parent")
+    locked = select(parent.c.id).where(parent.c.id == _EDGE.parent_id).with_for_update(read=True, skip_locked=True)
+    is_busy = case((_is_one_of(_PARENT_STATE, _FAILED), locked.scalar_subquery().is_(None)))
+    return select(given.c.id).where(_first(_edges(given.c.id).where(is_busy)).is_not(None))
+
+
+@cache
+def failed_children() -> Executable:
+    """Select the IDs in the array ``job_id`` that have a `failure`."""
+    given = JOB_IDS.subquery("given")
+    return select(given.c.id).where(failure(given.c.id).is_not(None))
+
+
+@cache
+def examine_again() -> Executable:
+    """Make the resolver start over with the jobs in the array ``job_id``."""
+    return update_keeping_timestamp(IN_BATCH).values(waits_for=UNRESOLVED)
 
 
 @cache
@@ -208,6 +317,43 @@ def unflag_parents() -> Executable:
 # Replaying
 
 
+@cache
+def lock_originals() -> Executable:
+    """Lock the finished jobs in the array ``job_id`` against `lock_failed_parents`; returns (id, waits_for)."""
+    originals = select(JOB.c.id, JOB.c.waits_for).where(IN_BATCH, in_states(TERMINAL).is_(true()))
+    return originals.order_by(JOB.c.id).with_for_update(key_share=True)
+
+
+@cache
+def replayed_parents() -> Executable:
+    """Select the edges from the jobs in the array ``job_id`` to failed parents that have a replay, with ``copy_id``."""
+    given = JOB_IDS.subquery("given")
+    parent = JOB.alias("parent")
+    copy_id = select(case((_has_failed(parent), _replay_id(parent)))).where(parent.c.id == _EDGE.parent_id)
+    edges = _edges(given.c.id).with_only_columns(DEPENDENCY, copy_id.label("copy_id"))
+    edge = edges.offset(0).lateral("edge")  # OFFSET keeps PostgreSQL from looking the copy up again for the filter
+    return select(edge).join_from(given, edge, true()).where(edge.c.copy_id != edge.c.job_id)
+
+
+@cache
+def delete_edges() -> Executable:
+    """Delete the edges in the `edge_parameters`."""
+    given = _GIVEN_EDGES.cte("given")
+    is_given = tuple_(_EDGE.job_id, _EDGE.parent_id).in_(select(given.c.job_id, given.c.parent_id)).is_(true())
+    return delete(DEPENDENCY).where(in_array(_EDGE.job_id, select(given.c.job_id)), is_given)
+
+
+@cache
+def merge_edges() -> Executable:
+    """Insert the `edge_parameters`. A job that already has the parent keeps the first and stricter of the two edges."""
+    edges = insert(DEPENDENCY).from_select(list(_EDGE), _GIVEN_EDGES)
+    merged = {
+        "required": or_(_EDGE.required, edges.excluded.required),
+        "position": func.least(_EDGE.position, edges.excluded.position),
+    }
+    return edges.on_conflict_do_update(index_elements=list(DEPENDENCY.primary_key), set_=merged)
+
+
 def blocking_values() -> dict[str, ColumnElement[Any]]:
     """Return the column values that block the copy of a job if the original has parents."""
     has_parents = _first(_edges()).is_not(None)
@@ -219,7 +365,7 @@ def blocking_values() -> dict[str, ColumnElement[Any]]:
 
 def with_copied_edges(insert_copies: Insert) -> Executable:
     """Apply `with_edges` to give the `COPIES` the parents of their originals."""
-    edges = _edges(COPIES.c.job_id).add_columns(_EDGE.required).correlate(COPIES).lateral("original")
+    edges = _edges(COPIES.c.job_id).add_columns(_EDGE.required, _EDGE.position).correlate(COPIES).lateral("original")
     return with_edges(insert_copies, select(COPIES.c.id, edges).join_from(COPIES, edges, true()))
 
 
@@ -259,10 +405,22 @@ def blocked_descendants() -> Executable:
 
 @cache
 def move_to_back() -> Executable:
-    """Move the jobs in the array ``job_id`` to the end of their FIFO queues, in order."""
+    """Move the blocked jobs in the array ``job_id`` to the end of their FIFO queues, in order."""
     given = select(unnest_params("job", {"id": UUID_ARRAY}, numbered=True)).subquery("given")
-    created_at = func.statement_timestamp() + given.c.n * literal_column("interval '1 microsecond'")
-    return update_keeping_timestamp(JOB.c.id == given.c.id).values(created_at=per_row(created_at))
+    created_at = func.statement_timestamp() + given.c.n * _MICROSECOND
+    moved = update_keeping_timestamp(JOB.c.id == given.c.id, blocked().is_(true()))
+    return moved.values(created_at=per_row(created_at), waits_for=UNRESOLVED)
+
+
+def _replay_id(job: FromClause) -> ColumnElement[Any]:
+    replay = JOB.alias()
+    key = literal_column(f"'{REPLAY_KEY_PREFIX}'", Text) + cast(job.c.id, Text)
+    found = select(replay.c.id).where(replay.c.topic == job.c.topic, replay.c.idempotency_key == key)
+    return found.correlate(job).scalar_subquery()
+
+
+def _has_failed(job: FromClause) -> ColumnElement[bool]:
+    return _is_one_of(job.c.state, _FAILED).is_(true())  # IS TRUE: not via job_terminal
 
 
 def _children(parent_id: ColumnElement[Any]) -> AnySelect:

@@ -30,7 +30,7 @@ from sqlalchemy_brooq.db.sql.common import (
     skip_locked,
     update_keeping_timestamp,
 )
-from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, with_copied_edges
+from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, PAYLOAD_CLEARED, REPLAY_KEY_PREFIX, TERMINAL, JobState
 
@@ -211,7 +211,8 @@ def replay_batch() -> Executable:
     values: dict[str, Any] = {"id": COPIES.c.id, "idempotency_key": _REPLAY_KEY, "meta": func.jsonb_strip_nulls(meta)}
     values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
     # With fifo, the copy must follow the jobs that this transaction has already enqueued.
-    created_at = case((JOB.c.concurrency_key.is_(None), func.now()), else_=func.statement_timestamp())
+    is_plain = and_(JOB.c.concurrency_key.is_(None), ~has_children())
+    created_at = case((is_plain, func.now()), else_=func.statement_timestamp())
     values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values()
     is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
     rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)

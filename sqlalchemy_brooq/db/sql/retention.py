@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Table, and_, bindparam, case, delete, func, select, text, tuple_
+from sqlalchemy import Table, and_, bindparam, case, delete, func, select, text, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Integer, Interval, Uuid
 
@@ -21,7 +21,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_states,
     job_column,
 )
-from sqlalchemy_brooq.db.sql.dependencies import is_needed
+from sqlalchemy_brooq.db.sql.dependencies import child_ids, is_needed
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
 from sqlalchemy_brooq.states import TERMINAL, JobState
 
@@ -49,9 +49,15 @@ def candidates(states: Iterable[JobState]) -> AnySelect:
     )
 
 
+def candidates_among_children(states: Iterable[JobState]) -> AnySelect:
+    """Like `candidates` without a cursor, for the children of the jobs in the array ``job_id``; selects their IDs."""
+    children = select(JOB.c.id).where(in_array(JOB.c.id, child_ids()), _due(states).is_(true()))  # IS TRUE: by ID
+    return children.limit(_BATCH).with_for_update(skip_locked=True)
+
+
 @cache
 def purge() -> Executable:
-    """Delete the locked `candidates` in the array ``job_id``; returns (id, topic) of each.
+    """Delete the locked `candidates` in the array ``job_id``; returns (id, topic, state) of each.
 
     It checks for children again, because one may have been committed between that query's snapshot and its lock.
     """
@@ -59,8 +65,8 @@ def purge() -> Executable:
 
 
 def delete_jobs(*conditions: ColumnElement[bool]) -> Executable:
-    """Delete the jobs that meet *conditions*, with their rows in `OWNED_TABLES`; returns (id, topic) of each."""
-    jobs = delete(JOB).where(*conditions).returning(JOB.c.id, JOB.c.topic).cte("deleted")
+    """Delete the jobs that meet *conditions*, with their rows in `OWNED_TABLES`; returns (id, topic, state) of each."""
+    jobs = delete(JOB).where(*conditions).returning(*JOB.c["id", "topic", "state"]).cte("deleted")
     owned = (delete(table).where(in_array(table.c.job_id, select(jobs.c.id))).cte() for table in OWNED_TABLES)
     return select(jobs).add_cte(*owned)
 

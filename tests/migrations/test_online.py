@@ -1,0 +1,193 @@
+"""The upgrade from brooq0002 runs while the tables are in use."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Final
+
+import pytest
+from sqlalchemy import Connection, Engine, NullPool, create_engine, text
+from sqlalchemy.exc import DBAPIError
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.db.schema import VERSIONS, schema_state
+from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, stamp
+from tests.migrations.test_project import init, revision
+from tests.migrations.test_upgrade import PATHS, MigrationPath, definition
+from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
+from tests.support.alembic_projects import LIBRARY_LOCATIONS, NEWEST, Project
+from tests.support.catalogs import drift, run_sql
+from tests.support.databases import has_lock_waiter
+from tests.support.queues import MakeQueue, add_jobs, count_rows
+from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+PREVIOUS: Final = "brooq0002"
+USE_TABLES: Final = "SELECT FROM job, brooq_dependency, brooq_schedule LIMIT 1"
+
+
+@contextmanager
+def long_transaction(engine: Engine, statement: str = USE_TABLES) -> Iterator[Connection]:
+    with engine.connect() as connection:
+        connection.execute(text(statement))
+        yield connection
+
+
+def current_revision(engine: Engine) -> str | None:
+    with engine.connect() as connection:
+        return schema_state(connection).revision
+
+
+def assert_current(engine: Engine, schema: str | None = None) -> None:
+    with engine.connect() as connection:
+        assert drift(connection, schema) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", PATHS)
+def test_waiting_upgrade_lets_queries_through(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
+    upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)
+
+    with ThreadPoolExecutor(1) as pool, long_transaction(empty_engine, "SELECT FROM brooq_schedule") as blocker:
+        migration = pool.submit(upgrade)
+        for _ in range(3):
+            eventually(lambda: has_lock_waiter(empty_engine))
+            run_sql(empty_engine, f"SET lock_timeout = '1s'; {USE_TABLES}")
+        blocker.rollback()
+        migration.result(timeout=WAIT_TIMEOUT)
+
+    assert_current(empty_engine)
+
+
+def test_transaction_that_writes_jobs_does_not_delay_upgrade(empty_engine: Engine) -> None:
+    migrate(empty_engine, to=PREVIOUS)
+
+    with long_transaction(empty_engine, "INSERT INTO job (topic) VALUES ('t')"):
+        assert migrate(empty_engine, lock_timeout=timedelta(0)).changed
+
+
+def test_blocked_upgrade_changes_nothing_and_can_be_repeated(empty_engine: Engine) -> None:
+    migrate(empty_engine, to=PREVIOUS)
+    before = definition(empty_engine)
+
+    with long_transaction(empty_engine, "SELECT FROM brooq_schedule") as blocker:
+        pid = blocker.scalar(text("SELECT pg_backend_pid()"))
+        with pytest.raises(MigrationBlocked, match=rf"backend pid {pid}\b"):
+            migrate(empty_engine, lock_timeout=timedelta(milliseconds=100))
+
+    assert definition(empty_engine) == before
+    assert migrate(empty_engine).changed
+
+
+def test_upgrade_is_part_of_the_callers_transaction(empty_engine: Engine, tmp_path: Path) -> None:
+    Chain(tmp_path / "old", empty_engine).upgrade(PREVIOUS)
+    before = definition(empty_engine)
+
+    with empty_engine.connect() as connection:
+        chain = Chain(tmp_path / "new", connection, CUSTOMER, MERGE)
+        connection.execute(text("SET lock_timeout = '100ms'"))
+        with long_transaction(empty_engine), pytest.raises(DBAPIError, match="kept using the tables"):
+            chain.upgrade()
+        connection.rollback()
+
+        connection.execute(text("SET LOCAL lock_timeout = '7s'"))
+        chain.upgrade()
+        assert drift(connection) == []
+        assert connection.scalar(text("SHOW lock_timeout")) == "7s"
+
+    assert definition(empty_engine) == before
+
+
+def test_upgrade_that_was_not_recorded_can_be_repeated(empty_engine: Engine, tmp_path: Path) -> None:
+    chain = Chain(tmp_path, empty_engine.execution_options(isolation_level="AUTOCOMMIT"))
+    chain.upgrade()
+    chain.stamp(PREVIOUS)
+
+    chain.upgrade()
+
+    assert_current(empty_engine)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_upgrade_in_another_schema(engine: Engine, driver: str) -> None:
+    schema = "It's 100% :odd {}"
+    other = create_engine(engine.url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+    run_sql(engine, f'CREATE SCHEMA "{schema.replace("%", "%%")}"')
+    translated = other.execution_options(schema_translate_map={None: schema})
+    migrate(translated, to=PREVIOUS)
+
+    migrate(translated)
+    assert_current(engine, schema)
+    migrate(translated, to=PREVIOUS)
+
+    assert_current(engine)
+
+
+def test_tables_from_create_all_can_be_migrated(empty_engine: Engine) -> None:
+    brooq.metadata.create_all(empty_engine)
+    stamp(empty_engine)
+    before = definition(empty_engine)
+
+    migrate(empty_engine, to=PREVIOUS)
+    migrate(empty_engine)
+
+    assert definition(empty_engine) == before
+
+
+@pytest.mark.parametrize("locations", [(), (VERSIONS,), LIBRARY_LOCATIONS], ids=["called", "merged", "all listed"])
+def test_init_adds_the_upgrade(project: Project, empty_engine: Engine, locations: tuple[str, ...]) -> None:
+    project.init()
+    if locations:
+        project.add_library_revisions(locations)
+        project.write("alembic/versions/a1.py", revision("a1", PREVIOUS))
+    else:
+        project.write("alembic/versions/a1.py", revision("a1", upgrade=f"migrations.upgrade(op, {PREVIOUS!r})"))
+    project.alembic("upgrade a1")
+
+    init(project.directory)
+
+    assert NEWEST in project.alembic("upgrade a1:head --sql")
+    project.alembic("upgrade head")
+    assert_current(empty_engine)
+    project.alembic(f"downgrade {PREVIOUS if locations else 'a1'}")
+    assert current_revision(empty_engine) == PREVIOUS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("blocked_for", [0, 5])
+def test_large_table_is_upgraded_under_load(engine: Engine, make_queue: MakeQueue, blocked_for: int) -> None:
+    def run_job() -> float:
+        """Return how long the slower of the enqueue and the wait for the outcome took."""
+        start = time.monotonic()
+        (job_id,) = add_jobs(engine, Job("t"))
+        enqueued = time.monotonic()
+        queue.result(job_id, timeout="1m")
+        return max(enqueued - start, time.monotonic() - enqueued)
+
+    run_sql(engine, "INSERT INTO job (topic, state) SELECT 'old', 'done' FROM generate_series(1, 300000)")
+    run_sql(engine, "INSERT INTO brooq_dependency SELECT id, gen_random_uuid() FROM job")
+    queue = make_queue(engine)
+    queue.register("t", lambda _: None)
+    queue.start()
+    stamp(engine)
+    migrate(engine, to=PREVIOUS)  # a worker of this version does not start on it, but keeps running plain jobs
+    run_job()
+
+    with ThreadPoolExecutor(1) as pool, long_transaction(engine) as blocker:
+        migration = pool.submit(migrate, engine)
+        release_at = time.monotonic() + blocked_for
+        waits = [run_job()]
+        while not migration.done():
+            if time.monotonic() >= release_at:
+                blocker.rollback()
+            waits.append(run_job())
+        assert migration.result().changed
+
+    assert max(waits) < 3  # a second, and a margin for a busy machine
+    assert count_rows(engine, "job WHERE topic = 't' AND attempts <> 1") == 0
+    assert_current(engine)
