@@ -5,14 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final, NoReturn
+from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, false, update
-from sqlalchemy.orm import ORMExecuteState, Session
+from sqlalchemy import Connection, event, false, update
+from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.util.compat import execute_with_listener
 
 _announcing: Final = ContextVar("brooq_announcing", default=False)
+_transactions: Final[WeakKeyDictionary[Connection, ref[SessionTransaction]]] = WeakKeyDictionary()
+"""The latest transaction of a session that has used each connection."""
 
 
 class _Announced(Exception):  # noqa: N818
@@ -20,13 +23,14 @@ class _Announced(Exception):  # noqa: N818
 
 
 def announce_write(target: Session | Connection) -> None:
-    """Tell the ``do_orm_execute`` listeners of a session that it is about to write jobs.
+    """Tell the ``do_orm_execute`` listeners of a session, or of a connection's session, that it will write jobs.
 
     Our statements run on the session's connection, where its extensions do not see them. zope.sqlalchemy would take
     the transaction for read-only, and roll it back. So the listeners are shown an UPDATE of no rows. It is never sent,
     because it would cost a round trip and need a privilege.
     """
-    if not (isinstance(target, Session) and target.dispatch.do_orm_execute):
+    session = target if isinstance(target, Session) else _find_session(target)
+    if session is None or not session.dispatch.do_orm_execute:
         return
     if _announcing.get():  # one of the listeners is enqueuing
         return
@@ -35,9 +39,20 @@ def announce_write(target: Session | Connection) -> None:
         with suppress(_Announced):
             statement = update(Job).where(false()).values(topic=Job.topic)
             # Without a shard_id, a ShardedSession would ask the application to choose shards.
-            execute_with_listener(target, statement, _stop, bind_arguments={"shard_id": ""})
+            execute_with_listener(session, statement, _stop, bind_arguments={"shard_id": ""})
     finally:
         _announcing.reset(token)
+
+
+def _find_session(connection: Connection) -> Session | None:
+    transaction = reference() if (reference := _transactions.get(connection)) else None
+    return transaction.session if transaction and transaction.is_active else None
+
+
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if transaction.parent is None and session.dispatch.do_orm_execute:
+        _transactions[connection] = ref(transaction)
 
 
 def _stop(_state: ORMExecuteState) -> NoReturn:

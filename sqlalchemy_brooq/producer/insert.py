@@ -20,6 +20,7 @@ from sqlalchemy.util import await_only
 from sqlalchemy_brooq.db.connection import is_autocommit
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
+from sqlalchemy_brooq.db.sql.catalog import can_read
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import (
@@ -27,6 +28,7 @@ from sqlalchemy_brooq.models import (
     DEFAULT_MAX_DELAY_FACTOR,
     JOB,
     MAPPER,
+    PAUSE,
     UNRESOLVED,
     AfterParents,
     Job,
@@ -380,10 +382,16 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
     existing = job._asdict()
     timestamps = job.available_at, job.created_at, job.updated_at, job.expires_at
     result = InsertResult(job.id, job.id == row.id, job.table_oid, *timestamps, existing=existing)
-    if job.id == starved_id and result.is_due:
-        connection.execute(sql.release_debounce_key(), {"job_id": job.id})
+    if job.id == starved_id and result.is_due and _release_debounce_key(connection, job.id):
         existing["debounce_key"] = None
     return {row.id: result}
+
+
+def _release_debounce_key(connection: Connection, job_id: UUID) -> bool:
+    """Remove the key of a starved job, unless its topic is known to be paused. Return whether it was removed."""
+    # A producer needs privileges only on job, and a denied statement would abort its transaction.
+    sees_pauses = bool(connection.scalar(can_read(translated_schema(connection), PAUSE.name)))
+    return connection.scalar(sql.release_debounce_key(unless_paused=sees_pauses), {"job_id": job_id}) is not None
 
 
 def _to_parameters(row: InsertParams) -> dict[str, Any]:

@@ -112,7 +112,10 @@ class EventReporter:
         """Report a `RetryLater` delay above ``backoff_max``, once per topic."""
         if claim.topic not in self._capped_topics:
             self._capped_topics.add(claim.topic)
-            message = "%s: RetryLater(%s) was capped at the backoff_max of %s; raise Snooze to wait longer"
+            message = (
+                "%s: RetryLater(%s) was capped at the backoff_max of %s;"
+                " increase backoff_max, or raise Snooze to wait longer without using an attempt"
+            )
             log_attempt(logging.WARNING, LogEvent.DELAY_CAPPED, claim, message, *map(format_duration, (delay, cap)))
 
     def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:

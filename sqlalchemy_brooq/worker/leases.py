@@ -154,15 +154,16 @@ class Reaper(Service):
         if workers := exited - self._expired_workers:
             self._store.expire_leases(workers)
         self._expired_workers = exited
+        if self._had_outage:
+            self._store.cancel_expired(0)  # succeeds once the table can be written again
+            self._had_outage = False
+            return REAP_DELAY_AFTER_OUTAGE
         limit = self._batch_size.value
-        jobs = [] if self._had_outage else self._store.reap(self._max_requeues, limit, self._first_delay)
+        jobs = self._store.reap(self._max_requeues, limit, self._first_delay)
         self._reporter.reaped(jobs)
         expired = self._store.cancel_expired(limit)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)
-        if self._had_outage:  # the table can be written again
-            self._had_outage = False
-            return REAP_DELAY_AFTER_OUTAGE
         self._batch_size.record_success()
         return 0.0 if max(len(jobs), len(expired)) >= limit else self.period
 

@@ -48,6 +48,27 @@ def test_job_as_only_write_is_committed(host: Host, enqueue: Any, options: dict[
     assert [job.payload["number"] for job in committed_jobs(host.engine)] == ([2] if options else [1, 2])
 
 
+def test_job_enqueued_on_connection_of_session_is_committed(host: Host) -> None:
+    with host.request() as session:
+        brooq.enqueue(session.connection(), Job("t"))
+    with host.request() as session, session.begin_nested():
+        brooq.enqueue_many(session.connection(), [Job("t")])
+
+    assert len(committed_jobs(host.engine)) == 2
+
+
+def test_connection_does_not_revive_session_that_had_joined_it(engine: Engine) -> None:
+    seen: list[ORMExecuteState] = []
+    with engine.begin() as connection, Session(connection) as session:
+        event.listen(session, "do_orm_execute", seen.append)
+        session.connection()
+        session.commit()
+
+        brooq.enqueue(connection, Job("t"))
+
+        assert (seen, session.in_transaction()) == ([], False)
+
+
 def test_other_writes_are_committed(host: Host) -> None:
     job_id = create_job_in_state(host.engine, "pending")
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -130,6 +130,27 @@ def test_only_starved_job_gives_up_its_key(engine: Engine, session: Session, opt
     add_jobs(engine, Job("t", "third", debounce_key="k", **options))
 
     assert [job.payload for job in committed_jobs(engine)] == (["second", "third"] if case == "starved" else ["third"])
+
+
+def test_debouncing_needs_privileges_only_on_job(database_url: URL, engine: Engine) -> None:
+    role = f"producer_{database_url.database}"
+    run_sql(engine, f"CREATE ROLE {role}; GRANT SELECT, INSERT, UPDATE ON job TO {role}")
+    producer = create_engine(database_url, connect_args={"options": f"-c role={role}"})
+    try:
+        add_jobs(producer, Job("t", debounce_key="k"))
+        run_sql(engine, "UPDATE job SET created_at = now() - interval '1 hour'")
+        with Session(engine) as first, ThreadPoolExecutor() as pool:
+            brooq.enqueue(first, Job("t", debounce_key="k"))
+            second = pool.submit(add_jobs, producer, Job("t", "second", debounce_key="k"))
+            with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as observer:
+                eventually(lambda: second.done() or observer.scalar(text(LOCK_WAITS)))
+            first.commit()
+            second.result()
+    finally:
+        producer.dispose()
+        run_sql(engine, f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+    assert [(job.payload, job.debounce_key) for job in committed_jobs(engine)] == [("second", None)]
 
 
 def test_update_of_due_job_notifies(engine: Engine) -> None:

@@ -137,6 +137,12 @@ def privileges(schema: str | None) -> AnySelect:
     return _select_tables_info(schema, _PG_CLASS.c.relname, *granted).order_by(_PG_CLASS.c.oid)
 
 
+def can_read(schema: str | None, table_name: str) -> AnySelect:
+    """Select whether the role has the ``SELECT`` privilege on one of the library's tables."""
+    is_granted = func.has_table_privilege(_PG_CLASS.c.oid, "SELECT")
+    return _select_tables_info(schema, is_granted).where(_PG_CLASS.c.relname == table_name)
+
+
 def restrictions(schema: str | None) -> AnySelect:
     """Select whether row-level security applies to the current role, and whether it may use the table's schema."""
     schema_usage = func.has_schema_privilege(_PG_CLASS.c.relnamespace, "USAGE")

@@ -114,11 +114,9 @@ def find_starved_job() -> Executable:
 
     Parameters: ``topic``; ``debounce_key``; and ``max_age``, the interval after which the job is overdue.
     """
-    topic = _parameter("topic")
     is_overdue = (
         _has_isolation("read committed"),  # at a stricter level, producers fail instead of taking turns
-        not_paused(topic),
-        JOB.c.topic == topic,
+        JOB.c.topic == _parameter("topic"),
         JOB.c.debounce_key == _parameter("debounce_key"),
         DEBOUNCING,
         _add(JOB.c.created_at, cast(bind("max_age", type_=sa.Interval), sa.Interval)) <= _STATEMENT_TIME,
@@ -129,9 +127,10 @@ def find_starved_job() -> Executable:
 
 
 @cache
-def release_debounce_key() -> Executable:
+def release_debounce_key(*, unless_paused: bool) -> Executable:
     """Remove the debounce key from the job ``job_id``, so that the next producer creates another job."""
-    return update_keeping_timestamp(JOB.c.id == JOB_ID).values(debounce_key=sa.null())
+    statement = update_keeping_timestamp(JOB.c.id == JOB_ID).values(debounce_key=sa.null()).returning(JOB.c.id)
+    return statement.where(not_paused(JOB.c.topic)) if unless_paused else statement
 
 
 @cache
