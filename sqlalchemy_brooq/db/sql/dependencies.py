@@ -29,7 +29,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause, Insert
-from sqlalchemy.types import Boolean, Integer, Text, Uuid
+from sqlalchemy.types import Boolean, Integer, Interval, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
@@ -66,7 +66,7 @@ _AFTER_PARENT: Final = bindparam("after_parent", type_=Uuid)
 _DONE: Final = state_literal(JobState.DONE)
 _ACTIVE: Final = frozenset(JobState) - TERMINAL
 _FAILED: Final = TERMINAL - {JobState.DONE}
-_MICROSECOND: Final = literal_column("interval '1 microsecond'")
+_MICROSECOND: Final = literal_column("interval '1 microsecond'", Interval())
 _GIVEN_EDGES: Final = select(
     unnest_params(
         "edge",
