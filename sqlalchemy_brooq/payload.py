@@ -552,6 +552,8 @@ class _PydanticAdapter:
         if any(_is_model(type(part)) and type(part).__name__ not in self._declared for part in walk(value)):
             return value  # it may be an instance of a subclass, whose own fields would be lost
         try:
+            if "typed-dict" in self._declared:
+                self.validate(value)  # dumping would drop the keys that a TypedDict does not declare
             return self._dump(value, round_trip=False, warnings="error")
         except (TypeError, ValueError):
             return value
@@ -647,7 +649,8 @@ class _MsgspecAdapter:
 
 def _format_msgspec_error(text: str, path: str) -> str:
     """Reformat a message such as "Expected `int`, got `str` - at `$.items[0].price`" as ``path: message``."""
-    if match := re.fullmatch(r"(.*) - at (`key` in )?`\$(.*)`", text, re.DOTALL):
+    # Without the first test, a failing match would take quadratic time.
+    if text.endswith("`") and (match := re.fullmatch(r"(.*) - at (`key` in )?`\$(.*)`", text, re.DOTALL)):
         text, path = match[1], path + match[3].replace("[...]", REDACTED_KEY) + ("[key]" if match[2] else "")
     quoting_input = re.match("Invalid (enum )?value|Object contains unknown field", text)
     return f"{path.removeprefix('.') or 'payload'}: {quoting_input[0] if quoting_input else text}"

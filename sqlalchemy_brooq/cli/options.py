@@ -8,10 +8,11 @@ from __future__ import annotations
 import importlib
 import inspect
 import os
+import stat
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from io import StringIO
 from pathlib import Path
@@ -19,17 +20,20 @@ from types import ModuleType
 from typing import Any, Final
 
 import click
-from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy import URL, Dialect, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
+from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
+from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.util.durations import parse_duration
+from sqlalchemy_brooq.util.platforms import IS_POSIX
 
 URL_VARIABLE: Final = "DATABASE_URL"
 URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
@@ -176,6 +180,8 @@ def load_queues(target: str, app_dir: Path, *, show_traceback: bool | None = Non
         hint = "; use --log-level debug to see the traceback" if show_traceback is False else ""
         error_class = CommandError if _is_connection_error(error) else ApplicationError
         raise error_class(f"cannot load {target}: {_describe_error(error, app_dir)}{hint}") from None
+    finally:
+        enable_own_loggers()
 
 
 def _resolve_target(target: str, app_dir: Path) -> dict[Queue, str]:
@@ -275,12 +281,15 @@ def read_overrides(config: Config, options: Mapping[str, str | None]) -> dict[st
 def load_dotenv(directory: Path) -> dict[str, Path]:
     """Load the nearest ``.env`` file in or above *directory*, without overriding the environment.
 
+    A file that another user may have planted is skipped, because it could select the database or the code to import.
+
     Returns:
         The variables that were set, each mapped to the path of the file.
     """
     directory = directory.absolute()
     candidates = (parent / ".env" for parent in (directory, *directory.parents))
-    path = next(filter(os.path.isfile, candidates), None)  # unlike Path.is_file, this ignores permission errors
+    files = filter(os.path.isfile, candidates)  # unlike Path.is_file, this ignores permission errors
+    path = next((file for file in files if _check_dotenv_owner(file, directory)), None)
     if path is None:
         return {}
     try:
@@ -293,6 +302,17 @@ def load_dotenv(directory: Path) -> dict[str, Path]:
     except ValueError as error:
         raise UsageError(f"invalid .env file: {error}") from None
     return dict.fromkeys(missing, path)
+
+
+def _check_dotenv_owner(path: Path, app_dir: Path) -> bool:
+    """Return whether the file can be trusted, and otherwise print a note."""
+    if not IS_POSIX or {path.lstat().st_uid, path.stat().st_uid} <= {0, os.geteuid()}:
+        return True
+    # The application's own directory is trusted like its code, unless it is a shared one such as /tmp.
+    if path.parent == app_dir and not app_dir.stat().st_mode & stat.S_IWOTH:
+        return True
+    click.echo(f"Note: ignoring {path} because it belongs to another user", err=True)
+    return False
 
 
 def _parse_dotenv(path: Path) -> Mapping[str, str | None]:
@@ -356,6 +376,8 @@ def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) 
     # No prepared statements, so that the commands work behind a pooler in transaction mode.
     engine = create_engine(resolved, connect_args={"prepare_threshold": None}, pool_size=pool_size, max_overflow=0)
     event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the server version
+    if not (url and url.strip()):
+        _follow_rotation(engine)
     try:
         yield with_schema(engine, schema)
     finally:
@@ -382,7 +404,25 @@ def ensure_bound(queue: Queue) -> None:
     create = create_async_engine if queue.needs_async_engine() else create_engine
     # Polling suggests a pooler in transaction mode, which cannot keep prepared statements.
     arguments = {"prepare_threshold": None} if queue.config.wakeup == "poll" else {}
-    queue.bind(create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True))
+    engine = create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True)
+    _follow_rotation(sync_engine(engine))
+    queue.bind(engine)
+
+
+def _follow_rotation(engine: Engine) -> None:
+    """If the environment's URL is in a file, read the user name and password again for each new connection."""
+    origin = secret_origin(URL_VARIABLE)
+    if origin is None or origin.kind == "environment":
+        return
+    url = engine.url
+
+    @event.listens_for(engine, "do_connect")
+    def update_credentials(dialect: Dialect, _record: object, _arguments: object, options: dict[str, Any]) -> None:
+        nonlocal url
+        with suppress(ValueError, UsageError):  # the file is being replaced
+            url = _parse_url(read_secret(origin.name), URL_FILE_VARIABLE)
+        _, current = dialect.create_connect_args(url)
+        options.update(user=current.get("user"), password=current.get("password"))  # psycopg ignores None
 
 
 def resolve_url(option: str | None) -> URL:

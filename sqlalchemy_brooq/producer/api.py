@@ -23,9 +23,10 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable
+from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable, mark_misuse
 from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
 from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
 from sqlalchemy_brooq.producer import session as orm
@@ -57,7 +58,8 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     object for that job, the new object only receives its id and stays transient. With a ``Connection`` the object
     always stays transient.
 
-    With autoflush, the session is flushed before a job with an idempotency or debounce key is written. In an
+    With autoflush, the session is flushed before a job with a debounce key is written, and for an idempotency key
+    if stored objects have changed. In an
     ``after_commit`` listener, the job is enqueued in a transaction of its own.
 
     Args:
@@ -74,10 +76,10 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     """
     target = resolve_session("enqueue", session)
     _require_job("enqueue", job)
+    extensions.announce_write(target)
     if after_commit.is_running(target):
         return after_commit.enqueue(target, [job])[0]
     if isinstance(target, Session):
-        extensions.announce_write(target)
         return orm.enqueue(target, job)
     changes = JobChanges()
     result = _enqueue_on_connection(target, job, changes)
@@ -110,6 +112,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     """
     target = resolve_session("enqueue_many", session)
     if after_commit.is_running(target):
+        extensions.announce_write(target)  # after a savepoint, the transaction continues
         return after_commit.enqueue(target, [_require_job("enqueue_many", job) for job in jobs])
     changes: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
     inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)
@@ -135,7 +138,8 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
         # A savepoint cannot be used instead: the iterable may flush the session, which would not notice the rollback.
         for connection, written in inserted.items():
             if ids := [result.id for result in written if result.created]:
-                with suppress(DBAPIError, PendingRollbackError):  # an aborted transaction has to be rolled back anyway
+                # An aborted transaction has to be rolled back anyway.
+                with suppress(DBAPIError, PendingRollbackError), standard_errors(connection.dialect):
                     insert.delete_inserted(_reconnect(target, connection), ids)
         raise
     for connection, pending in changes.items():
@@ -345,7 +349,7 @@ def resolve_session(caller: str, session: SessionLike) -> Session | Connection:
         hint = f": await a{caller}() instead"
     elif name == "Engine":
         hint = ": open a Session on it, or use Queue.begin()"
-    raise TypeError(f"{caller}() takes a Session, scoped_session or Connection, not {name}{hint}")
+    raise mark_misuse(TypeError(f"{caller}() takes a Session, scoped_session or Connection, not {name}{hint}"))
 
 
 async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[Any], _T]) -> _T:
@@ -356,12 +360,14 @@ async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[A
         return await session.run_sync(function)
     name = type(session).__name__
     hint = f": call {caller[1:]}() instead" if isinstance(session, Session | scoped_session | Connection) else ""
-    raise TypeError(f"{caller}() takes an AsyncSession, async_scoped_session or AsyncConnection, not {name}{hint}")
+    raise mark_misuse(
+        TypeError(f"{caller}() takes an AsyncSession, async_scoped_session or AsyncConnection, not {name}{hint}")
+    )
 
 
 def _require_job(caller: str, job: object) -> Job:
     if not isinstance(job, Job):
-        raise TypeError(f"{caller}() takes Job objects, not {type(job).__name__}")
+        raise mark_misuse(TypeError(f"{caller}() takes Job objects, not {type(job).__name__}"))
     return job
 
 

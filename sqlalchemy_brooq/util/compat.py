@@ -8,13 +8,15 @@ from __future__ import annotations
 import atexit
 import inspect
 import json
+import sys
+import traceback
 from _json import encode_basestring, make_encoder
 from _queue import SimpleQueue
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from sqlalchemy import Connection, Dialect, Engine, MetaData, Pool, Table
+from sqlalchemy import Connection, Dialect, Engine, Executable, MetaData, Pool, Table
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import concurrency
 
@@ -49,6 +51,16 @@ def is_flushing(session: Session) -> bool:
 def add_quietly(session: Session, instance: object) -> None:
     """Add *instance* to *session*, without SQLAlchemy's warning about objects that are added while a flush executes."""
     session.add(instance, _warn=False)
+
+
+def execute_with_listener(
+    session: Session, statement: Executable, listener: Callable[..., Any], **options: Any
+) -> None:
+    """Execute *statement* with one more ``do_orm_execute`` listener, which runs last.
+
+    ``event.listen`` cannot be used while the session is calling these listeners.
+    """
+    session.execute(statement, _add_event=listener, **options)
 
 
 def fire_after_begin(session: Session, connection: Connection) -> None:
@@ -135,6 +147,12 @@ def socket_of(driver_connection: Any) -> Any:
     """Return the object that has the ``fileno()`` of a psycopg, psycopg2 or asyncpg connection."""
     transport = getattr(driver_connection, "_transport", None)
     return driver_connection if transport is None else transport.get_extra_info("socket")
+
+
+def format_stack(thread_id: int) -> str:
+    """Return the current stack of a thread like that of a traceback; empty if it has exited."""
+    frame = sys._current_frames().get(thread_id)  # noqa: SLF001
+    return "" if frame is None else "".join(traceback.format_stack(frame))
 
 
 def run_exit_functions() -> None:

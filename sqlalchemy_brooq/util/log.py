@@ -1,6 +1,7 @@
-"""The worker's logger, which never raises, even if one of the application's log handlers or filters does.
+"""The worker's logger, and the escaping of untrusted text for logs.
 
-Otherwise a logging error could lose a job that was just claimed, or an outcome that was just written.
+The logger never raises, even if one of the application's log handlers or filters does. Otherwise a logging error could
+lose a job that was just claimed, or an outcome that was just written.
 """
 
 from __future__ import annotations
@@ -10,13 +11,43 @@ import logging
 import traceback
 from typing import Any, Final
 
+# The C0 and C1 controls except the tab, the line and paragraph separators, and the bidirectional controls.
+_CONTROL_CODES: Final = (
+    *range(0x09),
+    *range(0x0A, 0x20),
+    *range(0x7F, 0xA0),
+    *range(0x2028, 0x202F),
+    *range(0x2066, 0x206A),
+)
+_LINE_ESCAPES: Final = {code: chr(code).encode("unicode_escape").decode() for code in _CONTROL_CODES}
+_BLOCK_ESCAPES: Final = _LINE_ESCAPES | {ord("\n"): "\n    "}
+
+
+def escape_line(text: str) -> str:
+    """Escape the characters with which *text* could start a new line or control a terminal."""
+    return text if text.isprintable() else text.translate(_LINE_ESCAPES)
+
+
+def escape_block(text: str) -> str:
+    """Like `escape_line`, but keep newlines, and indent the lines after them so that none looks like a log record."""
+    return text if text.isprintable() else text.translate(_BLOCK_ESCAPES)
+
 
 class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger that never raises. Exceptions of log handlers and filters are printed to stderr, as `logging` does."""
 
+    always_enabled = False
+    """Whether to undo a ``dictConfig`` or ``fileConfig`` that disables the logger, for example in a handler."""
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        """Return whether a message of *level* would be logged."""
+        if self.always_enabled:
+            self.logger.disabled = False
+        return self.logger.isEnabledFor(level)
+
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Log a message. All other methods, such as `info`, call this one."""
-        if not self.logger.isEnabledFor(level):
+        if not self.isEnabledFor(level):
             return
         if isinstance(error := kwargs.get("exc_info"), BaseException):
             # logging would ignore an exception that is falsy, and fail if its attribute access raises.

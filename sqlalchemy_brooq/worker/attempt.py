@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
+from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
 from sqlalchemy_brooq.payload import ReturnType
 from sqlalchemy_brooq.producer.insert import InsertParams
@@ -80,6 +81,8 @@ class Attempt:
     hung: bool = False
     given_up: bool = False
     """Whether the outcome was decided without waiting for the handler."""
+    connecting: bool = False
+    """Whether a transactional handler still waits for its connection, or never got it and was not called."""
     outcome: Outcome | None = None
     chained: Sequence[InsertParams] = ()
     """The jobs that the dispatcher inserts together with the outcome."""
@@ -120,6 +123,19 @@ class Attempt:
             self.started_at = now
             return True
 
+    def start_connecting(self) -> None:
+        """Note that the handler will be called once it has a connection."""
+        with _lock:
+            self.connecting = not self._concluded
+
+    def finish_connecting(self) -> bool:
+        """Restart the timeouts. Return False instead if the attempt was given up since `start_connecting`."""
+        with _lock:
+            if self.connecting and self._concluded:
+                return False
+            self.connecting, self.started_at = False, time.monotonic()
+            return True
+
     def conclude_if_waiting(self) -> bool:
         """Like `conclude`, but return False if the handler has started."""
         with _lock:
@@ -155,9 +171,13 @@ class Attempt:
         """Interrupt the handler and `conclude` the attempt without waiting for it."""
         return self._interrupt(cause, give_up=True)
 
-    def _interrupt(self, cause: Interruption, *, give_up: bool) -> bool:
+    def give_up_if_connecting(self, cause: Interruption) -> bool:
+        """Like `give_up`, but only while the attempt is `connecting`. Its handler is then never called."""
+        return self._interrupt(cause, give_up=True, if_connecting=True)
+
+    def _interrupt(self, cause: Interruption, *, give_up: bool, if_connecting: bool = False) -> bool:
         with _lock:
-            if self._concluded:
+            if self._concluded or (if_connecting and not self.connecting):
                 return False
             if give_up:
                 self._concluded = self.given_up = True
@@ -212,6 +232,8 @@ class AttemptTracker:
         self.worker = worker
         self.reporter = reporter
         self.outcomes = OutcomeBuffer()
+        self.logins = LoginHistory()
+        """Those of the attempts' transactions, which use the application's pool."""
         self.wake_resolver: Callable[[], None] = lambda: None
         """Called when the outcome of an awaited job was committed."""
         self.on_removed: Callable[[Iterable[Attempt]], None] = lambda _: None
@@ -248,7 +270,7 @@ class AttemptTracker:
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
         """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
-        outcome = retry.failure(claim.attempt, claim.requeues, options, error)
+        outcome = retry.misused(error) or retry.failure(claim.attempt, claim.requeues, options, error)
         if min_delay and outcome.delay is not None:
             outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))

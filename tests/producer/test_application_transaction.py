@@ -12,12 +12,12 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, select, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job
+from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.catalogs import run_sql
 from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, create_job_in_state, open_transaction
@@ -77,12 +77,14 @@ def test_queue_and_worker_notify_after_commit(engine: Engine, make_queue: MakeQu
     @queue.task(every="1s")
     def tick() -> None: ...
 
+    def done_topics() -> list[str]:
+        return [job.topic for job in committed_jobs(engine) if job.state == "done"]
+
     with record_notifying(engine) as has_written:
         parent = queue.enqueue(first.job())
         queue.enqueue(last.using(depends_on=[parent.id]).job())
         with queue:
-            done = lambda: [job.topic for job in committed_jobs(engine) if job.state == "done"]  # noqa: E731
-            eventually(lambda: done().count("last") == 2 and "tick" in done())
+            eventually(lambda: done_topics().count("last") == 2 and "tick" in done_topics())
 
     assert len(has_written) >= 6
     assert not any(has_written)
@@ -128,14 +130,16 @@ def test_commit_does_not_wait_for_other_notifying_transactions(postgres_server: 
     engine.dispose()
 
 
+def add_after_flush(session: Session) -> None:
+    listen_once(session, "after_flush", lambda: session.add(Job("t")))
+    session.add(Job("other", idempotency_key="k"))
+
+
 WRITES: dict[str, Callable[[Session], object]] = {
     "add": lambda session: session.add(Job("t")),
     "debounce": lambda session: brooq.enqueue(session, Job("t", debounce_key="k")),
     "copy": lambda session: brooq.enqueue_many(session, [Job("t") for _ in range(200)]),
-    "listener": lambda session: (
-        listen_once(session, "after_flush", lambda: session.add(Job("t"))),
-        session.add(Job("other", idempotency_key="k")),
-    ),
+    "listener": add_after_flush,
     "resume": lambda session: (brooq.pause(session, "t"), brooq.resume(session, "t")),
 }
 
@@ -182,6 +186,44 @@ def test_notification_keeps_isolation_level_and_needs_no_second_connection(datab
     with capture_notifications(database_url) as notifications:
         assert asyncio.run(main()) == "serializable"
         assert notifications() == ["t"]
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_cancellation_during_notification_lets_commit_finish(engine: Engine, driver: str) -> None:
+    async_engine = create_async_engine(engine.url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+
+    async def request() -> None:
+        async with AsyncSession(async_engine) as session:
+            event.listen(session.sync_session, "after_commit", lambda each: each.add(Job("purge")))
+            session.add(Job("t"))
+            try:
+                await session.commit()
+            finally:
+                await session.rollback()
+
+    async def main() -> None:
+        task = asyncio.create_task(request())
+
+        @event.listens_for(async_engine.sync_engine, "before_cursor_execute")
+        def cancel(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+            if "pg_notify" in statement and not task.cancelling():
+                task.cancel()
+
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(main())
+
+    assert [job.topic for job in committed_jobs(engine)] == ["t", "purge"]
+
+
+def test_notification_leaves_no_timeout_in_a_test(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    session.add(queue.task("t", transactional=True)(lambda session: session.add(Job("next"))).job())
+
+    testing.drain(session, queue)
+
+    assert session.scalar(text("SHOW lock_timeout")) == "0"
 
 
 @pytest.mark.slow
@@ -280,6 +322,22 @@ def test_referenced_key_is_written_before_flush(shop: Engine, session: Session, 
     assert [row.id for row in committed_jobs(shop)] == [job.id]
 
 
+def test_new_object_can_wait_for_id_of_idempotent_job(shop: Engine, session: Session) -> None:
+    session.add(entry := Entry())
+    entry.job_id = brooq.enqueue(session, Job("t", idempotency_key="k")).id
+    session.commit()
+
+
+def test_flush_listeners_find_keyed_job_written(shop: Engine, session: Session) -> None:
+    first, other = Job("t", 1, concurrency_key="c", idempotency_key="k"), Job("other", 3, debounce_key="k")
+    event.listen(Order, "after_insert", lambda *_: brooq.enqueue(session, Job("t", 2, concurrency_key="c")), once=True)
+    listen_once(session, "after_flush", lambda: session.execute(insert(Entry).values(job_id=other.id)).close())
+    session.add_all([Order(), first, other])
+    session.commit()
+
+    assert list(session.scalars(select(Job.payload).order_by(Job.created_at))) == [1, 2, 3]
+
+
 def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> None:
     fifo = [Job("fifo", n, concurrency_key="c", idempotency_key=str(n) if n % 2 else None) for n in range(4)]
     debounced = [Job("t", n, debounce_key="k") for n in range(2)]
@@ -291,10 +349,12 @@ def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> N
     assert session.scalars(select(Job.payload).filter_by(topic="t")).one() == 1
 
 
-def test_missing_parent_of_keyed_job_leaves_transaction_usable(shop: Engine, session: Session) -> None:
-    child = Job("t", idempotency_key="k", depends_on=[Job("unsaved").id])
+@pytest.mark.parametrize("error", [brooq.JobNotFound, brooq.InvalidJob])
+def test_invalid_graph_with_key_leaves_transaction_usable(shop: Engine, session: Session, error: Any) -> None:
+    parent = Job("t", idempotency_key="k")  # its child has the same key, so they are a cycle
+    child = Job("t", idempotency_key="k", depends_on=[parent.id if error is brooq.JobNotFound else parent])
     session.add_all([Order(), child])
-    with pytest.raises(brooq.JobNotFound):
+    with pytest.raises(error):
         session.flush()
 
     session.expunge(child)
@@ -322,17 +382,15 @@ def test_failed_flush_discards_keyed_job(shop: Engine, session: Session) -> None
 @pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
 def test_different_debounce_keys_serialize(engine: Engine, enqueue: EntryPoint, exists: bool) -> None:
     if exists:
-        add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "ab"))
+        add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "abcd"))
     strict = engine.execution_options(isolation_level="SERIALIZABLE")
     with Session(strict) as first, Session(strict) as second:
-        for session in (first, second):
-            session.execute(text("SELECT 1"))
-        enqueue(first, Job("t", 1, debounce_key="a", delay="1m"))
-        enqueue(second, Job("t", 2, debounce_key="b", delay="1m"))
+        for number, (session, key) in enumerate(zip((first, second, first, second), "abcd", strict=True)):
+            enqueue(session, Job("t", number, debounce_key=key, delay="1m"))
         first.commit()
         second.commit()
 
-    assert [job.payload for job in committed_jobs(engine)] == [1, 2]
+    assert [job.payload for job in committed_jobs(engine)] == [0, 1, 2, 3]
 
 
 def test_same_debounced_object_is_enqueued_once_under_serializable(engine: Engine, make_queue: MakeQueue) -> None:

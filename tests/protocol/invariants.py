@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
@@ -46,7 +46,7 @@ def check_change(change: Change) -> None:
         assert (new.state, new.attempts, new.requeues) == (JobState.PENDING, 0, 0)
         assert not any((new.claimed_at, new.locked_by, new.locked_until, new.last_error, new.result))
         return
-    assert new.updated_at == change.at
+    assert new.updated_at in (change.at, change.statement_at)
     if change.kind is ChangeKind.RENEWAL:
         assert change.changed() <= {"locked_until", "updated_at"}
         assert old.state == JobState.PROCESSING
@@ -97,7 +97,7 @@ def check_reap(change: Change) -> None:
         assert new.last_error == f"lease expired {old.requeues + 1} times"
     else:
         assert new.requeues == old.requeues + 1
-        assert new.available_at == change.at
+        assert change.at <= new.available_at <= change.at + timedelta(hours=1 if old.requeues else 0)
 
 
 def check_row(row: Row) -> None:

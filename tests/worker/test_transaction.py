@@ -49,7 +49,7 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
     results = {}
     for name, n in numbers.items():
         (job,) = harness.jobs(f"case.{n}")
-        harness.wait_for_state(job.id, "done", "failed", "canceled")
+        harness.wait_for_state(job.id, "done", "failed", "dead", "canceled")
         (job,) = harness.jobs(f"case.{n}")
         error = job.last_error or ""
         if SECRET not in error:
@@ -58,9 +58,10 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
     return results
 
 
-def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
+def expected(cases: dict[str, Case], kind: str) -> dict[str, tuple[Any, ...]]:
+    states = {name: (kind == "async" and case.async_state) or case.state for name, case in cases.items()}
     return {
-        name: (case.state, case.error, case.state == "done", {case.label or case.state: 1})
+        name: (states[name], case.error, case.state == "done", {case.label or states[name]: 1})
         for name, case in cases.items()
     }
 
@@ -70,7 +71,7 @@ def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
 def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
 
-    assert run(harness, CASES) == expected(CASES)
+    assert run(harness, CASES) == expected(CASES, harness.kind)
 
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(IDLE) == 0)
@@ -99,9 +100,9 @@ def test_async_session_cannot_end_transaction(make_harness: MakeHarness, *, swal
     harness.start()
 
     for job_id in ids:
-        assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("TransactionMisused")
+        assert harness.wait_for_state(job_id, "failed", "dead", "done")["last_error"].startswith("TransactionMisused")
     assert harness.notes() == []
-    assert harness.outcomes("t") == {"failed": len(actions)}
+    assert harness.outcomes("t") == {"dead": 3, "failed": 3}  # a rollback may be a reaction to a transient error
 
 
 async def commit_connection(session: AsyncSession) -> None:
@@ -231,6 +232,6 @@ def test_handler_modifying_own_row_is_rolled_back(engine: Engine, make_queue: Ma
 
     eventually(all_settled(engine))
     row = job_row(engine, job_id)
-    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 2, 0)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 1, 0)
     assert "raise brooq.CancelJob" in row["last_error"]
     assert count_rows(engine) == 0

@@ -10,21 +10,25 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final
 
+from sqlalchemy.exc import OperationalError
+
 from sqlalchemy_brooq.cli.errors import ApplicationError
-from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
-from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch
+from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch, find_exception
 from sqlalchemy_brooq.runtime import QueueGroup
-from sqlalchemy_brooq.worker.autostop import RunOptions
+from sqlalchemy_brooq.worker.autostop import ProcessKiller, RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 
 log = logging.getLogger("sqlalchemy_brooq.worker")
+
+SLOW_LOAD: Final = 1.5
+"""Seconds to load the application above which a standby process is worth its memory."""
 
 _METRICS_INTERVAL: Final = 1.0
 _MAX_METRICS_LOAD: Final = 0.02
@@ -51,9 +55,14 @@ class SupervisedWorker:
         self._supervisor_pid = supervisor_pid
         self._shutdown_grace = 0.0
         self._collectors: dict[str, Callable[[], Any]] = {}
-        self._signals = StopSignals(once=True)
+        self._signals = StopSignals(once=True, exiting=True)
         self._is_first = True
         self._must_die = False
+        self._is_slow_to_load = False
+        self._has_standby = False
+        self._standby_loaded = threading.Event()
+        self._group: QueueGroup | None = None
+        self._exited_workers: Sequence[str] = ()
         self._may_start = threading.Event()
         self._stopped = threading.Event()
         # Held from collecting to sending, so that older metrics never arrive after newer ones.
@@ -64,15 +73,20 @@ class SupervisedWorker:
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Tell the supervisor if the block fails in a way that editing the application can fix."""
+        start = time.monotonic()
         try:
             yield
+            self._is_slow_to_load = time.monotonic() - start > SLOW_LOAD
         except (ApplicationError, ConfigError):
             self._channel.send("broken")
             raise
 
     def run(self, group: QueueGroup, options: RunOptions) -> StopReport:
         """Wait for the supervisor's permission to start, and run *group* until it is stopped."""
-        config = group.config
+        # This imports prometheus_client, which the application must get to configure first.
+        from sqlalchemy_brooq.cli.supervisor.monitoring import serialize_metrics
+
+        self._group, config = group, group.config
         self._shutdown_grace = max(queue.config.shutdown_grace for queue in group.queues).total_seconds()
         self._collectors = {
             "health": group.health_report,
@@ -80,13 +94,28 @@ class SupervisedWorker:
             "table_metrics": lambda: serialize_metrics(group.metrics.collect_sampled()),
         }
         lease = max(queue.config.lease for queue in group.queues).total_seconds()
+        standby = self._is_slow_to_load and bool(options.max_jobs or options.max_memory)
         self._channel.send(
-            "settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace, lease=lease
+            "settings",
+            listen=config.listen,
+            token=config.api_token,
+            grace=self._shutdown_grace,
+            lease=lease,
+            standby=standby,
         )
         threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
         schedules = self._is_first or not options.burst
-        options = replace(options, schedules=schedules, on_drained=self._channel.send, request_kill=self._kill)
+        if self._has_standby and options.max_jobs != 1:  # a limit of one is meant to isolate jobs, so it stays exact
+            options = replace(options, is_replaceable=self._standby_loaded.is_set)
+        options = replace(
+            options,
+            schedules=schedules,
+            on_drained=self._channel.send,
+            killer=ProcessKiller(self._shutdown_grace, self._kill),
+            on_created=lambda name: self._channel.send("worker", name=name),
+            exited_workers=lambda: self._exited_workers,
+        )
 
         def report_ready() -> None:
             self._channel.send("ready", topics=sorted(group.topics - options.excluded_topics), slots=group.slots)
@@ -95,8 +124,10 @@ class SupervisedWorker:
         pusher.start()
         try:
             return group.run(options, report_ready, self._signals)
-        except SchemaMismatch:
-            self._channel.send("fatal")
+        except Exception as error:
+            # The worker waits for a database that is down, so an OperationalError means a rejected login.
+            if isinstance(error, SchemaMismatch) or find_exception(error, OperationalError):
+                self._channel.send("fatal")
             raise
         finally:
             self._stopped.set()
@@ -122,13 +153,25 @@ class SupervisedWorker:
             match message:
                 case {"type": "start"}:
                     self._is_first = message.get("first", True)
+                    self._has_standby = message.get("standby", False)
+                    self._exited_workers = message.get("exited", ())
                     self._may_start.set()
+                case {"type": "standby"}:
+                    self._standby_loaded.set()
+                case {"type": "exited", "workers": names}:
+                    self._on_exited(names)
                 case {"type": "force_stop"}:
                     self._signals.force_stop()
                 case {"type": "request", "name": name}:
                     with self._lock:
                         self._channel.send("response", name=name, value=self._collect(name))
         self._exit_if_orphaned()
+
+    def _on_exited(self, names: Sequence[str]) -> None:
+        self._exited_workers = names
+        if self._group is not None:
+            for worker in list(self._group.workers.values()):
+                worker.check_exited_workers()
 
     def _push_metrics(self) -> None:
         """Send the metrics periodically and once after stopping, because a dead process cannot be queried."""

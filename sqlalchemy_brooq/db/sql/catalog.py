@@ -15,7 +15,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause, literal_column
 from sqlalchemy.types import BigInteger, Float, Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect
+from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, statement_timeout
 from sqlalchemy_brooq.models import JOB, library_tables
 
 INVALID_SUFFIX: Final = " (not valid)"
@@ -112,6 +112,23 @@ def definitions(schema: str | None, table_name: str) -> TextClause:
         ) AS properties (property, holds)
     """
     return _with_target_table(schema, sql, table_name)
+
+
+def unindexed_foreign_keys(schema: str | None) -> TextClause:
+    """Select (name, table_name, column_name) of the foreign keys to ``job`` that have no index. Names are quoted."""
+    sql = """
+        SELECT quote_ident(conname) AS name, conrelid::regclass::text AS table_name, quote_ident(attname) AS column_name
+        FROM pg_catalog.pg_constraint JOIN target ON confrelid = target.oid
+        JOIN pg_catalog.pg_class AS referencing ON referencing.oid = conrelid AND referencing.relkind = 'r'
+        JOIN pg_catalog.pg_attribute ON attrelid = conrelid AND attnum = conkey[1]
+        WHERE contype = 'f' AND NOT EXISTS (
+            SELECT FROM pg_catalog.pg_index
+            WHERE indrelid = conrelid AND indisvalid AND indkey[0] = ANY (conkey)
+            AND (indpred IS NULL OR pg_get_expr(indpred, indrelid) = '(' || quote_ident(attname) || ' IS NOT NULL)')
+        )
+        ORDER BY table_name, name
+    """
+    return _with_target_table(schema, sql)
 
 
 def privileges(schema: str | None) -> AnySelect:
@@ -269,6 +286,16 @@ def is_blocking_lock_holder() -> Executable:
     holds = and_(lock.transactionid == literal_column("xmax"), lock.granted)
     waits = func.pg_backend_pid() == any_(func.pg_blocking_pids(lock.pid))
     return select(exists().select_from(JOB.join(_PG_LOCKS, holds)).where(JOB.c.id == JOB_ID, waits))
+
+
+@cache
+def describe_session() -> Executable:
+    """Select the session's ``pid``, its default ``isolation`` level, and its ``statement_timeout`` in milliseconds."""
+    return select(
+        func.pg_backend_pid().label("pid"),
+        func.current_setting("default_transaction_isolation").label("isolation"),
+        statement_timeout().label("statement_timeout"),
+    )
 
 
 @cache
