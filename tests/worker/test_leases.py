@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
+from tests.support.catalogs import run_sql
 from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.programs import program
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
@@ -273,3 +274,27 @@ def test_max_requeues_stops_job_that_kills_workers(engine: Engine, database_url:
     row = job_row(engine, job_id)
     assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 3, 2)
     assert row["last_error"] == "lease expired 3 times"
+
+
+def test_leases_are_reaped_although_expired_jobs_cannot_be_canceled(engine: Engine, make_queue: MakeQueue) -> None:
+    run_sql(
+        engine,
+        "CREATE SEQUENCE failures;"
+        "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS"
+        " $$ BEGIN PERFORM nextval('failures'); RAISE query_canceled; END $$;"
+        "CREATE TRIGGER fail BEFORE UPDATE ON job FOR EACH ROW WHEN (NEW.state = 'canceled') EXECUTE FUNCTION fail();"
+        "INSERT INTO job (topic, expires_at) VALUES ('other', now())",
+    )
+    queue = make_queue(engine, reaper_period="100ms")
+    queue.register("t", lambda _claim: None)
+    queue.start()
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        eventually(lambda: connection.scalar(text("SELECT is_called FROM failures")))
+        job_id = connection.scalar(
+            text(
+                "INSERT INTO job (topic, state, attempts, locked_by, locked_until, claimed_at)"
+                " VALUES ('t', 'processing', 1, 'gone', now(), now()) RETURNING id"
+            )
+        )
+
+    eventually(lambda: job_row(engine, job_id)["state"] == "done")
