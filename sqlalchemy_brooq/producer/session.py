@@ -138,7 +138,7 @@ def enqueue(session: Session, job: Job) -> Enqueued:
         add_quietly(session, job)
         return Enqueued(job.id, created=is_new)
     if deferred := get_state(session).deferred:
-        _insert_deferred(session, _sharing_keys(deferred, [job]))
+        _insert_deferred(session, _find_related(deferred, [job]))
     if job not in _flush_before_keys(session, [job]):
         _insert(session, [*_jobs_to_autoflush(session), job])
     return Enqueued(job.id, created=bool(job.created))
@@ -264,17 +264,33 @@ def _has_other_changes(session: Session) -> bool:
 
 def _find_needed(session: Session, jobs: Collection[Job]) -> list[Job]:
     """Return those of *jobs* that must be written before the flush, and those whose order relative to them matters."""
-    return _sharing_keys(jobs, instances.find_referenced(session, jobs))
+    return _find_related(jobs, instances.find_referenced(session, jobs))
 
 
-def _sharing_keys(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
-    """Return those of *jobs* that are among *others*, or have a topic and key in common with one of them."""
+def _find_related(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
+    """Return those of *jobs* that must be written together with *others*.
+
+    These are *others*, their parents, and the jobs that have a key in common with one of those, and so on. A parent's
+    id counts as a key, because it changes if the parent is a duplicate.
+    """
 
     def keys(job: Job) -> set[object]:
-        return {job, *((job.topic, key) for key in (conflict_key(job), job.concurrency_key) if key)}
+        ids = [id_ for id_ in (job.id, *parents_of(job)) if isinstance(id_, UUID)]
+        return {*ids, *((job.topic, key) for key in (conflict_key(job), job.concurrency_key) if key)}
 
-    taken = {key for job in others for key in keys(job)}
-    return [job for job in jobs if not taken.isdisjoint(keys(job))]
+    by_key: defaultdict[object, list[Job]] = defaultdict(list)
+    for job in jobs:
+        for key in keys(job):
+            by_key[key].append(job)
+    found: set[Job] = set()
+    unvisited = list(others)
+    while unvisited:
+        job = unvisited.pop()
+        if job not in found and instance_state(job).key is None:
+            found.add(job)
+            unvisited += [parent for parent in parents_of(job) if isinstance(parent, Job)]
+            unvisited += [other for key in keys(job) for other in by_key.pop(key, ())]
+    return [job for job in jobs if job in found]
 
 
 def _defer(session: Session, jobs: Collection[Job]) -> None:

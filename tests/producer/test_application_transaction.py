@@ -349,6 +349,24 @@ def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> N
     assert session.scalars(select(Job.payload).filter_by(topic="t")).one() == 1
 
 
+@pytest.mark.parametrize("by_id", [False, True])
+def test_parent_of_referenced_job_keeps_its_order(shop: Engine, session: Session, by_id: bool) -> None:
+    fifo = [Job("fifo", n, concurrency_key="c", idempotency_key=str(n)) for n in range(2)]
+    session.add_all([*fifo, Order(job=Job("child", depends_on=[fifo[1].id if by_id else fifo[1]]))])
+    session.flush()
+
+    assert list(session.scalars(select(Job.payload).filter_by(topic="fifo").order_by(Job.created_at))) == [0, 1]
+
+
+def test_child_can_have_id_of_referenced_duplicate(shop: Engine, session: Session) -> None:
+    (stored,) = add_jobs(shop, Job("t", idempotency_key="k"))
+    duplicate = Job("t", idempotency_key="k")
+    session.add_all([Order(job=duplicate), Job("child", depends_on=[duplicate.id])])
+    session.flush()
+
+    assert session.scalars(text("SELECT parent_id FROM brooq_dependency")).one() == stored
+
+
 @pytest.mark.parametrize("error", [brooq.JobNotFound, brooq.InvalidJob])
 def test_invalid_graph_with_key_leaves_transaction_usable(shop: Engine, session: Session, error: Any) -> None:
     parent = Job("t", idempotency_key="k")  # its child has the same key, so they are a cycle
