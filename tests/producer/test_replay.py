@@ -94,6 +94,17 @@ def test_concurrent_replays_of_two_parents_replay_the_child_once(engine: Engine,
     assert {parent for job, parent, _ in edges(engine) if job == new[child]} == {new[a], new[b]}
 
 
+def test_repeated_replay_does_not_wait_for_another(engine: Engine, session: Session) -> None:
+    (job_id,) = add_jobs(engine, Job("t"))
+    end(engine, "dead", job_id)
+    copy = replay(engine, job_id)
+    brooq.replay(session, job_id)
+
+    with engine.begin() as connection:
+        connection.execute(text("SET LOCAL lock_timeout = '1s'"))
+        assert brooq.replay(connection, job_id).id == copy
+
+
 def test_bulk_replay_rebuilds_a_canceled_graph(engine: Engine) -> None:
     ids = add_jobs(engine, *chain(3))
     other_parent, other_child = add_jobs(engine, *chain(2))

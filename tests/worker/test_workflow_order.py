@@ -207,6 +207,16 @@ def test_jobs_of_different_keys_do_not_wait_for_each_other(
     assert ran == ["first", "second", "third", "fourth"]
 
 
+def test_child_that_an_older_worker_left_ahead_of_its_parent_is_moved(engine: Engine, drain: Drain) -> None:
+    (child,) = add_jobs(engine, keyed("child", keyed("parent")))
+    resolve(engine)
+    run_sql(engine, f"UPDATE job SET created_at = '2000-01-01' WHERE id = '{child}'")
+
+    resolve(engine)
+
+    assert drain() == ["parent", "child"]
+
+
 def test_locked_child_is_moved_later(engine: Engine, drain: Drain) -> None:
     first = keyed("first")
     second = keyed("second", first)

@@ -176,8 +176,14 @@ def ended_parents() -> Executable:
 
 @cache
 def watched_parents() -> Executable:
-    """Select (id, awaited) of the parents above ``after_parent`` that the next ``batch`` blocked jobs watch."""
-    watched = select(JOB.c.waits_for.label("id"), job_column("awaited", JOB.c.waits_for).label("awaited"))
+    """Select (id, is_lost) of the parents above ``after_parent`` that the next ``batch`` blocked jobs watch.
+
+    A parent is lost if it cannot appear in `ended_parents`: it is not flagged, or is behind the job in FIFO order.
+    """
+    parent = JOB.alias("parent")
+    is_ahead = tuple_(parent.c.created_at, parent.c.id) < tuple_(JOB.c.created_at, JOB.c.id)
+    will_appear = select(and_(parent.c.awaited, is_ahead)).where(parent.c.id == JOB.c.waits_for).scalar_subquery()
+    watched = select(JOB.c.waits_for.label("id"), will_appear.is_not(true()).label("is_lost"))
     return watched.where(blocked(), JOB.c.waits_for > _AFTER_PARENT).order_by(JOB.c.waits_for).limit(_BATCH)
 
 
@@ -319,8 +325,12 @@ def unflag_parents() -> Executable:
 
 @cache
 def lock_originals() -> Executable:
-    """Lock the finished jobs in the array ``job_id`` against `lock_failed_parents`; returns (id, waits_for)."""
+    """Lock the finished jobs in the array ``job_id`` against `lock_failed_parents`; returns (id, waits_for).
+
+    Those that have a replay are left out, so that transactions which only find it do not wait for each other.
+    """
     originals = select(JOB.c.id, JOB.c.waits_for).where(IN_BATCH, in_states(TERMINAL).is_(true()))
+    originals = originals.where(_replay_id(JOB).is_(None))
     return originals.order_by(JOB.c.id).with_for_update(key_share=True)
 
 
