@@ -285,18 +285,22 @@ def _insert_and_keep(
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
     """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts.
 
-    The others keep the start of the transaction, up to the first that has to follow a parent with a key.
+    The others keep the start of the transaction, up to the first of their topic that has to follow such a row.
     """
-    keyed = {row.id for row in rows if "concurrency_key" in row.extra}
-    if not keyed or len(rows) == 1:
+    if len(rows) == 1 or not any("concurrency_key" in row.extra for row in rows):
         return rows
-    followers = (n for n, row in enumerate(rows) if row.id not in keyed and not keyed.isdisjoint(row.parents or ()))
-    first_follower = next(followers, len(rows))
-    indexes = [n for n, row in enumerate(rows) if row.id in keyed or n >= first_follower]
-    if any("created_at" not in rows[index].extra for index in indexes):
+    indexes: dict[UUID, int] = {}
+    following_topics = set()
+    for index, row in enumerate(rows):
+        if "concurrency_key" in row.extra:
+            indexes[row.id] = index
+        elif row.topic in following_topics or any(parent in indexes for parent in row.parents or ()):
+            indexes[row.id] = index
+            following_topics.add(row.topic)
+    if any("created_at" not in rows[index].extra for index in indexes.values()):
         start = connection.execute(sql.statement_time()).scalar_one().astimezone(UTC)
         # Inserting a row takes longer than a microsecond, so the next batch starts after this one.
-        for offset, index in enumerate(indexes):
+        for offset, index in enumerate(indexes.values()):
             extra = {"created_at": start + timedelta(microseconds=offset), **rows[index].extra}
             rows[index] = rows[index]._replace(extra=extra)
     return rows

@@ -207,6 +207,15 @@ def test_jobs_of_different_keys_do_not_wait_for_each_other(
     assert ran == ["first", "second", "third", "fourth"]
 
 
+def test_workflow_does_not_change_the_order_of_another_topic(session: Session, drain: Drain) -> None:
+    session.add_all([Job("part", depends_on=[Job("part", concurrency_key="k")]), keyed("first", key=None)])
+    session.flush()
+    session.add(keyed("second", key=None))
+    session.commit()
+
+    assert drain() == ["first", "second"]
+
+
 def test_child_that_an_older_worker_left_ahead_of_its_parent_is_moved(engine: Engine, drain: Drain) -> None:
     (child,) = add_jobs(engine, keyed("child", keyed("parent")))
     resolve(engine)
