@@ -28,7 +28,7 @@ from tests.support.queues import MakeQueue, add_jobs, count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 PREVIOUS: Final = "brooq0002"
-USE_TABLES: Final = "SELECT FROM job, brooq_dependency, brooq_schedule LIMIT 1"
+USE_TABLES: Final = "SELECT FROM job, brooq_dependency, brooq_schedule LIMIT 0"
 
 
 @contextmanager
