@@ -506,8 +506,9 @@ def single_statement(connection: Connection) -> Iterator[Connection]:
     The connection is the application's, so its mode is restored at once, as SQLAlchemy does around a ping.
     """
     driver: Any = connection.connection.dbapi_connection
-    # A begin listener may use SET LOCAL, which needs a transaction.
-    switch = not (is_autocommit(connection) or connection.engine.dispatch.begin)
+    # A begin listener may use SET LOCAL. asyncpg prepares and executes in two steps, which a pooler could separate.
+    needs_transaction = connection.engine.dispatch.begin or connection.dialect.driver == "asyncpg"
+    switch = not (is_autocommit(connection) or needs_transaction)
     try:
         if switch:
             driver.autocommit = True

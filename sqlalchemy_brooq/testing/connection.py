@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from unittest.mock import patch
 
-from sqlalchemy import Connection, Dialect, Engine, NullPool, event
+from sqlalchemy import Connection, Dialect, Engine, NullPool, PoolProxiedConnection, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
@@ -449,8 +449,12 @@ class _SharedPool(NullPool):
         super().__init__(lambda: _VirtualConnection(shared), dialect=engine.dialect)
         self.original = engine.pool
         self.shared = shared
-        # A virtual connection never disconnects, and the setting would count as a write.
-        event.listen(self, "connect", lambda _, record: record.info.update({CHECKS_CLIENT: False}))
+
+    def connect(self) -> PoolProxiedConnection:
+        """Return a virtual connection. It never disconnects, and asking the server to check would count as a write."""
+        connection = super().connect()
+        connection.info[CHECKS_CLIENT] = False
+        return connection
 
     def recreate(self) -> _SharedPool:
         """Return this pool: an engine that is disposed of during a test continues to use the test's connection."""

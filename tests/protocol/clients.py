@@ -69,7 +69,8 @@ def insert_with_sql(session: Session, spec: Spec) -> brooq.Enqueued:
     parameters = dict(zip(("topic", "key", "priority", "delay"), spec, strict=True))
     insert = text(
         "INSERT INTO job (topic, idempotency_key, priority, available_at) VALUES (:topic, :key, :priority,"
-        " now() + :delay) ON CONFLICT (topic, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"
+        " CASE WHEN :delay > interval '0' THEN statement_timestamp() + :delay ELSE now() END)"
+        " ON CONFLICT (topic, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"
         " RETURNING id"
     )
     if created := session.scalar(insert, parameters):

@@ -137,7 +137,7 @@ CASES: dict[str, Case] = {
     ),
     "a savepoint left open": Case(in_open_savepoint(lambda session: session.add(Note(n=2000))), "done"),
     "a savepoint of the connection left open": Case(lambda session: session.connection().begin_nested(), "done"),
-    "session.begin()": Case(lambda session: session.begin(), "failed", "InvalidRequestError: A trans"),
+    "session.begin()": Case(lambda session: session.begin(), "dead", "InvalidRequestError: A trans"),
     "the session as a context": Case(
         lambda session: session.__exit__(None, None, None), "dead", "TransactionMis", async_state="failed"
     ),

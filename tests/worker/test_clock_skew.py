@@ -236,7 +236,9 @@ def test_enqueue_follows_database_clock(engine: Engine, make_queue: MakeQueue) -
     for job in jobs:
         assert 0 <= seconds_between(job["claimed_at"], job["available_at"]) < TOLERANCE
         assert abs(seconds_between(job["created_at"], produced["updated_at"])) < TOLERANCE
-    assert sorted(seconds_between(job["available_at"], job["created_at"]) for job in jobs) == [0] * 4 + [1] * 4
+    delays = sorted(seconds_between(job["available_at"], job["created_at"]) for job in jobs)
+    assert delays[:4] == [0] * 4
+    assert all(1 <= delay < 1 + TOLERANCE for delay in delays[4:])  # from the statement, not from BEGIN
 
 
 def all_done(engine: Engine, topic: str, count: int) -> list[Any]:
