@@ -112,6 +112,7 @@ class FaultInjector:
         self._auditor = Auditor(engine)
         self._rng = rng
         self._freeze: Freeze | None = None
+        self._last_frozen: WorkerProcess | None = None
         self._crashes: list[ServerCrash] = []
 
     def run(
@@ -145,6 +146,9 @@ class FaultInjector:
             for crash in self._crashes:
                 crash.join()
             self._thaw()
+        # It may be about to lose leases, and a graceful stop does not release those: they are left to expire.
+        if self._last_frozen is not None and self._last_frozen in self._pool.workers:
+            self._pool.kill(self._last_frozen)
 
     def _supervise(self, until: float) -> None:
         while True:
@@ -175,7 +179,8 @@ class FaultInjector:
 
     def _freeze_one(self) -> None:
         if self._freeze is None and self.count.kills % FREEZE_EVERY == 0 and (others := self._pool.ready()):
-            self._freeze = Freeze(self._rng.choice(others), self._auditor)
+            self._last_frozen = self._rng.choice(others)
+            self._freeze = Freeze(self._last_frozen, self._auditor)
             self.count.freezes += 1
 
     def _thaw(self) -> None:
