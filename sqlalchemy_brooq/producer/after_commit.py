@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, use_tables
-from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.producer import extensions, insert, notify
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer
 from sqlalchemy_brooq.util.log import late_logger
@@ -96,8 +96,10 @@ def _begin(session: Session, connection: Connection, topic: str) -> Iterator[Non
 
 
 @event.listens_for(Session, "after_begin")
-def _after_begin(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
+def _after_begin(session: Session, transaction: SessionTransaction | None, connection: Connection) -> None:
     vars(session).setdefault(_CONNECTIONS, {})[connection.engine] = connection
+    if transaction is not None:
+        extensions.track_connection(transaction, connection)
 
 
 @event.listens_for(Session, "after_commit", insert=True)

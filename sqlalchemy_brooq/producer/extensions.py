@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Final, NoReturn
 from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, event, false, update
+from sqlalchemy import Connection, false, update
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
 from sqlalchemy_brooq.models import Job
@@ -44,15 +44,15 @@ def announce_write(target: Session | Connection) -> None:
         _announcing.reset(token)
 
 
+def track_connection(transaction: SessionTransaction, connection: Connection) -> None:
+    """Record that *transaction* has begun to use *connection*, so that `announce_write` can find its session."""
+    if transaction.parent is None and transaction.session.dispatch.do_orm_execute:
+        _transactions[connection] = ref(transaction)
+
+
 def _find_session(connection: Connection) -> Session | None:
     transaction = reference() if (reference := _transactions.get(connection)) else None
     return transaction.session if transaction and transaction.is_active else None
-
-
-@event.listens_for(Session, "after_begin")
-def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    if transaction.parent is None and session.dispatch.do_orm_execute:
-        _transactions[connection] = ref(transaction)
 
 
 def _stop(_state: ORMExecuteState) -> NoReturn:

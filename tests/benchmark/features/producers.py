@@ -56,6 +56,8 @@ def _median_transaction(trial: FeatureTrial, *, has_job: bool) -> float:
         arguments = database.url, trial.scaled(REQUESTS, minimum=2), has_job
         with multiprocessing.get_context("fork").Pool(PROCESSES) as pool:
             results = pool.starmap(_serve, [arguments] * PROCESSES, chunksize=1)
+            pool.close()
+            pool.join()  # they have inherited a SIGTERM handler that prints a traceback
     return median(duration for durations in results for duration in durations)
 
 
