@@ -59,7 +59,7 @@ from sqlalchemy_brooq.producer.api import (
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.runtime import service_app
 from sqlalchemy_brooq.schedules import Schedule
-from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease, Parent
+from sqlalchemy_brooq.states import Enqueued, JobState, Lease, Parent
 from sqlalchemy_brooq.tasks import Task
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.util.version import __version__ as __version__
@@ -78,7 +78,6 @@ __all__ = [
     "InvalidJob",
     "InvalidPayload",
     "Job",
-    "JobEvent",
     "JobLogFilter",
     "JobNotFound",
     "JobState",

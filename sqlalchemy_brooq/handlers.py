@@ -1,4 +1,4 @@
-"""Registration and validation of handlers, middleware and event callbacks."""
+"""Registration and validation of handlers and middleware."""
 
 from __future__ import annotations
 
@@ -20,10 +20,7 @@ from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
 from sqlalchemy_brooq.payload import ReturnType, is_payload_type, make_loader, union_classes
 from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
-from sqlalchemy_brooq.states import Event
-from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.worker.attempt import Handler
-from sqlalchemy_brooq.worker.events import Callback, Callbacks
 from sqlalchemy_brooq.worker.middleware import Middleware
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -31,14 +28,13 @@ TASK_HINT: Final = "for a function with ordinary arguments, use @queue.task"
 
 
 class Registry:
-    """The handlers, middleware and event callbacks of a queue."""
+    """The handlers and middleware of a queue."""
 
     def __init__(self) -> None:
         self._has_async_engine: bool | None = None  # until the queue is bound
         self.session_classes: set[type] = set()
         """The classes with which transactional handlers annotate their sessions."""
         self._options: Mapping[str, HandlerOptions] = {}
-        self.callbacks: Callbacks = {}
         self._middleware: list[tuple[Middleware, str]] = []  # with its topic pattern
         self.handlers: Mapping[str, Handler] = MappingProxyType({})
         """The handlers by topic. The mapping is replaced, never mutated."""
@@ -122,24 +118,6 @@ class Registry:
             entries = [entry, *self._middleware] if outermost else [*self._middleware, entry]
             handlers = {topic: _with_middleware(handler, entries) for topic, handler in self.handlers.items()}
             self.handlers, self._middleware = MappingProxyType(handlers), entries
-
-    def add_callback(self, event: str, callback: Callback) -> None:
-        """Register *callback* for *event*.
-
-        Raises:
-            RegistrationError: The event is unknown, or *callback* is not a sync function.
-        """
-        names = [member.value for member in Event]
-        if event not in names:
-            raise RegistrationError(f"unknown event {event!r}{suggest(str(event), names)} (events: {', '.join(names)})")
-        if not callable(callback):
-            raise RegistrationError(f"invalid callback for {event}: {callback!r} is not a function")
-        if _is_async(callback):
-            raise RegistrationError(
-                f"invalid callback for {event}: {callback!r} is async def, but callbacks run without an event loop:"
-                " use a sync function that calls asyncio.run_coroutine_threadsafe()"
-            )
-        self.callbacks = {**self.callbacks, Event(event): (*self.callbacks.get(Event(event), ()), callback)}
 
     def bind(self, config: Config, *, has_async_engine: bool) -> None:
         """Check the handlers against the queue's new engine, and `reconfigure` them.

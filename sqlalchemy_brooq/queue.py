@@ -29,7 +29,7 @@ from sqlalchemy_brooq.models import Job, use_tables, validate_topic
 from sqlalchemy_brooq.producer import api, notify
 from sqlalchemy_brooq.runtime import QueueGroup
 from sqlalchemy_brooq.schedules import Schedule
-from sqlalchemy_brooq.states import Enqueued, JobEvent
+from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.tracing import untraced
@@ -137,7 +137,7 @@ class Queue:
     def copy(self, engine: Engine | AsyncEngine, config: Config | None = None, **options: Any) -> Queue:
         """Return a queue for another shard or schema. The arguments and errors are those of `bind`.
 
-        It has this queue's settings, and the tasks, handlers, schedules, middleware and callbacks registered so far.
+        It has this queue's settings, and the tasks, handlers, schedules and middleware registered so far.
         A *session_factory* or *worker_engine* is not copied, because it may connect to this queue's database.
         """
         queue = Queue(None, self.config, registry=self.metrics.chosen_registry)
@@ -318,23 +318,6 @@ class Queue:
         with self._registering("middleware") as registry:
             registry.add_middleware(function, topics, outermost=outermost)
         return function
-
-    def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
-        """Call *callback* with a `JobEvent` whenever *event* occurs in this queue's worker.
-
-        Callbacks run sequentially on a separate thread, so they do not delay jobs. Exceptions are logged. Events are
-        dropped if callbacks fall behind, so use them for alerts and statistics, not for required work.
-
-        Args:
-            event: ``"JobClaimed"``, ``"JobDone"``, ``"JobFailed"``, ``"JobDead"``, ``"JobCanceled"`` or
-                ``"JobRequeued"``.
-            callback: A sync function.
-
-        Raises:
-            RegistrationError: The event is unknown, the queue was started, or *callback* is not a sync callable.
-        """
-        with self._registering(f"the callback for {event}") as registry:
-            registry.add_callback(event, callback)
 
     def reconfigure(self, **settings: Any) -> None:
         """Change settings before the queue is started. Options set on individual handlers are kept.
@@ -566,14 +549,13 @@ class Queue:
                     short_transaction(self.worker_engine()) as connection,
                 ):
                     check_startup(connection)
-            handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
+            handlers = self.handler_registry.handlers
             worker = Worker(
                 self.database,
                 self.config,
                 handlers,
                 self.metrics,
                 loop=loop,
-                callbacks=callbacks,
                 options=options,
                 schedules=self.handler_registry.schedules,
             )

@@ -15,11 +15,10 @@ from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.db.connection import wait_for_database
-from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry import server
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.tracing import untraced
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions, StopReason
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, ThreadFuture, running_loop

@@ -6,8 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -40,39 +39,6 @@ class Event(StrEnum):
     DEAD = "JobDead"
     CANCELED = "JobCanceled"
     REQUEUED = "JobRequeued"
-
-
-class LogEvent(StrEnum):
-    """Other events in a worker's log, which don't change the state of a job."""
-
-    WORKER_STARTED = "WorkerStarted"
-    WORKER_DRAINING = "WorkerDraining"
-    WORKER_KILLING = "WorkerKilling"
-    WORKER_STOPPING = "WorkerStopping"
-    WORKER_STOPPED = "WorkerStopped"
-    LEASE_LOST = "LeaseLost"
-    LEASES_EXPIRED = "LeasesExpired"
-    RESPONSE_LOST = "ResponseLost"
-    HANDLER_RAISED = "HandlerRaised"
-    ATTEMPT_TIMED_OUT = "AttemptTimedOut"
-    HANDLER_HUNG = "HandlerHung"
-    SLOTS_HUNG = "SlotsHung"
-    LOOP_BLOCKED = "LoopBlocked"
-    LOOP_UNBLOCKED = "LoopUnblocked"
-    HANDLER_ABANDONED = "HandlerAbandoned"
-    DELAY_CAPPED = "DelayCapped"
-    BACKOFF_FAILED = "BackoffFailed"
-    JOB_REJECTED = "JobRejected"
-    OUTCOME_REJECTED = "OutcomeRejected"
-    RESULT_DROPPED = "ResultDropped"
-    JOBS_DELETED = "JobsDeleted"
-    DELETION_SKIPPED = "DeletionSkipped"
-    BATCH_REDUCED = "BatchReduced"
-    SCHEDULE_FAILED = "ScheduleFailed"
-    SERVICE_FAILED = "ServiceFailed"
-    SERVICE_RECOVERED = "ServiceRecovered"
-    EVENTS_DROPPED = "EventsDropped"
-    CALLBACK_RAISED = "CallbackRaised"
 
 
 CLAIMABLE: Final = frozenset({JobState.PENDING, JobState.FAILED})
@@ -143,21 +109,6 @@ class Parent(NamedTuple):
     """The job's ``last_error``."""
 
 
-class JobEvent(NamedTuple):
-    """An event of a job, as passed to the callbacks of `Queue.on`."""
-
-    event: Event
-    """The event. It compares equal to a string such as ``"JobDead"``."""
-    job_id: UUID
-    """The job's ``id``."""
-    topic: str
-    """The job's topic."""
-    attempt: int
-    """The number of the attempt, starting at 1."""
-    error: str | None = None
-    """The error message, as in ``last_error``; ``None`` if there was no error."""
-
-
 class Lease(NamedTuple):
     """Which worker holds a job, and until when."""
 
@@ -173,61 +124,3 @@ class Progress(NamedTuple):
     done: float
     total: float | None
     message: str | None
-
-
-class OutcomeLabel(StrEnum):
-    """The values of the ``outcome`` label of `brooq_settle_total`."""
-
-    DONE = "done"
-    FAILED = "failed"
-    DEAD = "dead"
-    CANCELED = "canceled"
-    PRESERVED = "preserved"
-    REQUEUED = "requeued"
-    LOST = "lost"
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The result of an attempt, to be written to the job's row."""
-
-    event: Event
-    delay: timedelta | None = None
-    """How long the job waits before its next attempt; ``None`` keeps its ``available_at``."""
-    refund: bool = False
-    """Whether the attempt is subtracted from ``attempts`` again."""
-    error: str | None = None
-    """The new ``last_error``; ``None`` keeps the old one."""
-    result: str | None = None
-    """The handler's return value as JSON text; ``None`` if it is not stored."""
-    traceback: str | None = None
-    """The traceback for ``errors``, if the job becomes ``failed`` or ``dead``."""
-    progress: Progress | None = None
-    """The new ``progress``; ``None`` keeps the old one."""
-    clear_payload: bool = False
-    result_dropped: bool = False
-    """Whether the handler returned a value that could not be stored."""
-
-    def simplified(self) -> Outcome | None:
-        """Return this outcome without the least important data that the database may reject, if it has any."""
-        if self.traceback or self.progress:
-            return replace(self, traceback=None, progress=None)
-        return None if self.result is None else replace(self, result=None, result_dropped=True)
-
-    @property
-    def state(self) -> JobState:
-        """The job's state after this outcome."""
-        return TRANSITIONS[self.event][1]
-
-    @property
-    def label(self) -> OutcomeLabel:
-        """The value of the label ``outcome`` in the metrics."""
-        if self.event is Event.REQUEUED:
-            return OutcomeLabel.REQUEUED
-        return OutcomeLabel.PRESERVED if self.refund and self.event is Event.FAILED else OutcomeLabel(self.state.value)
-
-
-SUCCESS: Final = Outcome(Event.DONE)
-"""The outcome of a job that has succeeded, without a result. Most attempts end with this object."""
-JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")
-"""The outcome of a job that reached its ``expires_at`` before the handler started."""

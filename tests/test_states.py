@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from uuid import UUID
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sqlalchemy_brooq.outcomes import SUCCESS, Outcome, OutcomeLabel
 from sqlalchemy_brooq.states import (
     CHANNEL,
     CLAIMABLE,
@@ -16,14 +15,10 @@ from sqlalchemy_brooq.states import (
     MAX_NAME_LENGTH,
     PRIORITIES,
     REPLAY_KEY_PREFIX,
-    SUCCESS,
     TERMINAL,
     TRANSITIONS,
     Event,
-    JobEvent,
     JobState,
-    Outcome,
-    OutcomeLabel,
 )
 
 
@@ -103,4 +98,3 @@ def test_state_groups() -> None:
 def test_outcome_defaults() -> None:
     assert Outcome(Event.DONE) == SUCCESS
     assert (SUCCESS.delay, SUCCESS.refund, SUCCESS.error, SUCCESS.result) == (None, False, None, None)
-    assert JobEvent(Event.DONE, UUID(int=1), "t", 1).error is None

@@ -83,11 +83,3 @@ groups:
         annotations:
           summary: 'The worker at {{ $labels.instance }} is not healthy.'
           description: Its /healthz names the failing service and says whether the database is the reason.
-
-      - alert: BrooqEventsDropped
-        expr: sum by (event) (increase(brooq_events_dropped_total[15m])) > 0
-        labels:
-          severity: info
-        annotations:
-          summary: 'Callbacks of {{ $labels.event }} are slower than the jobs.'
-          description: Jobs are not affected, but your callbacks miss events.

@@ -24,8 +24,7 @@ from sqlalchemy_brooq.models import Job, without_enqueue_hooks
 from sqlalchemy_brooq.producer.insert import InsertParams, insert_transient, prepare
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.schedules import Declaration, require_one_timing, validate_column
-from sqlalchemy_brooq.states import LogEvent
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.ticks import Ticks
 
 ERROR_RETRY_DELAY: Final = timedelta(minutes=1)

@@ -19,7 +19,8 @@ from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from sqlalchemy_brooq.states import TERMINAL, JobState, OutcomeLabel
+from sqlalchemy_brooq.outcomes import OutcomeLabel
+from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 if TYPE_CHECKING:
@@ -74,7 +75,6 @@ class Metrics:
         self.hung = add(Counter, "hung_workers", "Handlers that ignored their interruption.", "topic")
         self.deleted = add(Counter, "retention_deleted", "Finished jobs deleted by retention.", "topic")
         self.requests = add(Counter, "http_requests", "Requests to the health server.", "path", "code")
-        self.dropped_events = add(Counter, "events_dropped", "Events dropped due to slow callbacks.", "event")
         self._collector = self._once_per_registry("collector", lambda: GaugeCollector(self.registry))
         self._collector.add(self.samples)
 

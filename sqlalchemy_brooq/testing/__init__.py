@@ -14,9 +14,9 @@ from sqlalchemy_brooq.testing.assertions import (
     enqueued,
 )
 from sqlalchemy_brooq.testing.connection import arolled_back, rolled_back
-from sqlalchemy_brooq.testing.faults import Fault, crash_after_commit, crash_before_settle, interrupt, lose_lease
+from sqlalchemy_brooq.testing.faults import Fault, interrupt
 from sqlalchemy_brooq.testing.idempotency import (
-    CrashPlace,
+    CrashPoint,
     CrashReport,
     NotIdempotent,
     acrash_everywhere,
@@ -27,7 +27,7 @@ from sqlalchemy_brooq.testing.worker import AttemptRecord
 
 __all__ = [
     "AttemptRecord",
-    "CrashPlace",
+    "CrashPoint",
     "CrashReport",
     "Fault",
     "NotIdempotent",
@@ -42,13 +42,10 @@ __all__ = [
     "arun_job",
     "assert_enqueued",
     "assert_not_enqueued",
-    "crash_after_commit",
-    "crash_before_settle",
     "crash_everywhere",
     "drain",
     "enqueued",
     "interrupt",
-    "lose_lease",
     "rolled_back",
     "run_job",
 ]

@@ -223,8 +223,6 @@ class SharedConnection:
         self.driver = driver
         self.crashed = False
         """Whether statements are rejected because the worker has crashed."""
-        self.after_commit: Callable[[], None] = lambda: None
-        """Called after each commit."""
         self._stack: list[_Savepoint] = []
         self._lock = threading.RLock()
         """Keeps the stack in step with the server when the application uses threads."""
@@ -409,7 +407,6 @@ class _VirtualConnection:
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is not None:
             self.shared.commit(savepoint)
-            self.shared.after_commit()
 
     def rollback(self) -> None:
         """Roll back."""

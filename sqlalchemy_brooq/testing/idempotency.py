@@ -75,7 +75,7 @@ def crash_everywhere(
     queue: Queue,
     job: Job | UUID | str,
     *,
-    outside: Outside | None = None,
+    side_effects: SideEffects | None = None,
     ignore: Collection[str] = (),
     check: bool = True,
     engines: Sequence[AnyEngine] = (),
@@ -91,7 +91,7 @@ def crash_everywhere(
         session: As for `drain`.
         queue: The queue with the handler.
         job: The job: a new `Job`, which is enqueued first, a stored one, or its ID.
-        outside: A record of what the handler does outside of the database, for example the ``list`` of a fake mailer.
+        side_effects: A record of what the handler does outside of the database, such as the ``list`` of a fake mailer.
             It is cleared before each run, and compared as well.
         ignore: What else may differ: ``"table"`` or ``"table.column"``.
         check: Whether to raise an exception if the handler is not idempotent. With ``False``, look at the returned
@@ -110,7 +110,7 @@ def crash_everywhere(
     __tracebackhide__ = True
     target = api.resolve_session("crash_everywhere", session)
     with worker_factory(target, queue, engines) as make_worker:
-        report = _CrashTest(make_worker, ensure_enqueued(target, job), outside).run(queue, handler, ignore)
+        report = _CrashTest(make_worker, ensure_enqueued(target, job), side_effects).run(queue, handler, ignore)
     if check and not report.is_idempotent:
         raise NotIdempotent(report)
     return report
@@ -122,28 +122,30 @@ async def acrash_everywhere(
     queue: Queue,
     job: Job | UUID | str,
     *,
-    outside: Outside | None = None,
+    side_effects: SideEffects | None = None,
     ignore: Collection[str] = (),
     check: bool = True,
     engines: Sequence[AnyEngine] = (),
 ) -> CrashReport:
     """Like `crash_everywhere`, for an async session."""
     __tracebackhide__ = True
-    run = partial(crash_everywhere, handler, queue=queue, job=job, outside=outside, ignore=ignore, engines=engines)
+    run = partial(
+        crash_everywhere, handler, queue=queue, job=job, side_effects=side_effects, ignore=ignore, engines=engines
+    )
     report = await api.run_sync("acrash_everywhere", session, partial(run, check=False))  # for a short traceback
     if check and not report.is_idempotent:
         raise NotIdempotent(report)
     return report
 
 
-class Outside(Protocol):
+class SideEffects(Protocol):
     """A record of what a handler does outside of the database: a list, dict or set."""
 
     def clear(self) -> None:
         """Remove all items."""
 
 
-class CrashPlace(NamedTuple):
+class CrashPoint(NamedTuple):
     """A statement before which the handler was crashed."""
 
     statement: str
@@ -158,20 +160,20 @@ class CrashReport:
 
     topic: str
     """The topic of the handler."""
-    places: tuple[CrashPlace, ...]
+    places: tuple[CrashPoint, ...]
     """All statements before which it was crashed, in order."""
 
     @property
     def is_idempotent(self) -> bool:
         """Whether the results were the same each time."""
-        return not any(place.differences for place in self.places)
+        return not any(point.differences for point in self.places)
 
     def __str__(self) -> str:
-        different = sum(bool(place.differences) for place in self.places)
+        different = sum(bool(point.differences) for point in self.places)
         lines = [f"{self.topic}: {different} of {pluralize(len(self.places), 'crash point')} changed the result"]
-        for number, place in enumerate(self.places, 1):
-            lines.append(f"{number:4}. {'DIFFERENT' if place.differences else 'same':9}  before {place.statement}")
-            lines += (f"{'':17}{line}" for line in place.differences)
+        for number, point in enumerate(self.places, 1):
+            lines.append(f"{number:4}. {'DIFFERENT' if point.differences else 'same':9}  before {point.statement}")
+            lines += (f"{'':17}{line}" for line in point.differences)
         return "\n".join(lines)
 
 
@@ -194,16 +196,16 @@ class _RunResult(NamedTuple):
     statements: list[str]
     """The statements of all attempts, including the one before which it crashed."""
     tables: _Snapshot
-    outside: Outside | None
+    side_effects: SideEffects | None
 
 
 class _CrashTest:
     """Runs one job repeatedly, each time from the same initial data."""
 
-    def __init__(self, make_worker: WorkerFactory, job_id: UUID, outside: Outside | None) -> None:
+    def __init__(self, make_worker: WorkerFactory, job_id: UUID, side_effects: SideEffects | None) -> None:
         self._make_worker = make_worker
         self._job_id = job_id
-        self._outside = outside
+        self._side_effects = side_effects
 
     def run(self, queue: Queue, handler: Callable[..., Any], ignore: Collection[str]) -> CrashReport:
         worker = self._make_worker(_no_fault)
@@ -219,12 +221,12 @@ class _CrashTest:
         places = []
         for index, result in enumerate(results):
             differences = comparator.compare(expected.tables, result.tables)
-            if result.outside != expected.outside:
-                differences.append(f"outside is {result.outside!r}, not {expected.outside!r}")
+            if result.side_effects != expected.side_effects:
+                differences.append(f"side effects differ: {result.side_effects!r} instead of {expected.side_effects!r}")
             if index < len(result.statements):
-                places.append(CrashPlace(result.statements[index], tuple(differences)))
+                places.append(CrashPoint(result.statements[index], tuple(differences)))
             elif differences:
-                places.append(CrashPlace("(a statement that this run did not reach)", tuple(differences)))
+                places.append(CrashPoint("(a statement that this run did not reach)", tuple(differences)))
         return CrashReport(topic, tuple(places))
 
     def _run_once(self, crash_at: int | None) -> _RunResult:
@@ -239,15 +241,15 @@ class _CrashTest:
             if len(executed) - 1 == crash_at:
                 worker.shared.crash()
 
-        if self._outside is not None:
-            self._outside.clear()
+        if self._side_effects is not None:
+            self._side_effects.clear()
         worker = self._make_worker(_no_fault)
         with worker.shared.discard_writes():
             record = self._run_to_end(lambda worker, _attempt: before_execute(worker.engine, on_statement))
             if crash_at is None and record.state is not JobState.DONE:
                 raise AssertionError(f"the job does not succeed even without a crash: {record!r}\n{record.trace or ''}")
             with short_transaction(worker.engine) as connection:
-                return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._outside))
+                return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._side_effects))
 
     def _run_to_end(self, hook: AttemptHook) -> AttemptRecord:
         """Run the job, again after each crash and sleep, and return the last attempt."""

@@ -29,26 +29,27 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.engines import sync_engine
-from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
+from sqlalchemy_brooq.outcomes import Outcome, OutcomeLabel
 from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
+from sqlalchemy_brooq.states import CLAIMABLE, JobState
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import EventReporter, Hooks
+from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.limits import LimitedTopic
-from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.store import ClaimRequest, DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 CRASHED: Final = "crashed"
 
@@ -108,17 +109,15 @@ class InlineWorker:
         self._hook = hook
         self._has_crashed = False
         self._records: list[AttemptRecord] = []
-        self._claimed: deque[Attempt] = deque()
 
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         handlers, lease = queue.handler_registry.handlers, queue.config.lease
         self._reporter = _RecordingReporter(queue, shared)
-        self.tracker = AttemptTracker(name, self._reporter)
+        wakeups = DispatcherWakeups()  # no thread waits for these signals
+        self.tracker = AttemptTracker(name, self._reporter, wakeups, Wakeup(), limited={})
         self._planner = _SingleJobPlanner(handlers)
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
-        group = DispatcherGroup(handlers, self._planner, self.tracker, self._claimed.extend, lease.total_seconds())
-        self._dispatcher = Dispatcher(0, self._store, group)
         self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
 
         sessions, async_sessions = queue.database.sessions(self.engine), queue.database.async_sessions()
@@ -131,7 +130,11 @@ class InlineWorker:
             run_blocking=partial(_call_inline, asyncio.Lock()),
             expects_deployments=False,
         )
-        self._executor = Executor(self.tracker, runner, HandlerLoop(), slots=1)
+        self._executor = _InlineExecutor(self.tracker, runner)
+        group = DispatcherGroup(
+            handlers, self._planner, self.tracker, self._executor, runner, wakeups, lease.total_seconds()
+        )
+        self._dispatcher = Dispatcher(0, self._store, group)
 
     def drain(self, limit: int) -> list[AttemptRecord]:
         """Run jobs until none is ready or the worker crashes."""
@@ -195,11 +198,11 @@ class InlineWorker:
         """Claim a job and run it. Return whether there was one."""
         self._resolve()
         for _ in range(len(self._planner.turns)):
-            if not (self._claimed or len(self.tracker.outcomes)):
+            if not (self._executor.claimed or len(self.tracker.outcomes)):
                 self._planner.wants_job = True
                 self._dispatcher.run_once()
-        if self._claimed:
-            self._run_attempt(self._claimed.popleft())
+        if self._executor.claimed:
+            self._run_attempt(self._executor.claimed.popleft())
         elif len(self.tracker.outcomes):
             self._settle()  # the payload could not be decoded
         else:
@@ -249,7 +252,7 @@ class _RecordingReporter(EventReporter):
     """Collects the results of attempts, and reports nothing after a simulated crash."""
 
     def __init__(self, queue: Queue, shared: SharedConnection) -> None:
-        super().__init__(queue.metrics, _InlineHooks(queue.handler_registry.callbacks, queue.metrics))
+        super().__init__(queue.metrics)
         self._shared = shared
         self.results: deque[tuple[Claim, Outcome | None]] = deque()
         self.traces: dict[UUID, str] = {}
@@ -292,12 +295,21 @@ class _InlineStore(JobStore):
     job_id: UUID | None = None
     """The ID of the only job to claim, whether it is ready or not."""
 
-    def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
+    def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.job_id is None or request is None:
-            return super()._settle_and_claim(settlements, request)
-        parameters = {"worker": self._worker, "lease": self.lease, "job_id": self.job_id}
-        rows = self._connection.fetch_all(claim_sql.claim_one(ready=False), parameters, timeout=self._timeout)
-        return DispatchResult((), *self._load_claims(rows))
+            return super().settle_and_claim(settlements, request)
+        return self.claim_job(self.job_id)
+
+
+class _InlineExecutor(Executor):
+    """Collects the claimed attempts, which the worker then passes to `run_inline`."""
+
+    def __init__(self, tracker: AttemptTracker, runner: Runner) -> None:
+        super().__init__(tracker, runner, HandlerLoop(), slots=1)
+        self.claimed: deque[Attempt] = deque()
+
+    def submit(self, attempts: Sequence[Attempt]) -> None:
+        self.claimed.extend(attempts)
 
 
 class _InlineTopic(LimitedTopic):
@@ -311,7 +323,7 @@ class _InlineTopic(LimitedTopic):
     def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
         if self.keys is not None:
             self.keys.next_search_at = 0.0
-        return self._claim_jobs(connection, want, skip, write)
+        return self.claim_jobs(connection, want, skip, write)
 
 
 class _SingleJobPlanner(ClaimPlanner):
@@ -340,15 +352,6 @@ class _SingleJobPlanner(ClaimPlanner):
         """Note which topic was served, for the order of the next claims."""
         if self._topic_order is not None and request.limited is None:
             self._topic_order.record(request, claims or ())
-
-
-class _InlineHooks(Hooks):
-    """Calls the application's callbacks immediately."""
-
-    def put(self, event: JobEvent) -> None:
-        """Call the callbacks for *event*."""
-        for callback in self._callbacks[event.event]:
-            self._call(callback, event)
 
 
 def _make_session(factory: Callable[[], _AnySession]) -> _AnySession:

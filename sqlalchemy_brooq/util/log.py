@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import traceback
+from enum import StrEnum
 from typing import Any, Final
 
 # The C0 and C1 controls except the tab, the line and paragraph separators, and the bidirectional controls.
@@ -21,6 +22,37 @@ _CONTROL_CODES: Final = (
 )
 _LINE_ESCAPES: Final = {code: chr(code).encode("unicode_escape").decode() for code in _CONTROL_CODES}
 _BLOCK_ESCAPES: Final = _LINE_ESCAPES | {ord("\n"): "\n    "}
+
+
+class LogEvent(StrEnum):
+    """The events in a worker's log that don't change the state of a job."""
+
+    WORKER_STARTED = "WorkerStarted"
+    WORKER_DRAINING = "WorkerDraining"
+    WORKER_KILLING = "WorkerKilling"
+    WORKER_STOPPING = "WorkerStopping"
+    WORKER_STOPPED = "WorkerStopped"
+    LEASE_LOST = "LeaseLost"
+    LEASES_EXPIRED = "LeasesExpired"
+    RESPONSE_LOST = "ResponseLost"
+    HANDLER_RAISED = "HandlerRaised"
+    ATTEMPT_TIMED_OUT = "AttemptTimedOut"
+    HANDLER_HUNG = "HandlerHung"
+    SLOTS_HUNG = "SlotsHung"
+    LOOP_BLOCKED = "LoopBlocked"
+    LOOP_UNBLOCKED = "LoopUnblocked"
+    HANDLER_ABANDONED = "HandlerAbandoned"
+    DELAY_CAPPED = "DelayCapped"
+    BACKOFF_FAILED = "BackoffFailed"
+    JOB_REJECTED = "JobRejected"
+    OUTCOME_REJECTED = "OutcomeRejected"
+    RESULT_DROPPED = "ResultDropped"
+    JOBS_DELETED = "JobsDeleted"
+    DELETION_SKIPPED = "DeletionSkipped"
+    BATCH_REDUCED = "BatchReduced"
+    SCHEDULE_FAILED = "ScheduleFailed"
+    SERVICE_FAILED = "ServiceFailed"
+    SERVICE_RECOVERED = "ServiceRecovered"
 
 
 def escape_line(text: str) -> str:

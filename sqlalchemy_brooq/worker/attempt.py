@@ -7,29 +7,35 @@ The handler, the watchdog and the heartbeat race to decide an attempt's outcome.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ctypes
 import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextvars import Context, copy_context
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
+from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.payload import ReturnType
 from sqlalchemy_brooq.producer.insert import InsertParams
-from sqlalchemy_brooq.states import Event, JobState, Outcome, Progress
+from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.limits import LimitedTopic
 from sqlalchemy_brooq.worker.middleware import Middleware
-from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE
+from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
+from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 _MAX_BATCH_CHARS: Final = 2**23
 """Total length of the results at which a batch of outcomes is full."""
@@ -64,6 +70,13 @@ class Stage(Enum):
     """The outcome was written, or never will be."""
 
 
+class Abortable(Protocol):
+    """The connection of an attempt's transaction."""
+
+    def abort(self) -> None:
+        """Break the connection. May be called from any thread."""
+
+
 @dataclass(slots=True, eq=False)
 class Attempt:
     """The worker's view of one claim. All times are `time.monotonic` values."""
@@ -86,26 +99,23 @@ class Attempt:
     outcome: Outcome | None = None
     chained: Sequence[InsertParams] = ()
     """The jobs that the dispatcher inserts together with the outcome."""
-    commit_alone: Callable[[Attempt], None] | None = None
-    """Starts to commit the outcome and `chained` in a transaction of their own, after their batch has failed."""
     rejections: int = 0
     """How many times the database has rejected the outcome."""
     unconfirmed: dict[JobState, Outcome] | None = None
     """Outcomes that were sent without a response. One of them may have been written."""
-    stop: Callable[[Attempt, Interruption], None] | None = None
-    """Delivers an interruption to the running handler. Without it, the handler has to check its claim."""
-    task: asyncio.Task[None] | None = None
-    """The task of an async handler. Cleared afterwards to avoid a reference cycle."""
     fenced_out: bool = False
     """Whether the fence rejected the attempt's transaction."""
-    abort_handler: Callable[[], object] | None = None
-    """Aborts the connection of the attempt's transaction while application code uses it. See `disconnect`."""
-    abort: Callable[[], object] | None = None
-    """Aborts that connection while the worker commits or rolls back. See `abort_if_stalled`."""
-    last_response_at: float = 0.0
     transaction_failed: bool = False
     """Whether the worker's part of the attempt's transaction raised. ``retry_on`` does not apply to that."""
     _concluded: bool = False
+    _chain_context: Context | None = None
+    # Where an interruption is delivered. Without either, the handler has to check its claim.
+    _task: asyncio.Task[None] | None = None
+    _thread: _InterruptibleThread | None = None
+    # The connection of the attempt's transaction, depending on who is using it.
+    _handler_connection: Abortable | None = None
+    _watched_connection: Abortable | None = None
+    _watched_since: float = 0.0
 
     def __post_init__(self) -> None:
         state = claim_state(self.claim)
@@ -185,39 +195,127 @@ class Attempt:
             if self.interrupted_at is None:
                 self.interrupted_at = time.monotonic()
             claim_state(self.claim).interrupt(cause)
-            stop = self.stop
-        if stop is not None:
-            stop(self, cause)
+            thread = self._thread if self._thread and self._thread.accepts_exceptions else None
+        if thread is not None:
+            thread.throw(cause)
+        self._cancel_task()
         return True
+
+    def attach_task(self, task: asyncio.Task[None]) -> None:
+        """Deliver interruptions by canceling *task*, which runs the async handler."""
+        self._task = task
+        if self.claim.interrupted:  # before the task existed
+            self._cancel_task()
+
+    def detach_task(self) -> None:
+        """Stop canceling the task. This also avoids a reference cycle."""
+        self._task = None
+
+    def _cancel_task(self) -> None:
+        def cancel(task: asyncio.Task[None]) -> None:
+            # This runs in the loop, so the handler cannot finish between the check and the cancellation.
+            if self.stage is Stage.RUNNING or self.given_up:
+                task.cancel()
+
+        if (task := self._task) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                task.get_loop().call_soon_threadsafe(cancel, task)
+
+    @contextlib.contextmanager
+    def raising_interruptions(self) -> Iterator[None]:
+        """Raise interruptions asynchronously in this thread inside the block, for ``interrupt="raise"``."""
+        thread = self._thread = _InterruptibleThread()
+        try:
+            self.claim.check()
+            yield
+        finally:
+            thread.accepts_exceptions, self._thread = False, None
+            thread.discard_pending()
+
+    @contextlib.contextmanager
+    def deferring_interruptions(self) -> Iterator[None]:
+        """Suspend `raising_interruptions` until the end of the block."""
+        thread = self._thread
+        if thread is None or not thread.accepts_exceptions or self.claim.interrupted:
+            yield
+            return
+        thread.accepts_exceptions = False
+        try:
+            yield
+        finally:
+            thread.accepts_exceptions = True
+            self.claim.check()
+
+    def attach_chain(self, jobs: Sequence[InsertParams]) -> None:
+        """Have the dispatcher insert *jobs* together with the outcome. Call this in the handler's context."""
+        self.chained, self._chain_context = jobs, copy_context()
+
+    def detach_chain(self) -> Context:
+        """Undo `attach_chain`, and return the context in which the jobs were chained."""
+        context, self._chain_context, self.chained = self._chain_context, None, ()
+        return context or Context()
 
     def mark_unconfirmed(self, outcome: Outcome) -> None:
         """Remember that *outcome* was sent to the database and may have been written."""
         self.unconfirmed = {**(self.unconfirmed or {}), outcome.state: outcome}
 
-    def watch_connection(self, abort: Callable[[], object]) -> None:
-        """Let `abort_if_stalled` call *abort*, now that the handler has finished.
+    def lend_connection(self, connection: Abortable) -> None:
+        """Note that application code uses *connection*, which `disconnect` may then abort."""
+        with _lock:
+            self._handler_connection, self._watched_connection = connection, None
+
+    def watch_connection(self, connection: Abortable) -> None:
+        """Note that the worker waits for a response on *connection*, which `abort_if_stalled` may then abort.
 
         This disables `disconnect`, because the pool may soon hand the connection to another thread.
         """
         with _lock:
-            self.abort_handler = None
-            self.last_response_at = time.monotonic()
-            self.abort = abort
+            self._handler_connection, self._watched_connection = None, connection
+            self._watched_since = time.monotonic()
+
+    def forget_connection(self) -> None:
+        """Note that there is no connection to abort."""
+        with _lock:
+            self._handler_connection = self._watched_connection = None
+
+    @property
+    def awaits_database(self) -> bool:
+        """Whether the worker waits for a response in the attempt's transaction."""
+        return self._watched_connection is not None
 
     def abort_if_stalled(self, timeout: float) -> None:
         """Abort the watched connection if the server has not responded for *timeout* seconds."""
         with _lock:
-            if self.abort is not None and time.monotonic() >= self.last_response_at + timeout:
-                self.abort()
-                self.abort = None
+            if self._watched_connection is not None and time.monotonic() >= self._watched_since + timeout:
+                self._watched_connection.abort()
+                self._watched_connection = None
 
     def disconnect(self) -> bool:
         """Abort the connection that the handler is using. Return False if there is none."""
         with _lock:
-            abort, self.abort_handler = self.abort_handler, None
-            if abort is not None:
-                abort()
-            return abort is not None
+            connection, self._handler_connection = self._handler_connection, None
+            if connection is not None:
+                connection.abort()
+            return connection is not None
+
+
+class _InterruptibleThread:
+    """The current thread, in which other threads can raise an exception."""
+
+    def __init__(self) -> None:
+        self.accepts_exceptions = True
+        self._id = ctypes.c_ulong(threading.get_ident())
+        self._lock = threading.Lock()
+
+    def throw(self, cause: Interruption) -> None:
+        with self._lock:
+            if self.accepts_exceptions:
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, ctypes.py_object(type(cause)))
+
+    def discard_pending(self) -> None:
+        """Wait for a concurrent `throw`, and discard its exception if it was not raised yet."""
+        with self._lock:
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, None)
 
 
 class AttemptTracker:
@@ -226,17 +324,26 @@ class AttemptTracker:
     Args:
         worker: The worker's name, as stored in ``locked_by``.
         reporter: Is notified when an attempt finishes.
+        dispatchers: Are woken when an outcome is ready to be written.
+        resolver: Is woken when the outcome of an awaited job was committed.
+        limited: The topics with limits, by name. When an attempt of one finishes, it is worth another claim.
     """
 
-    def __init__(self, worker: str, reporter: EventReporter) -> None:
+    def __init__(
+        self,
+        worker: str,
+        reporter: EventReporter,
+        dispatchers: DispatcherWakeups,
+        resolver: Wakeup,
+        limited: Mapping[str, LimitedTopic],
+    ) -> None:
         self.worker = worker
         self.reporter = reporter
-        self.outcomes = OutcomeBuffer()
+        self.outcomes = OutcomeBuffer(dispatchers)
         self.logins = LoginHistory()
         """Those of the attempts' transactions, which use the application's pool."""
-        self.wake_resolver: Callable[[], None] = lambda: None
-        """Called when the outcome of an awaited job was committed."""
-        self.on_removed: Callable[[Iterable[Attempt]], None] = lambda _: None
+        self._resolver = resolver
+        self._limited = limited
         self._lock = threading.Lock()
         # An ordered set. It is not keyed by job ID, because a worker may hold two attempts at the same job.
         self._attempts: dict[Attempt, None] = {}
@@ -260,7 +367,13 @@ class AttemptTracker:
             for attempt in attempts:
                 attempt.stage = Stage.FINISHED
                 self._attempts.pop(attempt, None)
-        self.on_removed(attempts)
+        if self._limited:
+            for topic in self._limited.keys() & {attempt.handler.topic for attempt in attempts}:
+                self._limited[topic].request_claim()
+
+    def wake_resolver(self) -> None:
+        """Have the resolver look for blocked jobs whose parents have ended."""
+        self._resolver.set()
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:
         """Pass the outcome of a concluded attempt to the dispatcher."""
@@ -299,14 +412,11 @@ class AttemptTracker:
 class OutcomeBuffer:
     """A queue of attempts whose outcomes are waiting to be written."""
 
-    def __init__(self) -> None:
+    def __init__(self, dispatchers: DispatcherWakeups) -> None:
+        self._dispatchers = dispatchers
         self._lock = threading.Lock()
         self._ready: deque[Attempt] = deque()
         self._delayed: list[tuple[float, Attempt]] = []
-        self.linger: Callable[[], None] = lambda: None
-        """Gives the running handlers a moment to finish before the next batch is taken."""
-        self.wake: Callable[[], None] = lambda: None
-        """Wakes a dispatcher."""
 
     def __len__(self) -> int:
         return len(self._ready)
@@ -314,7 +424,11 @@ class OutcomeBuffer:
     def put(self, attempt: Attempt) -> None:
         """Add an attempt and wake a dispatcher."""
         self._ready.append(attempt)
-        self.wake()
+        self.wake_dispatcher()
+
+    def wake_dispatcher(self) -> None:
+        """Wake a dispatcher, unless an active one can do the work."""
+        self._dispatchers.wake(len(self._ready))
 
     def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
         """Retry writing the outcomes of *attempts* after *delay* seconds."""

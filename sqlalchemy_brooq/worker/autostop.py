@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final, Literal
 
-from sqlalchemy_brooq.states import LogEvent
-from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.util.platforms import resident_memory
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.executor import Executor
@@ -71,7 +67,7 @@ class AutoStop(Service):
     """Decides that the worker takes no more jobs, and asks for it to be stopped.
 
     Args:
-        options: The limits, and whom to ask.
+        options: The limits and the stop callbacks.
         executor: The worker's executor.
         tracker: The worker's attempts.
         scheduler: The worker's scheduler, for which a burst waits.
@@ -100,13 +96,12 @@ class AutoStop(Service):
         self._reason: StopReason | None = None
         self._has_quota = False
         self._apply_max_jobs()
-        if options.max_memory:
-            # A timer would miss a quick succession of jobs, and would replace processes that have run none.
-            executor.after_attempt = self._check_memory
 
     def run_once(self) -> float:
         """Request the stop only once all outcomes are written, so that ``shutdown_grace`` interrupts no job."""
         self._apply_max_jobs()
+        if used := self._executor.exceeded_memory:
+            self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
         if self._options.recycling.is_set():
             self._stop_taking_jobs("recycled", "its process is being replaced")
         # Read before the tracker: a job is tracked before it uses up the quota or starts.
@@ -131,8 +126,7 @@ class AutoStop(Service):
         if killer is None or killer.deadline is not None:
             return
         killer.deadline = time.monotonic() + killer.grace + KILL_MARGIN
-        self._executor.stop_admitting()
-        self._executor.waits_for_given_up = False
+        self._executor.prepare_for_kill()
         killer.request(killer.deadline)
         claim = attempt.claim
         extra = {"event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
@@ -149,11 +143,6 @@ class AutoStop(Service):
         if self._options.max_jobs and not self._has_quota and self._options.is_replaceable():
             self._has_quota = True
             self._executor.limit_total(self._options.max_jobs)
-
-    def _check_memory(self) -> None:
-        with suppress(OSError):  # a handler may have used up the file descriptors
-            if (used := resident_memory()) > (self._options.max_memory or math.inf):
-                self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
 
     def _stop_taking_jobs(self, reason: StopReason, explanation: str) -> None:
         if self._reason is None:

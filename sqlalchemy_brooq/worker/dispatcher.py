@@ -9,19 +9,30 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
-from sqlalchemy_brooq.states import SUCCESS, LogEvent, Outcome
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
 from sqlalchemy_brooq.worker.events import claim_fields
-from sqlalchemy_brooq.worker.planner import FAST_POLL_INTERVAL, POLL_JITTER, ClaimPlanner, ClaimRequest
+from sqlalchemy_brooq.worker.executor import Executor
+from sqlalchemy_brooq.worker.planner import FAST_POLL_INTERVAL, POLL_JITTER, ClaimPlanner
+from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.service import Service
-from sqlalchemy_brooq.worker.store import LOCKED_RETRY_DELAY, BatchRejected, DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.store import (
+    LOCKED_RETRY_DELAY,
+    BatchRejected,
+    ClaimRequest,
+    DispatchResult,
+    JobStore,
+    Settlement,
+)
+from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups
 
 ORPHAN_SEARCH_WINDOW: Final = 20.0
 """Seconds to keep searching for orphans once the server responds again. A slow server may commit a claim late."""
@@ -37,12 +48,20 @@ class Dispatcher(Service):
     Args:
         number: The dispatcher's position in its group, starting at 0.
         store: Runs the statements.
-        group: The group to join.
+        group: What the dispatchers of the worker share.
+        temporary_connection: The store's connection, if it is to be closed while the dispatcher has nothing to do.
     """
 
-    def __init__(self, number: int, store: JobStore, group: DispatcherGroup) -> None:
-        super().__init__()
-        self.name = dispatcher_name(number)
+    def __init__(
+        self,
+        number: int,
+        store: JobStore,
+        group: DispatcherGroup,
+        temporary_connection: PrivateConnection | None = None,
+    ) -> None:
+        super().__init__(group.wakeups.each[number], temporary_connection)
+        self.name = group.names[number]
+        self._number = number
         self.period = group.planner.poll_interval * POLL_JITTER
         self._store = store
         self._group = group
@@ -50,16 +69,16 @@ class Dispatcher(Service):
         self._tracker = group.tracker
         self._orphans = group.orphans
         self._active_at = 0.0
-        group.members.append(self)
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
         if self._planner.last_claim_full:
-            self._tracker.outcomes.linger()
+            self._group.executor.linger()
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
-        if not self._group.enter(self):
+        wakeups = self._group.wakeups
+        if not wakeups.enter(self._number, len(self._tracker.outcomes), has_backlog=self._planner.has_backlog()):
             if now > self._active_at + IDLE_TIMEOUT:
                 self._disconnect()
             return min(self._planner.poll_interval, IDLE_TIMEOUT)  # the other dispatcher handles everything
@@ -72,7 +91,7 @@ class Dispatcher(Service):
                 self._dispatch(batch, request, now)
             self._planner.poll(self._store, now)
         finally:
-            self._group.leave(self)
+            wakeups.leave(self._number)
         self._tracker.reporter.flush()
         return self._next_delay(time.monotonic())
 
@@ -139,7 +158,10 @@ class Dispatcher(Service):
         log.warning("could not commit a batch with chained jobs; committing them separately: %s", format_error(error))
         self._planner.hint()  # the claim has failed too
         for attempt in batch:
-            (attempt.commit_alone or self._tracker.outcomes.put)(attempt)
+            if attempt.chained:
+                self._group.runner.commit_chain(attempt)
+            else:
+                self._tracker.outcomes.put(attempt)
 
     def _submit(self, result: DispatchResult, lease_end: float) -> None:
         """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""
@@ -152,7 +174,7 @@ class Dispatcher(Service):
                 if attempt.claim in errors and attempt.conclude():
                     self._tracker.fail(attempt, errors[attempt.claim])
             attempts = [attempt for attempt in attempts if attempt.claim not in errors]
-        self._group.submit(attempts)
+        self._group.executor.submit(attempts)
 
     def _resolve_unwritten(self, attempts: list[Attempt]) -> None:
         """Handle skipped outcomes: the row is locked, an earlier write succeeded, or the lease is lost."""
@@ -211,15 +233,15 @@ class Dispatcher(Service):
 
 
 class DispatcherGroup:
-    """Coordinates the dispatchers of a worker.
-
-    One large statement is cheaper than two small ones, so two dispatchers overlap only if there is work for both.
+    """What the dispatchers of a worker share, and the operations that concern all of them.
 
     Args:
         handlers: The handlers by topic.
         planner: Decides what to claim.
         tracker: Tracks the attempts and buffers their outcomes.
-        submit: Passes newly claimed attempts to the executor.
+        executor: Receives the newly claimed attempts.
+        runner: Commits the chains of a batch that has failed.
+        wakeups: Wakes the dispatchers, and determines their number.
         lease: The lease duration in seconds.
     """
 
@@ -228,49 +250,27 @@ class DispatcherGroup:
         handlers: Mapping[str, Handler],
         planner: ClaimPlanner,
         tracker: AttemptTracker,
-        submit: Callable[[Sequence[Attempt]], None],
+        executor: Executor,
+        runner: Runner,
+        wakeups: DispatcherWakeups,
         lease: float,
     ) -> None:
         self.handlers = handlers
         self.planner = planner
         self.tracker = tracker
-        self.submit = submit
+        self.executor = executor
+        self.runner = runner
+        self.wakeups = wakeups
+        self.names = [_dispatcher_name(number) for number in range(len(wakeups.each))]
+        """The names of the dispatchers and of their connections."""
         self.lease = lease
         self.orphans = OrphanRecovery(lease)
-        self.members: list[Dispatcher] = []
-        self._active: set[Dispatcher] = set()
         self._lock = threading.Lock()
 
     def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
         """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
         self.planner.hint(topics)
-        self.wake()
-
-    def wake(self) -> None:
-        """Wake a dispatcher, unless an active one can do the work. Called for every job, so it takes no lock."""
-        active = self._active
-        if not active:
-            self.members[0].wake()
-        elif len(active) < len(self.members) and len(self.tracker.outcomes) >= self.planner.min_batch_size:
-            for dispatcher in self.members:
-                if dispatcher not in active:
-                    dispatcher.wake()
-                    return
-
-    def enter(self, dispatcher: Dispatcher) -> bool:
-        """Mark *dispatcher* active. Return False if there is little work, which the active or first one does."""
-        with self._lock:
-            few_outcomes = len(self.tracker.outcomes) < self.planner.min_batch_size
-            if (self._active or dispatcher is not self.members[0]) and few_outcomes and not self.planner.has_backlog():
-                self.wake()
-                return False
-            self._active.add(dispatcher)
-            return True
-
-    def leave(self, dispatcher: Dispatcher) -> None:
-        """Mark *dispatcher* idle. It must then check for work that arrived meanwhile, since that woke nobody."""
-        with self._lock:
-            self._active.discard(dispatcher)
+        self.wakeups.wake()
 
     def stop_claiming(self) -> None:
         """Stop claiming and wait briefly for claims in progress. Outcomes are still written."""
@@ -324,8 +324,7 @@ class OrphanRecovery:
         self._next_search = 0.0
 
 
-def dispatcher_name(number: int) -> str:
-    """Return the name of a dispatcher and of its connection."""
+def _dispatcher_name(number: int) -> str:
     return f"dispatcher-{number + 1}" if number else "dispatcher"
 
 

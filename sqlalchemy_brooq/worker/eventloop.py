@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
@@ -94,12 +94,20 @@ class HandlerTask(asyncio.Task[None]):
     `asyncio.run` cancels the remaining tasks while the loop is stopped, which a handler cannot do.
     """
 
-    on_loop_shutdown: Callable[[], object]
+    def __init__(
+        self,
+        coroutine: Coroutine[Any, Any, None],
+        loop: asyncio.AbstractEventLoop,
+        context: contextvars.Context,
+        on_loop_shutdown: Callable[[], object],
+    ) -> None:
+        super().__init__(coroutine, loop=loop, context=context)
+        self._on_loop_shutdown = on_loop_shutdown
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel the task, first calling `on_loop_shutdown` if the loop has stopped."""
+        """Cancel the task, first calling *on_loop_shutdown* if the loop has stopped."""
         if not self.get_loop().is_running():
-            self.on_loop_shutdown()
+            self._on_loop_shutdown()
         return super().cancel(msg)
 
 

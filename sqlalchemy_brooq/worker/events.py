@@ -1,29 +1,26 @@
-"""Reports job events to the log, the metrics and the application's callbacks. Payloads are never reported."""
+"""Reports job events to the log and the metrics. Payloads are never reported."""
 
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import logging
-import threading
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Final, TypeVar
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
-from sqlalchemy_brooq.states import Event, JobEvent, JobState, LogEvent, Outcome, OutcomeLabel
+from sqlalchemy_brooq.outcomes import Outcome, OutcomeLabel
+from sqlalchemy_brooq.states import Event, JobState
 from sqlalchemy_brooq.telemetry.logs import job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.store import ReapedJob
 
 T = TypeVar("T")
-Callback = Callable[[JobEvent], object]
-Callbacks = Mapping[Event, Sequence[Callback]]
 
 LOG_LEVELS: Final = {
     Event.CLAIMED: logging.DEBUG,
@@ -38,9 +35,8 @@ LOG_LEVELS: Final = {
 class EventReporter:
     """Reports the events of one worker. Each method is named after the event that it reports."""
 
-    def __init__(self, metrics: Metrics, hooks: Hooks | None = None) -> None:
+    def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
-        self._hooks = hooks or Hooks({}, metrics)
         self._capped_topics: set[str] = set()
         self._started: deque[str] = deque()
         self._finished: deque[tuple[str, float]] = deque()
@@ -49,24 +45,23 @@ class EventReporter:
         """Report newly claimed jobs."""
         for topic, count in Counter(claim.topic for claim in claims).items():
             self._metrics.claimed.labels(topic).inc(count)
-        if self._is_observed(Event.CLAIMED):
+        if log.isEnabledFor(LOG_LEVELS[Event.CLAIMED]):
             for claim in claims:
-                self._emit(JobEvent(Event.CLAIMED, claim.id, claim.topic, claim.attempt))
+                _log_event(Event.CLAIMED, claim, claim.attempt)
 
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
         """Report written outcomes. Successes are counted per topic, which is faster."""
         done = Event.DONE
         for topic, count in Counter(claim.topic for claim, outcome in settled if outcome.event is done).items():
             self._metrics.settled.labels(topic, OutcomeLabel.DONE).inc(count)
-        if not self._is_observed(done):
+        if not log.isEnabledFor(LOG_LEVELS[done]):
             settled = [(claim, outcome) for claim, outcome in settled if outcome.event is not done]
         for claim, outcome in settled:
             if outcome.event is Event.REQUEUED:
                 self._metrics.requeued.labels(claim.topic, "shutdown" if outcome.delay is None else "snoozed").inc()
             elif outcome.event is not done:
                 self._metrics.settled.labels(claim.topic, outcome.label).inc()
-            event = JobEvent(outcome.event, claim.id, claim.topic, claim.attempt, outcome.error)
-            self._emit(event, claim_state(claim).duration)
+            _log_event(outcome.event, claim, claim.attempt, outcome.error, claim_state(claim).duration)
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs whose leases had expired."""
@@ -74,7 +69,7 @@ class EventReporter:
             if job.state is JobState.DEAD:
                 self._metrics.settled.labels(job.topic, OutcomeLabel.DEAD).inc()
                 error = "the lease expired more often than max_requeues allows"
-                self._emit(JobEvent(Event.DEAD, job.id, job.topic, job.attempts, error))
+                _log_event(Event.DEAD, job, job.attempts, error)
         if counts := self._requeued([job for job in jobs if job.state is not JobState.DEAD], "lease_expired"):
             by_topic = ", ".join(f"{topic} {count}" for topic, count in sorted(counts.items()))
             workers = sorted({job.worker or "unknown" for job in jobs})
@@ -85,7 +80,7 @@ class EventReporter:
     def canceled(self, job: ReapedJob, error: str | None) -> None:
         """Report a waiting job that was canceled, because it has expired or a parent has failed."""
         self._metrics.settled.labels(job.topic, OutcomeLabel.CANCELED).inc()
-        self._emit(JobEvent(Event.CANCELED, job.id, job.topic, job.attempts, error))
+        _log_event(Event.CANCELED, job, job.attempts, error)
 
     def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs that were requeued because the response to their claim was lost."""
@@ -157,115 +152,8 @@ class EventReporter:
     def _requeued(self, jobs: Sequence[ReapedJob], reason: str) -> Counter[str]:
         for job in jobs:
             self._metrics.requeued.labels(job.topic, reason).inc()
-            self._emit(JobEvent(Event.REQUEUED, job.id, job.topic, job.attempts))
+            _log_event(Event.REQUEUED, job, job.attempts)
         return Counter(job.topic for job in jobs)
-
-    def _is_observed(self, event: Event) -> bool:
-        return event in self._hooks or log.isEnabledFor(LOG_LEVELS[event])
-
-    def _emit(self, event: JobEvent, duration: float | None = None) -> None:
-        name, level = event.event, LOG_LEVELS[event.event]
-        if name in self._hooks:
-            self._hooks.put(event)
-        if not log.isEnabledFor(level):
-            return
-        extra = {"event": name.value, **job_fields(event.job_id, event.topic, event.attempt)}
-        suffix = ""
-        if duration is not None:
-            extra["duration"] = round(duration, 6)
-            suffix = f" in {duration:.3f}s"
-        if event.error:
-            extra["error"] = event.error
-            suffix += f": {event.error}"
-        log.log(level, "%s: %s %s attempt %d%s", name, event.topic, event.job_id, event.attempt, suffix, extra=extra)
-
-
-class Hooks:
-    """Runs the callbacks of `Queue.on` in order in a separate thread, so that they cannot delay or break the worker.
-
-    Args:
-        callbacks: The callbacks for each event.
-        metrics: Counts dropped events.
-        capacity: Maximum number of waiting events. Further events are dropped.
-    """
-
-    def __init__(self, callbacks: Callbacks, metrics: Metrics, capacity: int = 10_000) -> None:
-        self._callbacks = {event: tuple(functions) for event, functions in callbacks.items() if functions}
-        self._metrics = metrics
-        self._capacity = capacity
-        self._condition = threading.Condition()
-        self._waiting: deque[JobEvent] = deque()
-        self._dropped = 0
-        self._stopping = False
-        # Like handlers, callbacks inherit the context in which the queue was started.
-        context = contextvars.copy_context()
-        self._thread = threading.Thread(target=context.run, args=[self._run], name="brooq-hooks", daemon=True)
-
-    def __contains__(self, event: Event) -> bool:
-        return event in self._callbacks
-
-    def put(self, event: JobEvent) -> None:
-        """Queue an event for its callbacks without blocking."""
-        with self._condition:
-            if len(self._waiting) < self._capacity:
-                self._waiting.append(event)
-                self._condition.notify()
-                return
-            self._drop(event)
-            is_first = self._dropped == 1
-        if is_first:
-            message = "%d events are waiting for slow callbacks; dropping new events"
-            log.warning(message, self._capacity, extra={"event": LogEvent.EVENTS_DROPPED.value})
-
-    def start(self) -> None:
-        """Start the thread, if there are any callbacks."""
-        if self._callbacks:
-            self._thread.start()
-
-    def stop(self, timeout: float) -> None:
-        """Deliver waiting events for up to *timeout* seconds and drop the rest."""
-        with self._condition:
-            self._stopping = True
-            self._condition.notify()
-        if self._thread.is_alive() and self._thread is not threading.current_thread():  # a callback may stop the queue
-            self._thread.join(timeout)
-            with self._condition:
-                for event in _drain(self._waiting):
-                    self._drop(event)
-            self._log_dropped()
-
-    def _run(self) -> None:
-        while True:
-            with self._condition:
-                self._condition.wait_for(lambda: self._waiting or self._stopping)
-                if not self._waiting:
-                    return
-                event = self._waiting.popleft()
-            if self._dropped and len(self._waiting) <= self._capacity // 2:  # once per overload
-                self._log_dropped()
-            for callback in self._callbacks[event.event]:
-                self._call(callback, event)
-
-    def _call(self, callback: Callback, event: JobEvent) -> None:
-        try:
-            callback(event)
-        except BaseException as error:  # noqa: BLE001 - keep delivering events
-            extra = {"event": LogEvent.CALLBACK_RAISED.value, **job_fields(event.job_id, event.topic, event.attempt)}
-            subject = f"{event.topic} {event.job_id} attempt {event.attempt}"
-            summary = format_error(error).partition("\n")[0]
-            log.error("%s callback for %s failed: %s", event.event, subject, summary, exc_info=error, extra=extra)
-
-    def _drop(self, event: JobEvent) -> None:
-        self._dropped += 1
-        self._metrics.dropped_events.labels(event.event).inc()
-
-    def _log_dropped(self) -> None:
-        with self._condition:
-            count, self._dropped = self._dropped, 0
-        if count:
-            log.warning(
-                "dropped %d events due to slow callbacks", count, extra={"event": LogEvent.EVENTS_DROPPED.value}
-            )
 
 
 def claim_fields(claim: Claim) -> dict[str, object]:
@@ -287,6 +175,23 @@ def log_attempt(
     log.log(
         level, message, subject, *args, exc_info=error, extra={"event": event.value, **claim_fields(claim), **extra}
     )
+
+
+def _log_event(
+    event: Event, job: Claim | ReapedJob, attempt: int, error: str | None = None, duration: float | None = None
+) -> None:
+    level = LOG_LEVELS[event]
+    if not log.isEnabledFor(level):
+        return
+    extra = {"event": event.value, **job_fields(job.id, job.topic, attempt)}
+    suffix = ""
+    if duration is not None:
+        extra["duration"] = round(duration, 6)
+        suffix = f" in {duration:.3f}s"
+    if error:
+        extra["error"] = error
+        suffix += f": {error}"
+    log.log(level, "%s: %s %s attempt %d%s", event, job.topic, job.id, attempt, suffix, extra=extra)
 
 
 def _drain(items: deque[T]) -> Iterator[T]:

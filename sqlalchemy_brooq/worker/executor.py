@@ -13,9 +13,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from sqlalchemy_brooq.errors import Interruption, Shutdown
+from sqlalchemy_brooq.errors import Shutdown
 from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.platforms import resident_memory
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
@@ -41,10 +42,17 @@ class Executor:
         loop: The event loop for async handlers.
         slots: Maximum number of concurrent handlers.
         prefetch: Maximum number of attempts waiting for a slot.
+        max_memory: Resident memory of the process, in bytes, above which no further attempt starts.
     """
 
     def __init__(
-        self, tracker: AttemptTracker, runner: Runner, loop: HandlerLoop, slots: int, prefetch: int = 0
+        self,
+        tracker: AttemptTracker,
+        runner: Runner,
+        loop: HandlerLoop,
+        slots: int,
+        prefetch: int = 0,
+        max_memory: int | None = None,
     ) -> None:
         self._tracker = tracker
         self._reporter = tracker.reporter
@@ -52,6 +60,7 @@ class Executor:
         self._loop = loop
         self._slots = slots
         self._capacity = slots + prefetch
+        self._max_memory = max_memory
         self._threads = DaemonThreadPool("handler")
         # Each attempt gets a copy of the context in which the queue was started.
         self._context = contextvars.copy_context()
@@ -65,12 +74,12 @@ class Executor:
         self._forced = False
         self._should_linger = False
         self._loop_failed = False
+        self._waits_for_given_up = True
+        self._closed = False
         self.quota = sys.maxsize
         """How many more attempts may be submitted in total."""
-        self.after_attempt: Callable[[], None] | None = None
-        """Called when a handler has returned, before its slot is used again."""
-        self.waits_for_given_up = True
-        """Whether `drain` also waits for handlers whose outcome was decided without them."""
+        self.exceeded_memory: int | None = None
+        """The resident memory in bytes, once it has exceeded *max_memory*."""
 
     def start(self) -> None:
         """Start the event loop. Threads are started on demand."""
@@ -147,6 +156,11 @@ class Executor:
         with self._condition:
             self._admitting = False
 
+    def prepare_for_kill(self) -> None:
+        """Start no more attempts, and let `drain` ignore handlers whose outcome was decided without them."""
+        with self._condition:
+            self._admitting = self._waits_for_given_up = False
+
     def requeue_waiting(self) -> None:
         """Requeue the attempts that are waiting for a slot."""
         with self._condition:
@@ -195,12 +209,13 @@ class Executor:
 
     def close(self, timeout: float) -> None:
         """Stop the threads and the event loop, waiting up to *timeout* seconds for each."""
+        self._closed = True
         self._threads.close(timeout)
         self._loop.close(timeout)
 
     def _is_drained(self) -> bool:
         return all(
-            attempt.given_up and (attempt.connecting or not self.waits_for_given_up) for attempt in self._running
+            attempt.given_up and (attempt.connecting or not self._waits_for_given_up) for attempt in self._running
         )
 
     def _admit(self) -> list[Attempt]:
@@ -239,7 +254,7 @@ class Executor:
         self._requeue([attempt for attempt in attempts if self._unstarted.pop(attempt, False)])
 
     def _requeue(self, attempts: Sequence[Attempt]) -> None:
-        """Release attempts that could not be launched, and those of the same kind that inherit their slots."""
+        """Release attempts that could not be launched, and the waiting ones that would fail the same way."""
         pending = deque(attempts)
         while pending:  # not recursive, because thousands may be waiting
             attempt = pending.popleft()
@@ -257,8 +272,7 @@ class Executor:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
             attempt.conclude()
             self._tracker.fail(attempt, RuntimeError("internal error while recording the outcome; see the log"))
-        if self.after_attempt is not None:
-            self.after_attempt()
+        self._check_memory()
         with self._condition:
             self._running.pop(attempt, None)
             self._should_linger = attempt.handler.options.transactional or bool(attempt.chained)
@@ -266,9 +280,20 @@ class Executor:
             idle = not self._running
             if idle or not self._admitting:
                 self._condition.notify_all()
-        if idle or attempt.stage is Stage.FINISHED:  # otherwise its outcome has woken the dispatcher
-            self._tracker.outcomes.wake()
+        if self._closed:  # no dispatcher is left to update the metrics
+            self._reporter.flush()
+        elif idle or attempt.stage is Stage.FINISHED:  # otherwise its outcome has woken the dispatcher
+            self._tracker.outcomes.wake_dispatcher()
         return admitted
+
+    def _check_memory(self) -> None:
+        # A timer would miss a quick succession of jobs, and would replace processes that have run none.
+        if not self._max_memory:
+            return
+        with contextlib.suppress(OSError):  # a handler may have used up the file descriptors
+            if (used := resident_memory()) > self._max_memory:
+                self.exceeded_memory = used
+                self.stop_admitting()
 
     def _finish(self, attempt: Attempt) -> None:
         self._launch(self._free_slot(attempt))
@@ -294,11 +319,9 @@ class Executor:
             self._start_task(attempt, loop)
 
     def _start_task(self, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> asyncio.Task[None]:
-        task = HandlerTask(self._run_async(attempt), loop=loop, context=self._context.copy())
-        task.on_loop_shutdown = partial(self._on_loop_shutdown, attempt)
-        attempt.task, attempt.stop = task, _cancel_task
-        if (cause := attempt.claim.cause) is not None:  # interrupted before the task existed
-            _cancel_task(attempt, cause)
+        on_loop_shutdown = partial(self._on_loop_shutdown, attempt)
+        task = HandlerTask(self._run_async(attempt), loop, self._context.copy(), on_loop_shutdown)
+        attempt.attach_task(task)
         return task
 
     async def _run_async(self, attempt: Attempt) -> None:
@@ -306,12 +329,12 @@ class Executor:
         if self._unstarted.pop(attempt, False):
             await self._runner.run_async(attempt, self._finish)
         else:
-            attempt.task = None
+            attempt.detach_task()
 
     def _on_loop_shutdown(self, attempt: Attempt) -> None:
         """Treat the imminent cancellation of the attempt's task like a worker shutdown."""
         self._loop.closing = True
-        attempt.stop = None  # a second cancellation would interrupt the handler's cleanup
+        attempt.detach_task()  # a second cancellation would interrupt the handler's cleanup
         attempt.interrupt(Shutdown("the application has stopped the handlers' event loop"))
 
 
@@ -377,16 +400,3 @@ class DaemonThreadPool:
 def in_handler_of(worker: str) -> bool:
     """Return whether the caller is running inside a handler of *worker*."""
     return _current_worker.get() == worker
-
-
-def _cancel_task(attempt: Attempt, _cause: Interruption) -> None:
-    """Cancel an async handler from any thread."""
-
-    def cancel(task: asyncio.Task[None]) -> None:
-        # This runs in the loop, so the handler cannot finish between the check and the cancellation.
-        if attempt.stage is Stage.RUNNING or attempt.given_up:
-            task.cancel()
-
-    if (task := attempt.task) is not None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            task.get_loop().call_soon_threadsafe(cancel, task)

@@ -11,7 +11,7 @@ from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
-from sqlalchemy_brooq.states import JOB_EXPIRED
+from sqlalchemy_brooq.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker import retry
@@ -220,12 +220,12 @@ class Watchdog(Service):
                 self._tracker.on_lease_lost(attempt)
             elif now >= attempt.start_by and attempt.conclude_if_waiting():
                 self._tracker.settle(attempt, JOB_EXPIRED)
-            elif attempt.abort is not None:  # a chain may be committing without a slot
+            elif attempt.awaits_database:  # a chain may be committing without a slot
                 attempt.abort_if_stalled(self._lease)
         running = self._running()
         delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
         for attempt in running:
-            if attempt.abort is not None:  # it is settling in its own transaction
+            if attempt.awaits_database:  # it is settling in its own transaction
                 attempt.abort_if_stalled(self._lease)
             else:
                 delay = min(delay, self._check_timeouts(attempt, now - attempt.started_at))

@@ -88,11 +88,11 @@ class LimitedTopic:
             return []
         self._lock_failures = 0
         if (bucket := self._bucket) is None:
-            return self._claim_jobs(connection, want, skip, write)
+            return self.claim_jobs(connection, want, skip, write)
 
         spent_until = lock.spent_until
         want = min(want, bucket.tokens(spent_until, lock.now))
-        if claimed := self._claim_jobs(connection, want, skip, write) if want else []:
+        if claimed := self.claim_jobs(connection, want, skip, write) if want else []:
             charged_at = max(lock.now, claimed[0].claimed_at.timestamp() - MAX_CHARGE_LAG)
             spent_until = bucket.spend(spent_until, charged_at, len(claimed))
             connection.execute(SPEND_TOKENS, {"topic_name": self.name, "until": spent_until})
@@ -101,7 +101,8 @@ class LimitedTopic:
             self.request_claim()
         return claimed
 
-    def _claim_jobs(self, connection: Connection, want: int, skip: set[UUID], write: Callable[..., Rows]) -> Rows:
+    def claim_jobs(self, connection: Connection, want: int, skip: set[UUID], write: Callable[..., Rows]) -> Rows:
+        """Like `claim`, but without the lock and the rate limit."""
         parameters = {
             "topic_name": self.name,
             "want": want,

@@ -85,8 +85,8 @@ class Listener(Service):
             self._listening = self._self_test(driver)
         if self._listening:
             # There is no pooler, so session settings are safe.
-            for dispatcher in self._dispatchers.members:
-                self._connections.get(dispatcher.name).use_generic_plans()
+            for name in self._dispatchers.names:
+                self._connections.get(name).use_generic_plans()
             self._dispatchers.check_for_jobs()  # jobs may have arrived before LISTEN
             return
         self._behind_pooler = True

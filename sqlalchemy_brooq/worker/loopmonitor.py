@@ -10,9 +10,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.util.compat import format_stack
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.service import Service, ServiceHealth

@@ -18,16 +18,16 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db import errors
-from sqlalchemy_brooq.db.connection import Rows, Transactions
+from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_statement_timeout
 from sqlalchemy_brooq.db.sql.schedules import lateness
-from sqlalchemy_brooq.states import TERMINAL, JobState, LogEvent
+from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.service import BatchSize, Service
 
 MAINTENANCE_TIMEOUT: Final = 60.0
@@ -77,8 +77,15 @@ class Retention(Service):
 
     name = "retention"
 
-    def __init__(self, transactions: Transactions, config: Config, on_deleted: Callable[[str, int], None]) -> None:
-        super().__init__()
+    def __init__(
+        self,
+        transactions: Transactions,
+        config: Config,
+        on_deleted: Callable[[str, int], None],
+        *,
+        temporary_connection: PrivateConnection | None = None,
+    ) -> None:
+        super().__init__(temporary_connection=temporary_connection)
         self._transactions = transactions
         self._on_deleted = on_deleted
         self._batch_size = BatchSize(config.retention_batch)
@@ -236,9 +243,14 @@ class Sampler(Service):
     period = MAINTENANCE_TIMEOUT
 
     def __init__(
-        self, transactions: Transactions, cache: SampleCache, clock: Callable[[], float] = time.monotonic
+        self,
+        transactions: Transactions,
+        cache: SampleCache,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        temporary_connection: PrivateConnection | None = None,
     ) -> None:
-        super().__init__()
+        super().__init__(temporary_connection=temporary_connection)
         self._transactions = transactions
         self._cache = cache
         self._clock = clock

@@ -11,22 +11,15 @@ import math
 import random
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
-from typing import TYPE_CHECKING, Final, NamedTuple
-from uuid import UUID
+from typing import Final
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
 from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.limits import LimitedTopic
+from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, Branch, ClaimRequest, Cursor, JobStore, min_batch_size
 
-if TYPE_CHECKING:
-    from sqlalchemy_brooq.worker.attempt import Attempt
-    from sqlalchemy_brooq.worker.executor import Executor
-    from sqlalchemy_brooq.worker.store import JobStore
-
-MAX_BATCH_SIZE: Final = 500
-"""The maximum number of outcomes, and of claims, in one statement."""
 POLL_JITTER: Final = 1.5
 """The poll interval is multiplied by a random factor between 1 and this."""
 FAST_POLL_INTERVAL: Final = 0.005
@@ -51,34 +44,6 @@ MAX_LIMITED_BATCH_SIZE: Final = 100
 HELD_BACK_POLL_INTERVAL: Final = 0.5
 """Seconds between polls while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
 
-Cursor = tuple[datetime, UUID]
-"""The ``available_at`` and ``id`` of the last claimed row."""
-
-
-class Branch(NamedTuple):
-    """One index scan of a claim: up to `limit` jobs of one topic and priority."""
-
-    priority: int
-    topic: str
-    limit: int
-    skip: int
-    """The number of jobs to skip because an earlier branch covers them."""
-    after: Cursor | None
-    """Where to resume; ``None`` scans from the start."""
-
-
-class ClaimRequest(NamedTuple):
-    """A request for up to `want` jobs, taken from the branches in order."""
-
-    want: int
-    branches: Sequence[Branch]
-    skip_probe: Sequence[bool]
-    """For each priority, highest first: whether to scan it without probing for ready jobs."""
-    from_start: bool
-    """Whether all branches scan from the start of the index."""
-    limited: LimitedTopic | None = None
-    """The only topic of the request, if it has limits."""
-
 
 class ClaimPlanner:
     """Decides when the dispatchers of a worker claim, and how many jobs. Times are monotonic seconds.
@@ -101,7 +66,7 @@ class ClaimPlanner:
     ) -> None:
         self._unavailable = unavailable
         self.poll_interval = poll_interval
-        self.min_batch_size = min(max(1, capacity // 4), MAX_BATCH_SIZE // 2)
+        self.min_batch_size = min_batch_size(capacity)
         """The number of free slots or outcomes that justifies an extra statement."""
         self._round_robin = round_robin
         self._free = free
@@ -326,11 +291,6 @@ class LimitPlanner(ClaimPlanner):
         """Make the next claim and the next poll due immediately."""
         super().claim_now()
         self._next_poll_at = 0.0
-
-    def released(self, attempts: Iterable[Attempt]) -> None:
-        """Note that *attempts* no longer count against the limits of their topics."""
-        for name in self._limited.keys() & {attempt.handler.topic for attempt in attempts}:
-            self._limited[name].request_claim()
 
     def _local_slots(self, topic: LimitedTopic) -> int:
         if topic.name in self._unavailable():

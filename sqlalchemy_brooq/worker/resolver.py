@@ -32,10 +32,10 @@ from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.replays import follow_replays
-from sqlalchemy_brooq.states import LogEvent
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, Service, ServiceConnection
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 BATCH_SIZE: Final = 200
 """Blocked jobs per transaction."""
@@ -155,9 +155,14 @@ class Resolver(Service):
     period = TRANSACTION_TIMEOUT
 
     def __init__(
-        self, connection: ServiceConnection, config: Config, reporter: EventReporter, on_ready: Callable[[], None]
+        self,
+        connection: ServiceConnection,
+        config: Config,
+        reporter: EventReporter,
+        on_ready: Callable[[], None],
+        wakeup: Wakeup | None = None,
     ) -> None:
-        super().__init__()
+        super().__init__(wakeup)
         self._connection = connection
         self._reporter = reporter
         self._on_ready = on_ready
@@ -168,10 +173,9 @@ class Resolver(Service):
         self._rejected: set[UUID] = set()
         self._batch_size = BatchSize(BATCH_SIZE)
 
-    def wake(self) -> None:
-        """Look for work now, and again soon: producers do not notify for commits that follow closely."""
+    def on_wakeup(self) -> None:
+        """Look for work again soon: producers do not notify for commits that follow closely."""
         self._delay = MIN_DELAY
-        super().wake()
 
     def run_once(self) -> float:
         """Resolve all due jobs that are not locked."""

@@ -14,9 +14,10 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
-from sqlalchemy_brooq.states import Event, LogEvent, Outcome
+from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util.durations import format_duration, parse_bounded_duration
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """Makes the job pending again without counting the attempt."""

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import inspect
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextvars import Context, copy_context
+from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -23,7 +21,6 @@ from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, sqlstate
 from sqlalchemy_brooq.errors import (
-    Interruption,
     InvalidPayload,
     LifecycleError,
     PayloadError,
@@ -33,8 +30,9 @@ from sqlalchemy_brooq.errors import (
     mark_misuse,
 )
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, parents_of
+from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import insert
-from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
+from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
@@ -113,7 +111,7 @@ class Runner:
         else:
             self._on_success(attempt, outcome, span)
         finally:
-            attempt.task = None
+            attempt.detach_task()
             on_finished(attempt)
 
     def _enter_context(self, attempt: Attempt) -> JobSpan | None:
@@ -185,7 +183,7 @@ class Runner:
         if sum(len(row.payload) for row in rows) > _MAX_BATCHED_CHARS:
             return False
         if attempt.conclude():  # first, or the watchdog's outcome could be written with the chain
-            attempt.chained, attempt.commit_alone = rows, partial(self._commit_alone, copy_context())
+            attempt.attach_chain(rows)
             self._tracker.settle(attempt, outcome)
         return True
 
@@ -198,7 +196,9 @@ class Runner:
             has_setup = session.in_transaction() or len(session.dispatch.after_begin) > 2  # noqa: PLR2004 - ours
             return not (has_setup or session.connection_callable) and session.get_bind(**BIND_ARGUMENTS) is engine
 
-    def _commit_alone(self, context: Context, attempt: Attempt) -> None:
+    def commit_chain(self, attempt: Attempt) -> None:
+        """Start to commit an outcome and its chain in a transaction of their own, after their batch has failed."""
+
         def commit() -> None:
             try:
                 AttemptTransaction(self._tracker, attempt, outcome).run_sync(self._sessions(), outcome)
@@ -210,7 +210,7 @@ class Runner:
         # Meanwhile, further chains that are blocked occupy slots, instead of the dispatcher and ever more threads.
         self._batch_after = time.monotonic() + _BATCH_RETRY_DELAY
         outcome = outcome_of(attempt)
-        attempt.chained, attempt.commit_alone = (), None
+        context = attempt.detach_chain()
         try:
             threading.Thread(target=context.run, args=(commit,), name="brooq-chain", daemon=True).start()
         except RuntimeError as error:
@@ -222,7 +222,7 @@ class Runner:
     def _call(self, attempt: Attempt, *args: Session) -> Outcome:
         with ExitIfForked():
             if attempt.handler.options.interrupt == "raise":
-                with _raise_interruptions(attempt):
+                with attempt.raising_interruptions():
                     result = attempt.handler.function(attempt.claim, *args)
             else:
                 result = attempt.handler.function(attempt.claim, *args)
@@ -319,24 +319,3 @@ def _needs_transaction(job: Job) -> bool:
     """Return whether inserting *job* depends on other jobs or transactions."""
     has_key = any(map(vars(job).get, ("idempotency_key", "debounce_key", "concurrency_key")))
     return bool(has_key or parents_of(job) or object_session(job))
-
-
-@contextlib.contextmanager
-def _raise_interruptions(attempt: Attempt) -> Iterator[None]:
-    """Raise the attempt's interruptions asynchronously in this thread, but only inside the block."""
-    thread_id = ctypes.c_ulong(threading.get_ident())
-    lock = threading.Lock()
-
-    def throw(_attempt: Attempt, cause: Interruption) -> None:
-        with lock:
-            if attempt.stop is not None:
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(type(cause)))
-
-    attempt.stop = throw
-    try:
-        attempt.claim.check()
-        yield
-    finally:
-        attempt.stop = None
-        with lock:  # wait for a concurrent throw(), and discard its exception if it is still pending
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, None)

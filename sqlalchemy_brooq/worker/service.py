@@ -16,9 +16,9 @@ from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions, reconnect_delays
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.common import configure_transaction
-from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.tracing import untraced
-from sqlalchemy_brooq.util.log import escape_block, log
+from sqlalchemy_brooq.util.log import LogEvent, escape_block, log
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 FAILURE_THRESHOLD: Final = 3
 """Consecutive failures that make a service unhealthy."""
@@ -68,6 +68,10 @@ class Service(ABC):
     """A background thread that calls `run_once` repeatedly. A failed iteration is logged and retried with backoff.
 
     To add a service, subclass this and list it in ``Worker._create_services``.
+
+    Args:
+        wakeup: Wakes the service, for collaborators that are created before it.
+        temporary_connection: A connection that is closed while the service has nothing to do.
     """
 
     name: str
@@ -78,13 +82,11 @@ class Service(ABC):
     """Whether the worker runs the service."""
     essential = True
     """Whether the service is part of the worker's health."""
-    queue_name: str | None = None
-    """Identifies the queue in the log, if the process serves several."""
-    temporary_connection: PrivateConnection | None = None
-    """A connection that is closed while the service has nothing to do."""
 
-    def __init__(self) -> None:
-        self._woken = threading.Event()
+    def __init__(self, wakeup: Wakeup | None = None, temporary_connection: PrivateConnection | None = None) -> None:
+        self._wakeup = wakeup or Wakeup()
+        self._temporary_connection = temporary_connection
+        self._queue_name: str | None = None
         self._stopping = threading.Event()
         self._failures = 0
         self._last_error = ""
@@ -96,27 +98,30 @@ class Service(ABC):
     def run_once(self) -> float:
         """Run one iteration and return the delay before the next, in seconds."""
 
+    def on_wakeup(self) -> None:  # noqa: B027 - optional hook
+        """Prepare for an iteration that was requested, rather than due."""
+
     def recover(self) -> None:  # noqa: B027 - optional hook
         """Clean up after a failed iteration."""
 
     def close(self) -> None:  # noqa: B027 - optional hook
         """Release resources after the worker has stopped."""
 
-    def start(self) -> None:
-        """Start the thread."""
+    def start(self, queue_name: str | None = None) -> None:
+        """Start the thread. *queue_name* identifies the queue in the log, if the process serves several."""
+        self._queue_name = queue_name
         self._succeeded_at = time.monotonic()
         self._thread.name = f"brooq-{self.name}"
         self._thread.start()
 
     def wake(self) -> None:
         """Start the next iteration now, or right after the current one."""
-        if not self._woken.is_set():  # called for every job, and is_set() takes no lock
-            self._woken.set()
+        self._wakeup.set()
 
     def stop(self) -> None:
         """Ask the thread to exit after the current iteration."""
         self._stopping.set()
-        self._woken.set()
+        self._wakeup.set()
 
     def join(self, timeout: float) -> None:
         """Wait up to *timeout* seconds for the thread to exit, if it was started."""
@@ -131,16 +136,17 @@ class Service(ABC):
         return ServiceHealth(self.name, alive, self._failures, age, healthy)
 
     def __str__(self) -> str:
-        return f"{self.name} of {self.queue_name}" if self.queue_name else self.name
+        return f"{self.name} of {self._queue_name}" if self._queue_name else self.name
 
     def _disconnect(self) -> None:
-        if self.temporary_connection is not None:
-            self.temporary_connection.drop()
+        if self._temporary_connection is not None:
+            self._temporary_connection.drop()
 
     def _run(self) -> None:
         while not self._stopping.is_set():
-            # Clear first, so that a wake() during the iteration is not lost.
-            self._woken.clear()
+            # Reset first, so that a wake() during the iteration is not lost.
+            if self._wakeup.consume():
+                self.on_wakeup()
             try:
                 with untraced():
                     delay = self.run_once()
@@ -150,7 +156,7 @@ class Service(ABC):
                 continue
             self._on_success()
             if delay > 0 and not self._stopping.is_set():
-                self._woken.wait(delay)
+                self._wakeup.wait(delay)
 
     def _on_success(self) -> None:
         if self._failures:

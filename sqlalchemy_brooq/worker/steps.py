@@ -204,7 +204,8 @@ class AttemptSteps:
         delays = reconnect_delays()
         while True:
             try:
-                with self._defer_interruptions():
+                # An exception that another thread raises here could leave the shared connection locked.
+                with self._attempt.deferring_interruptions():
                     if (result := query()) is not None:
                         return result
             except DBAPIError as error:
@@ -212,19 +213,6 @@ class AttemptSteps:
                     self._attempt.transaction_failed = True
                     raise
             self._claim.wait(next(delays))
-
-    @contextmanager
-    def _defer_interruptions(self) -> Iterator[None]:
-        """Keep ``interrupt="raise"`` from striking while this thread holds the lock of the shared connection."""
-        attempt, stop = self._attempt, None
-        if not attempt.handler.is_async and not self._claim.interrupted:
-            stop, attempt.stop = attempt.stop, None
-        try:
-            yield
-        finally:
-            if stop is not None:
-                attempt.stop = stop
-                self._claim.check()
 
 
 class _ParentWithoutResult(Parent):

@@ -27,13 +27,15 @@ from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
+from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import insert, notify
-from sqlalchemy_brooq.states import PRIORITIES, SUCCESS, Event, JobState, LogEvent, Outcome, Progress
+from sqlalchemy_brooq.states import PRIORITIES, Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.limits import LimitedTopic
-from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE, ClaimRequest
 
+MAX_BATCH_SIZE: Final = 500
+"""The maximum number of outcomes, and of claims, in one statement."""
 LOCKED_RETRY_DELAY: Final = 0.05
 """Seconds before retrying an outcome whose row was locked by another transaction."""
 QUARANTINE_TIME: Final = 60.0
@@ -66,6 +68,33 @@ _MIN_CURSOR: Final = (datetime.min.replace(tzinfo=UTC), UUID(int=0))
 """Used for a branch without a cursor when others have one. Even earlier rows are found by the next rescan."""
 
 _Builder = Callable[..., Executable]
+Cursor = tuple[datetime, UUID]
+"""The ``available_at`` and ``id`` of the last claimed row."""
+
+
+class Branch(NamedTuple):
+    """One index scan of a claim: up to `limit` jobs of one topic and priority."""
+
+    priority: int
+    topic: str
+    limit: int
+    skip: int
+    """The number of jobs to skip because an earlier branch covers them."""
+    after: Cursor | None
+    """Where to resume; ``None`` scans from the start."""
+
+
+class ClaimRequest(NamedTuple):
+    """A request for up to `want` jobs, taken from the branches in order."""
+
+    want: int
+    branches: Sequence[Branch]
+    skip_probe: Sequence[bool]
+    """For each priority, highest first: whether to scan it without probing for ready jobs."""
+    from_start: bool
+    """Whether all branches scan from the start of the index."""
+    limited: LimitedTopic | None = None
+    """The only topic of the request, if it has limits."""
 
 
 class Settlement(NamedTuple):
@@ -178,6 +207,11 @@ class JobStore:
             return self._claim_limited(request.limited, request.want, self._claim_each_selected)
         sent_at = time.monotonic()
         return DispatchResult(unwritten, *self._load_claims(self._claim_individually(request)), sent_at)
+
+    def claim_job(self, job_id: UUID) -> DispatchResult:
+        """Claim one job, whether it is ready or not."""
+        rows = self.execute(claim_sql.claim_one(ready=False), worker=self._worker, lease=self.lease, job_id=job_id)
+        return DispatchResult((), *self._load_claims(rows))
 
     def ready_topics(self, topics: Iterable[str]) -> Rows:
         """Return (topic, number of running jobs) for each of *topics* that has a ready job and is not paused."""
@@ -380,6 +414,11 @@ class JobStore:
                 "could not %s job %s, skipping it: %s", action, job_id, format_error(error), exc_info=error, extra=extra
             )
         return rows
+
+
+def min_batch_size(capacity: int) -> int:
+    """Return how many free slots or outcomes justify an extra statement, in a worker that holds *capacity* jobs."""
+    return min(max(1, capacity // 4), MAX_BATCH_SIZE // 2)
 
 
 def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:

@@ -34,9 +34,9 @@ from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, conflict_key
+from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
-from sqlalchemy_brooq.states import Outcome
 from sqlalchemy_brooq.util.compat import is_flushing, listening
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.log import log
@@ -192,7 +192,7 @@ class AttemptTransaction:
     def _begin(self) -> None:
         with self._tracker.logins.recording():
             self._guarded.begin(self._watch_ping)
-        self._attempt.abort_handler = self._guarded.abort
+        self._attempt.lend_connection(self._guarded)
 
     def _begin_for_handler(self) -> None:
         self._attempt.start_connecting()
@@ -203,26 +203,26 @@ class AttemptTransaction:
     @contextlib.contextmanager
     def _watch_ping(self, connection: Connection) -> Iterator[None]:
         self._guarded.attach(connection)
-        self._attempt.watch_connection(self._guarded.abort)
+        self._attempt.watch_connection(self._guarded)
         try:
             yield
         finally:
-            self._attempt.abort = None
+            self._attempt.forget_connection()
 
     def _check_after_error(self) -> None:
         """Report an ended transaction instead of the handler's error, which would suggest that it was rolled back."""
-        self._attempt.watch_connection(self._guarded.abort)
+        self._attempt.watch_connection(self._guarded)
         with contextlib.suppress(DBAPIError):
             self._guarded.check_not_ended()
 
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
         # Our own query must be answered within a lease. The handler's writes below are subject to its timeouts.
-        self._attempt.watch_connection(self._guarded.abort)
+        self._attempt.watch_connection(self._guarded)
         self._guarded.check_not_ended()
         self._guarded.prepare_for_abort()
         if self._outcome is None:  # a concluded attempt has no timeouts
-            self._attempt.abort, self._attempt.abort_handler = None, self._guarded.abort
+            self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
         jobs = chained_jobs(self._claim)
         if any(map(conflict_key, jobs)):
@@ -254,7 +254,7 @@ class AttemptTransaction:
                     raise
 
     def _conclude(self, outcome: Outcome) -> Outcome | None:
-        self._attempt.watch_connection(self._guarded.abort)
+        self._attempt.watch_connection(self._guarded)
         if self._attempt.conclude():
             self._outcome = self._attempt.complete(outcome)
         return self._outcome
@@ -278,7 +278,7 @@ class AttemptTransaction:
         # PostgreSQL cannot detect this deadlock, because we poll instead of waiting for the lock.
         if connection.scalar(is_blocking_lock_holder(), {"job_id": claim.id}):
             raise LockConflict(f"job {claim.id} is locked by a transaction that is waiting for the handler's writes")
-        attempt.last_response_at = time.monotonic()
+        attempt.watch_connection(self._guarded)  # the server has responded
         return False
 
     def _write(self, outcome: Outcome) -> tuple[bool, bool]:
@@ -298,9 +298,9 @@ class AttemptTransaction:
             return written
 
     def _close(self) -> None:
-        self._attempt.watch_connection(self._guarded.abort)
+        self._attempt.watch_connection(self._guarded)
         self._guarded.close()
-        self._attempt.abort = None
+        self._attempt.forget_connection()
 
 
 class GuardedSession:

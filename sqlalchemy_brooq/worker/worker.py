@@ -17,18 +17,17 @@ from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, Shutdown
 from sqlalchemy_brooq.schedules import Declaration
-from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.durations import format_duration
-from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.autostop import AutoStop, RunOptions
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup, dispatcher_name
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import Callbacks, EventReporter, Hooks
+from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
 from sqlalchemy_brooq.worker.limits import LimitedTopic
@@ -36,12 +35,13 @@ from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.loopmonitor import LoopMonitor
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
 from sqlalchemy_brooq.worker.planner import ClaimPlanner, LimitPlanner, RoundRobin
-from sqlalchemy_brooq.worker.registration import Registration
+from sqlalchemy_brooq.worker.presence import Presence
 from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
 from sqlalchemy_brooq.worker.service import SHARED, Service, ServiceConnection, ServiceHealth, WorkerConnections
-from sqlalchemy_brooq.worker.store import JobStore
+from sqlalchemy_brooq.worker.store import JobStore, min_batch_size
+from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 SECOND_DISPATCHER_CAPACITY: Final = 100
 """A worker that can hold this many jobs has two dispatchers. Below that, a second one only shrinks the batches."""
@@ -70,7 +70,6 @@ class Worker:
         handlers: The handlers by topic.
         metrics: The queue's metrics.
         loop: The application's event loop for async handlers. By default, the worker creates its own.
-        callbacks: The callbacks registered with `Queue.on`.
         schedules: The schedules that the queue declares, by name.
         options: What to serve, and for how long.
     """
@@ -83,13 +82,13 @@ class Worker:
         metrics: Metrics,
         *,
         loop: asyncio.AbstractEventLoop | None = None,
-        callbacks: Callbacks | None = None,
         schedules: Mapping[str, Declaration] | None = None,
         options: RunOptions | None = None,
     ) -> None:
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._config = config
         options = options or RunOptions()
+        self._queue_name = options.queue_name
         self._label = f"{self.name} of {options.queue_name}" if options.queue_name else self.name
         self._all_handlers = handlers
         handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
@@ -102,45 +101,42 @@ class Worker:
         self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
         self._shared = ServiceConnection(self._connections.get(SHARED), self._timeout())
 
-        self._hooks = Hooks(callbacks or {}, metrics)
-        self._tracker = AttemptTracker(self.name, EventReporter(metrics, self._hooks))
+        capacity = config.workers + config.prefetch
+        dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
+        wakeups = DispatcherWakeups(dispatcher_count, min_batch_size(capacity))
+        self._resolver_wakeup = Wakeup()
+        topics = [LimitedTopic(name, handler.options) for name, handler in handlers.items()]
+        limited = {topic.name: topic for topic in topics if topic.has_limits}
+        self._tracker = AttemptTracker(self.name, EventReporter(metrics), wakeups, self._resolver_wakeup, limited)
+
         serializer = json_serializer(self._engine.dialect)
         sessions = database.sessions(self._engine), database.async_sessions()
         runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED), batch_engine=database.common_engine)
         self._loop = HandlerLoop(loop)
-        self._executor = Executor(self._tracker, runner, self._loop, config.workers, config.prefetch)
-        self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
-        self._loop_monitor = LoopMonitor(
-            self._loop, self._executor, self.check_for_jobs, enabled=bool(self._async_topics)
+        self._executor = Executor(
+            self._tracker, runner, self._loop, config.workers, config.prefetch, options.max_memory
         )
+        self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
 
-        capacity = config.workers + config.prefetch
-        planner = self._create_planner(capacity)
+        planner = self._create_planner(capacity, limited)
         lease = config.lease.total_seconds()
-        self._dispatchers = DispatcherGroup(handlers, planner, self._tracker, self._executor.submit, lease)
-        self._dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
-        self._tracker.outcomes.linger = self._executor.linger
-        self._tracker.outcomes.wake = self._dispatchers.wake
+        self._dispatchers = DispatcherGroup(handlers, planner, self._tracker, self._executor, runner, wakeups, lease)
 
+        self._loop_monitor = LoopMonitor(
+            self._loop, self._executor, self._dispatchers.check_for_jobs, enabled=bool(self._async_topics)
+        )
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
         self._autostop = AutoStop(options, self._executor, self._tracker, self._scheduler, self._jobs_left)
-        self._registration = Registration(self._shared, self.name, config, handlers)
+        self._presence = Presence(self._shared, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
-        for service in self._services.values():
-            service.queue_name = options.queue_name
-        self._tracker.wake_resolver = self._services[Resolver.name].wake
         options.on_created(self.name)
 
-    def _create_planner(self, capacity: int) -> ClaimPlanner:
-        topics = [LimitedTopic(name, handler.options) for name, handler in self._handlers.items()]
-        limited = {topic.name: topic for topic in topics if topic.has_limits}
+    def _create_planner(self, capacity: int, limited: Mapping[str, LimitedTopic]) -> ClaimPlanner:
         round_robin = RoundRobin(others) if (others := self._handlers.keys() - limited) else None
         poll_interval = self._config.poll_interval.total_seconds()
         if not limited:
             return ClaimPlanner(round_robin, capacity, self._executor.free, poll_interval, self._unavailable_topics)
-        planner = LimitPlanner(round_robin, capacity, self._executor, poll_interval, limited, self._unavailable_topics)
-        self._tracker.on_removed = planner.released
-        return planner
+        return LimitPlanner(round_robin, capacity, self._executor, poll_interval, limited, self._unavailable_topics)
 
     def _unavailable_topics(self) -> Collection[str]:
         return self._async_topics if self._loop.blocked else ()
@@ -149,29 +145,32 @@ class Worker:
         """Return the background services in the order in which they start."""
         config, tracker, connections = self._config, self._tracker, self._connections
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
-        retention = Retention(maintenance, config, lambda topic, count: self._metrics.deleted.labels(topic).inc(count))
-        sampler = Sampler(maintenance, self._metrics.samples)
-        retention.temporary_connection = sampler.temporary_connection = connections.get("maintenance")
+        temporary = connections.get("maintenance")
         period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
-        names = map(dispatcher_name, range(self._dispatcher_count))
-        dispatchers = [Dispatcher(number, self._store(name), self._dispatchers) for number, name in enumerate(names)]
-        for dispatcher in dispatchers[1:]:
-            dispatcher.temporary_connection = connections.get(dispatcher.name)
+        group = self._dispatchers
+        first, *others = group.names
+        dispatchers = [Dispatcher(0, self._store(first), group)]
+        for number, name in enumerate(others, 1):
+            dispatchers.append(Dispatcher(number, self._store(name), group, connections.get(name)))
+        heartbeat = Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease)
         return [
             Watchdog(tracker, self._executor.started, connections, config, self._handlers, self._autostop),
             self._loop_monitor,
-            Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease),
+            heartbeat,
             Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
-            Resolver(self._shared, config, tracker.reporter, self.check_for_jobs),
-            retention,
-            sampler,
-            self._registration,
-            Listener(connections, config, self._dispatchers, self.check_leases),
+            Resolver(self._shared, config, tracker.reporter, group.check_for_jobs, self._resolver_wakeup),
+            Retention(maintenance, config, self._count_deleted, temporary_connection=temporary),
+            Sampler(maintenance, self._metrics.samples, temporary_connection=temporary),
+            self._presence,
+            Listener(connections, config, group, heartbeat.wake),
             self._autostop,
             *dispatchers,  # last, so that no job has been claimed if another service fails to start
         ]
+
+    def _count_deleted(self, topic: str, count: int) -> None:
+        self._metrics.deleted.labels(topic).inc(count)
 
     def _store(self, name: str, max_timeout: float = MAX_STATEMENT_TIMEOUT) -> JobStore:
         """Return a store on the private connection called *name*."""
@@ -184,10 +183,9 @@ class Worker:
     def start(self) -> None:
         """Start all services."""
         try:
-            self._hooks.start()
             self._executor.start()
             for service in self._services.values():
-                service.start()
+                service.start(self._queue_name)
         except BaseException:
             self._close(ABANDONED_JOIN_TIMEOUT)
             raise
@@ -202,9 +200,10 @@ class Worker:
         try:
             self._executor.stop_admitting()
             self._dispatchers.stop_claiming()
-            self._registration.withdraw()
+            self._presence.withdraw()
             self._executor.requeue_waiting()
-            self._executor.waits_for_given_up = self._autostop.time_to_kill() is None
+            if self._autostop.time_to_kill() is not None:
+                self._executor.prepare_for_kill()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
@@ -212,7 +211,7 @@ class Worker:
             self._abandon()
             abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
             unwritten = self._flush()
-            self._registration.join(WITHDRAW_TIMEOUT)
+            self._presence.join(WITHDRAW_TIMEOUT)
             self._close(ABANDONED_JOIN_TIMEOUT if abandoned else INTERRUPT_TIMEOUT)
         report = StopReport(abandoned, unwritten)
         summary = "" if report.clean else f"; abandoned handlers: {abandoned}, unwritten outcomes: {unwritten}"
@@ -229,7 +228,7 @@ class Worker:
 
     def check_blocked(self) -> None:
         """Examine the parents of new jobs without waiting for the next poll."""
-        self._tracker.wake_resolver()
+        self._resolver_wakeup.set()
 
     def check_leases(self) -> None:
         """Detect lost leases without waiting for the next renewal."""
@@ -271,10 +270,10 @@ class Worker:
         if left.overdue:
             self._services[Reaper.name].wake()
         if left.releasable:
-            self._services[Resolver.name].wake()
+            self._resolver_wakeup.set()
         if left.ready:
             self._dispatchers.planner.claim_now()
-            self._dispatchers.wake()
+            self._dispatchers.wakeups.wake()
         return any(left)
 
     def _fail_hung(self, hung: Iterable[Attempt]) -> None:
@@ -305,7 +304,7 @@ class Worker:
     def _flush(self) -> int:
         """Wait for the dispatchers to finish, and return the number of outcomes that were not written in time."""
         deadline = time.monotonic() + FLUSH_TIMEOUT
-        self._dispatchers.members[0].wake()
+        self._dispatchers.wakeups.each[0].set()
         while not self._dispatchers.is_finished() and time.monotonic() < deadline:
             self._executor.requeue_waiting()  # the last claim may return late
             time.sleep(FLUSH_POLL_INTERVAL)
@@ -320,11 +319,8 @@ class Worker:
         deadline = time.monotonic() + JOIN_TIMEOUT
         for service in self._services.values():
             service.join(max(0.0, deadline - time.monotonic()))
-        # With the dispatchers gone, handlers that finish late must update the metrics themselves.
-        self._tracker.outcomes.wake = self._tracker.reporter.flush
         self._executor.close(handler_timeout)
         self._tracker.reporter.flush()
-        self._hooks.stop(JOIN_TIMEOUT)
         for service in self._services.values():
             service.close()
 

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from prometheus_client import CollectorRegistry
 
-from sqlalchemy_brooq.states import OutcomeLabel
+from sqlalchemy_brooq.outcomes import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
 from tests.support.processes import ROOT
 
@@ -48,7 +48,6 @@ def labels_of_samples() -> dict[str, set[str]]:
     metrics.enqueued.labels("t", "true")
     metrics.deleted.labels("t").inc(1)
     metrics.requests.labels("/healthz", "200").inc()
-    metrics.dropped_events.labels("JobDone").inc()
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, Sample("db", {("t", "pending"): 1}))
     metrics.samples.put(SampleKind.SCHEDULE_DELAYS, Sample("db", {("t",): 1}))
     metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 1}))

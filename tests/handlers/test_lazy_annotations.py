@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import Session
 
-    from sqlalchemy_brooq import Claim, JobEvent
+    from sqlalchemy_brooq import Claim
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
 
@@ -36,9 +36,6 @@ def test_handlers_and_callbacks_may_use_undefined_names(
 
     def on_success(session: Session) -> None:
         calls.append("on_success")
-
-    def on_done(event: JobEvent) -> None:
-        calls.append("on_done")
 
     def handle(claim: Claim, order: Order | None, session: Session) -> Sequence[int]:
         calls.append(order)
@@ -58,11 +55,10 @@ def test_handlers_and_callbacks_may_use_undefined_names(
     }
     queue = make_queue(engine)
     queue.register("t", handlers[kind], brooq.HandlerOptions(transactional=True))
-    queue.on("JobDone", on_done)
 
     testing.run_job(session, queue, brooq.Job("t", Order(1)))
 
-    assert calls == [Order(1), "on_success", "on_done"]
+    assert calls == [Order(1), "on_success"]
 
 
 def test_payload_with_undefined_name_can_be_enqueued_but_not_loaded(engine: Engine, make_queue: MakeQueue) -> None:

@@ -18,7 +18,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.connection import PrivateConnection
-from sqlalchemy_brooq.states import Outcome
+from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import dispatcher, leases, limits, worker
 from tests.protocol.changes import Change, Row, Snapshot

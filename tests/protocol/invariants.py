@@ -12,7 +12,8 @@ from uuid import UUID
 from hypothesis.stateful import RuleBasedStateMachine, invariant
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState, Outcome
+from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState
 from sqlalchemy_brooq.worker.dispatcher import ORPHAN_SEARCH_WINDOW
 from tests.protocol.changes import Change, ChangeKind, Key, Row
 from tests.protocol.harness import Harness

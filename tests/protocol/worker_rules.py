@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.states import TERMINAL, Event, JobState, Outcome
+from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.states import TERMINAL, Event, JobState
 from sqlalchemy_brooq.worker.attempt import Attempt
 from tests.protocol.changes import Change, ChangeKind, Key, Row, Snapshot, key_of
 from tests.protocol.faults import Fault

@@ -15,7 +15,8 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.engines import Database
-from sqlalchemy_brooq.states import Event, JobState, Outcome
+from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.states import Event, JobState
 from sqlalchemy_brooq.worker.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
@@ -74,7 +75,7 @@ class SteppedExecutor(Executor):
 class RecordingReporter(EventReporter):
     """Records finished attempts instead of logging them. A lost attempt has the outcome ``None``."""
 
-    def __init__(self, meter: Any, _: object = None) -> None:
+    def __init__(self, meter: Any) -> None:
         super().__init__(meter)
         self.entries: list[tuple[Claim, Outcome | None]] = []
 

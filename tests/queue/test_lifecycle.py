@@ -170,14 +170,13 @@ def test_missing_table_raises_schema_mismatch(empty_database_url: URL) -> None:
     engine.dispose()
 
 
-@pytest.mark.parametrize("name", ["brooq-loop", "brooq-hooks", "brooq-heartbeat", "brooq-sampler"])
+@pytest.mark.parametrize("name", ["brooq-loop", "brooq-heartbeat", "brooq-sampler"])
 def test_failed_thread_start_is_cleaned_up(
     database_url: URL, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     engine = create_engine(database_url)
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
-    queue.on("JobDone", lambda event: None)
 
     with monkeypatch.context() as patch:
         fail_thread_start(patch, name)

@@ -111,9 +111,9 @@ def test_helpers_accept_task_as_topic(engine: Engine, session: Session) -> None:
     testing.assert_not_enqueued(session, other, {"day": DAY})
     with pytest.raises(AssertionError, match="topic 'report'"):
         testing.assert_not_enqueued(session, task)
-    with testing.lose_lease(task):
+    with testing.interrupt(brooq.Shutdown, task) as fault:
         records = testing.drain(session, queue)
-    assert [record.topic for record in records if record.outcome == "lost"] == ["report"]
+    assert [record.topic for record in records if record.job_id in fault.affected] == ["report"]
     assert testing.crash_everywhere(task, session, queue, task.job(DAY)).is_idempotent
 
 

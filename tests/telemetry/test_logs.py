@@ -19,7 +19,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.logs import JsonFormatter, TextFormatter, log_to_stderr
-from sqlalchemy_brooq.states import Event, LogEvent
+from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.util.log import LogEvent
 from sqlalchemy_brooq.worker.events import LOG_LEVELS
 from sqlalchemy_brooq.worker.leases import Reaper
 from tests.support.commands import RunningWorker, has_crashed, render_url
@@ -68,9 +69,6 @@ def broken(claim):
 @queue.handler("off")
 def off(claim):
     raise brooq.CancelJob
-
-
-queue.on("JobDead", lambda event: log.info("alert"))
 """
 
 
@@ -129,7 +127,7 @@ def test_json_format_includes_job_fields(shop: Path, engine: Engine) -> None:
         assert line["level"] == level
         if topic:
             assert (line["job_id"], line["attempt"]) == (str(jobs[topic].id), 1)
-    own = {line["job_id"]: line for line in records if line["logger"] == "shop" and line["message"] != "alert"}
+    own = {line["job_id"]: line for line in records if line["logger"] == "shop"}
     assert own[str(jobs["ok"].id)] | {"time": ""} == {
         "time": "",
         "level": "INFO",
@@ -283,7 +281,7 @@ def test_database_error_traceback_omits_parameters(engine: Engine, formatter: lo
     assert CARD not in line
 
 
-@pytest.mark.parametrize("source", ["handler", "on_success", "hook", "service"])
+@pytest.mark.parametrize("source", ["handler", "on_success", "service"])
 def test_record_has_exception_and_redacted_traceback(
     engine: Engine,
     make_queue: MakeQueue,
@@ -308,8 +306,6 @@ def test_record_has_exception_and_redacted_traceback(
     queue = make_queue(engine, max_attempts=1)
     queue.register("handler", fail)
     queue.register("on_success", lambda claim: claim.on_success(fail))
-    queue.register("hook", lambda claim: None)
-    queue.on("JobDone", fail)
     if source == "service":
         monkeypatch.setattr(Reaper, "run_once", fail)
     enqueue(engine, source)

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.models import Job
-from sqlalchemy_brooq.states import OutcomeLabel
+from sqlalchemy_brooq.outcomes import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.worker.events import EventReporter
 from tests.support.commands import RunningWorker, http_get, render_url
@@ -42,7 +42,6 @@ CONTRACT = {
     "brooq_hung_workers": ("counter", {"topic"}),
     "brooq_retention_deleted": ("counter", {"topic"}),
     "brooq_http_requests": ("counter", {"path", "code"}),
-    "brooq_events_dropped": ("counter", {"event"}),
 }
 
 
@@ -76,7 +75,6 @@ def test_metric_names_types_and_labels(registry: CollectorRegistry) -> None:
     metrics.hung.labels("t").inc()
     metrics.deleted.labels("t").inc(7)
     metrics.requests.labels("/metrics", "200").inc()
-    metrics.dropped_events.labels("JobDone").inc()
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
     metrics.samples.put(SampleKind.READY_AGES, ages(t=1.5))
     metrics.samples.put(SampleKind.SCHEDULE_DELAYS, ages(t=2.5))

@@ -21,16 +21,14 @@ from sqlalchemy_brooq.testing import (
     adrain,
     advance,
     arolled_back,
-    crash_after_commit,
-    crash_before_settle,
     crash_everywhere,
     drain,
     enqueued,
     interrupt,
-    lose_lease,
     rolled_back,
     run_job,
 )
+from tests.support.faults import crash_before_settle, lose_lease
 from tests.support.queues import MakeQueue
 from tests.support.testing_app import outcomes
 
@@ -94,7 +92,7 @@ def test_crash_before_settle_keeps_commits_and_lease(
     with crash_before_settle() as fault:
         (record,) = drain(session, queue)
     assert (record.outcome, record.state) == ("crashed", "processing")
-    assert fault.struck == {record.job_id}
+    assert fault.affected == {record.job_id}
     assert database_state(session) == (times, [(topic, "processing")])
     assert drain(session, queue) == []
 
@@ -103,22 +101,6 @@ def test_crash_before_settle_keeps_commits_and_lease(
     assert database_state(session) == (times + 1, [(topic, "done"), ("next", "done")])
     job = enqueued(session, topic)[0]
     assert (job.attempts, job.requeues, job.last_error) == (2, 1, None)
-
-
-@pytest.mark.parametrize("topic", ["safe", "unsafe"])
-def test_crash_after_commit_does_not_rerun_job(
-    queue: brooq.Queue, engine: Engine, session: Session, topic: str
-) -> None:
-    register_handlers(queue, engine)
-    session.add(Job(topic))
-
-    with crash_after_commit():
-        (record,) = drain(session, queue)
-    assert (record.outcome, record.state) == ("crashed", "done")
-    assert database_state(session) == (1, [(topic, "done"), ("next", "pending")])
-
-    advance(session, queue.config.lease)
-    assert outcomes(drain(session, queue)) == [("next", "done")]
 
 
 @pytest.mark.parametrize(("topic", "times"), [("safe", 1), ("unsafe", 2)])
@@ -142,7 +124,7 @@ def test_lose_lease_can_notify_handler(queue: brooq.Queue, session: Session) -> 
         claim.check()
 
     session.add(Job("t"))
-    with lose_lease(told=True):
+    with lose_lease(notify=True):
         assert outcomes(drain(session, queue)) == [("t", "lost"), ("t", "done")]
     assert seen == [brooq.LeaseLost, type(None)]
 
@@ -193,7 +175,7 @@ def test_fault_affects_each_job_of_its_topic_once(queue: brooq.Queue, session: S
         records = drain(session, queue)
 
     assert sorted(outcomes(records)) == [("a", "done")] * 2 + [("a", "lost")] * 2 + [("b", "done")]
-    assert fault.struck == {job.id for job in enqueued(session, "a")}
+    assert fault.affected == {job.id for job in enqueued(session, "a")}
 
 
 def test_unused_fault_fails_test(queue: brooq.Queue, session: Session) -> None:
@@ -242,10 +224,10 @@ def test_not_idempotent_report(queue: brooq.Queue, engine: Engine, session: Sess
 
     sent: list[str] = []
     with pytest.raises(NotIdempotent) as excinfo:
-        crash_everywhere(handle, session, queue, Job("t"), outside=sent)
+        crash_everywhere(handle, session, queue, Job("t"), side_effects=sent)
 
     email = "email has an extra row: id (new), order_id 1, sent (now)"
-    outside = "outside is ['ada', 'ada'], not ['ada']"
+    outside = "side effects differ: ['ada', 'ada'] instead of ['ada']"
     assert [place.differences for place in excinfo.value.report.places] == [
         (),
         (email, outside),
@@ -348,7 +330,6 @@ def test_async_faults_and_idempotency_check(
             for fault, outcome in (
                 (lose_lease, "lost"),
                 (crash_before_settle, "crashed"),
-                (crash_after_commit, "crashed"),
             ):
                 session.add(Job("safe", priority=2))
                 with fault("safe"):

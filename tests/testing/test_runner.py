@@ -35,6 +35,7 @@ from sqlalchemy_brooq.testing import (
     rolled_back,
     run_job,
 )
+from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, count_rows
 from tests.support.testing_app import (
     EXPECTED_NOTES,
@@ -399,11 +400,9 @@ def test_typed_payloads(engine: Engine, make_queue: MakeQueue) -> None:
     assert "note" in bad.error
 
 
-def test_event_callbacks_run_inline(engine: Engine, make_queue: MakeQueue) -> None:
+def test_events_are_logged(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "sqlalchemy_brooq.worker")
     queue = make_queue(engine)
-    events: list[tuple[str, str, threading.Thread]] = []
-    for event in ("JobClaimed", "JobDone", "JobFailed", "JobRequeued"):
-        queue.on(event, lambda event: events.append((event.event, event.topic, threading.current_thread())))
 
     @queue.handler("t")
     def handle(claim: brooq.Claim) -> None:
@@ -416,8 +415,8 @@ def test_event_callbacks_run_inline(engine: Engine, make_queue: MakeQueue) -> No
         advance(session, "1m")
         drain(session, queue)
 
-    thread = threading.current_thread()
-    assert events == [(event, "t", thread) for event in ("JobClaimed", "JobFailed", "JobClaimed", "JobDone")]
+    events = [record.event for record in logged_events(caplog, "Job")]
+    assert events == ["JobClaimed", "JobFailed", "JobClaimed", "JobDone"]
 
 
 # -- advance

@@ -16,7 +16,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, lose_lease, rolled_back, run_job
+from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, rolled_back, run_job
+from tests.support.faults import lose_lease
 from tests.support.handler_cases import HANDLER_CASES, UNREADABLE
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.transaction_cases import CASES, TAKEN

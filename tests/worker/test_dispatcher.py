@@ -25,8 +25,17 @@ from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.planner import RESCAN_INTERVAL, ClaimPlanner, ClaimRequest, RoundRobin
-from sqlalchemy_brooq.worker.store import CLAIM, ClaimStatus, DispatchResult, JobStore, ReapedJob, request_parameters
+from sqlalchemy_brooq.worker.planner import RESCAN_INTERVAL, ClaimPlanner, RoundRobin
+from sqlalchemy_brooq.worker.store import (
+    CLAIM,
+    ClaimRequest,
+    ClaimStatus,
+    DispatchResult,
+    JobStore,
+    ReapedJob,
+    request_parameters,
+)
+from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 from tests.support.queues import MakeQueue, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -57,9 +66,6 @@ def test_two_dispatchers_run_each_job_once_within_slot_limit(engine: Engine, mak
 
     queue.register("t", handle)
     queue.start()
-    health = queue.health()
-    assert health is not None
-    assert {"dispatcher", "dispatcher-2"} <= {loop.name for loop in health.loops}
 
     eventually(all_settled(engine))
     assert count_by_state(engine) == {"done": 6000}
@@ -68,24 +74,32 @@ def test_two_dispatchers_run_each_job_once_within_slot_limit(engine: Engine, mak
     assert running[1] <= 300
 
 
-def test_small_worker_has_one_dispatcher(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, workers=99)
-    queue.register("t", print)
-    queue.start()
+def test_small_worker_claims_on_one_connection(engine: Engine, make_queue: MakeQueue) -> None:
+    connections: set[object] = set()
 
-    health = queue.health()
-    assert health is not None
-    assert [loop.name for loop in health.loops if loop.name.startswith("dispatcher")] == ["dispatcher"]
+    def record(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
+        if "branch_topic" in statement:
+            connections.add(connection.connection.driver_connection)
+
+    insert_jobs(engine, 300)
+    event.listen(engine, "before_cursor_execute", record)
+    queue = make_queue(engine, workers=10, lease="2m")
+    queue.register("t", lambda claim: None)
+    with queue:
+        eventually(all_settled(engine))
+    event.remove(engine, "before_cursor_execute", record)
+
+    assert len(connections) == 1
 
 
 def test_sync_handlers_reuse_threads_with_fresh_context(engine: Engine, make_queue: MakeQueue) -> None:
     insert_jobs(engine, 400)
-    threads: set[str] = set()
+    threads: set[threading.Thread] = set()
     contexts: list[object] = []
     queue = make_queue(engine, workers=2, prefetch=200)
 
     def handle(_: brooq.Claim) -> None:
-        threads.add(threading.current_thread().name)
+        threads.add(threading.current_thread())
         contexts.append(variable.get(None))
         variable.set(object())
 
@@ -123,8 +137,9 @@ class FakeStore:
 def pending_orphan_search() -> tuple[DispatcherGroup, FakeStore, Dispatcher, ClaimRequest]:
     """Return a dispatcher whose orphan search is due while the other dispatcher has a claim in progress."""
     planner = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())))
-    group = DispatcherGroup({}, planner, tracker, lambda _: None, 30.0)
+    wakeups = DispatcherWakeups()
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeups, Wakeup(), {})
+    group = DispatcherGroup({}, planner, tracker, cast(Any, None), cast(Any, None), wakeups, 30.0)
     store = FakeStore()
     dispatcher = Dispatcher(0, cast(JobStore, store), group)
     other_request = planner.take(time.monotonic())

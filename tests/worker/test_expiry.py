@@ -14,6 +14,7 @@ from sqlalchemy_brooq import testing
 from sqlalchemy_brooq.worker.leases import Watchdog
 from sqlalchemy_brooq.worker.store import JobStore
 from tests.support.attempts import raiser
+from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.stores import claim
@@ -28,11 +29,12 @@ def test_expired_job_is_not_claimed(engine: Engine, store: JobStore) -> None:
     assert [job.id for job in claim(store)] == live
 
 
-def test_any_worker_cancels_expired_jobs(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+def test_any_worker_cancels_expired_jobs(
+    engine: Engine, session: Session, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "sqlalchemy_brooq.worker")
     queue = make_queue(engine)
     queue.register("other", lambda _: None)
-    events: list[brooq.JobEvent] = []
-    queue.on("JobCanceled", events.append)
     (rejected,) = insert_jobs(engine, "pending", topic="rejected", expires_at="now()")
     (locked,) = insert_jobs(engine, "pending", expires_at="now()")
     (scheduled,) = insert_jobs(engine, "pending", expires_at="now()", available_at="'9000-01-02'")
@@ -44,7 +46,7 @@ def test_any_worker_cancels_expired_jobs(engine: Engine, session: Session, make_
 
     queue.start()
 
-    eventually(lambda: len(events) == 2)
+    eventually(lambda: len(logged_events(caplog, "JobCanceled")) == 2)
     assert count_by_state(engine) == {"pending": 2, "canceled": 2, "processing": 1, "done": 1}
     row = job_row(engine, scheduled)
     assert (row["attempts"], row["errors"], "expired" in row["last_error"]) == (0, None, True)

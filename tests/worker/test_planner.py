@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
-from sqlalchemy_brooq.worker.planner import ClaimPlanner, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
+from sqlalchemy_brooq.worker.store import ClaimRequest
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 Ready = Counter[tuple[int, str]]

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.planner import MAX_BATCH_SIZE
+from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
 from tests.support.handlers import outlive_lease
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row

@@ -15,6 +15,7 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.worker import resolver
 from tests.support.commands import invoke
 from tests.support.graphs import chain, end, open_resolver, resolve, statuses
+from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows
 from tests.support.recording import capture_statements
 from tests.support.waiting import eventually, job_row
@@ -123,9 +124,11 @@ def test_idle_resolver_sends_one_statement(engine: Engine) -> None:
     assert len(statements) == 1
 
 
-def test_callback_runs_once_and_sees_its_parents(engine: Engine, make_queue: MakeQueue) -> None:
+def test_callback_runs_once_and_sees_its_parents(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "sqlalchemy_brooq.worker")
     seen: list[list[brooq.Parent]] = []
-    events: list[brooq.JobEvent] = []
 
     def part(claim: brooq.Claim) -> Any:
         if claim.payload % 5 == 0:
@@ -139,7 +142,6 @@ def test_callback_runs_once_and_sees_its_parents(engine: Engine, make_queue: Mak
         queue.register("part", part, keep_result=True)
         queue.register("async", read)
         queue.register("transactional", lambda claim, _session: seen.append(claim.parents()), transactional=True)
-        queue.on("JobCanceled", events.append)
         queue.start()
     parts = [Job("part", n) for n in range(20)]
     add_jobs(engine, Job("async", after=parts), Job("transactional", after=parts[::-1]), Job("t", depends_on=parts))
@@ -148,7 +150,7 @@ def test_callback_runs_once_and_sees_its_parents(engine: Engine, make_queue: Mak
     outcomes = [("done", [n], None) if n % 5 else ("dead", None, "FailJob: no") for n in range(20)]
     expected = [(job.id, "part", *outcome) for job, outcome in zip(parts, outcomes, strict=True)]
     assert sorted(seen) == [expected, expected[::-1]]
-    assert [event.topic for event in eventually(lambda: events)] == ["t"]
+    assert [event.topic for event in eventually(lambda: logged_events(caplog, "JobCanceled"))] == ["t"]
 
 
 @pytest.mark.parametrize("wakeup", ["listen", "poll"])

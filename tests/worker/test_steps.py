@@ -18,9 +18,10 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job, testing
-from sqlalchemy_brooq.testing import advance, crash_before_settle, crash_everywhere, drain, lose_lease, run_job
+from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, run_job
 from sqlalchemy_brooq.worker.steps import SAVE_STEP
 from tests.support.commands import render_url
+from tests.support.faults import crash_before_settle, lose_lease
 from tests.support.queues import SHORT_LEASE, MakeQueue, count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -183,7 +184,7 @@ def test_crash_everywhere_follows_sleeps(session: Session, queue: brooq.Queue) -
         claim.sleep("nap", "1d")
         claim.step("mail", sent.append, "mail")
 
-    report = crash_everywhere(handle, session, queue, Job("t"), outside=sent, check=False)
+    report = crash_everywhere(handle, session, queue, Job("t"), side_effects=sent, check=False)
 
     assert [bool(place.differences) for place in report.places] == [False] * 5 + [True, False]
     assert report.places[5].statement == "(storing a step)"

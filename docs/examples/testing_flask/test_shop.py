@@ -12,7 +12,6 @@ from sqlalchemy_brooq.testing import (
     crash_everywhere,
     drain,
     enqueued,
-    lose_lease,
 )
 
 
@@ -61,18 +60,9 @@ def test_payment_timeout_is_retried(
     assert list(charged.values()) == ["Ada"]
 
 
-def test_lost_lease_charges_once(client: FlaskClient, brooq_session: Session, charged: dict[str, str]) -> None:
-    client.post("/orders", json={"customer": "Ada"})
-
-    with lose_lease("payment.charge"):
-        drain(brooq_session, shop.queue)
-
-    assert list(charged.values()) == ["Ada"]
-
-
 def test_charging_is_idempotent(brooq_session: Session, charged: dict[str, str]) -> None:
     order = shop.Order(customer="Ada")
     brooq_session.add(order)
     brooq_session.flush()
 
-    crash_everywhere(shop.charge, brooq_session, shop.queue, shop.charge.job(order.id), outside=charged)
+    crash_everywhere(shop.charge, brooq_session, shop.queue, shop.charge.job(order.id), side_effects=charged)

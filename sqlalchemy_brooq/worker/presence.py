@@ -25,10 +25,10 @@ LOCK_TIMEOUT: Final = "10ms"
 _LIMITS: Final = ("local_concurrency", "global_concurrency", "key_concurrency", "fifo", "rate_limit", "rate_burst")
 
 
-class Registration(Service):
+class Presence(Service):
     """Lists the worker called *worker* until it withdraws. Failures affect neither its jobs nor its health."""
 
-    name = "registration"
+    name = "presence"
     essential = False
 
     def __init__(

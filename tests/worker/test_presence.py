@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker import registration
+from sqlalchemy_brooq.worker import presence
 from tests.support.catalogs import run_sql
 from tests.support.commands import RunningWorker, invoke, invoke_json, render_url
 from tests.support.incident import insert_worker
@@ -53,7 +53,7 @@ def test_worker_is_listed_until_it_stops(
 def test_nothing_depends_on_the_list(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(registration, "RENEWALS_PER_TTL", 200)
+    monkeypatch.setattr(presence, "RENEWALS_PER_TTL", 200)
     queue = make_queue(engine)
     queue.register("t", lambda _claim: None)
     queue.start()
@@ -69,7 +69,7 @@ def test_nothing_depends_on_the_list(
 
     assert health is not None
     assert health.healthy
-    assert "registration" not in [service.name for service in health.loops]
+    assert "presence" not in [service.name for service in health.loops]
     eventually(lambda: count_rows(engine, "brooq_worker"))
 
 

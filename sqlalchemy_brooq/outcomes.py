@@ -1,0 +1,68 @@
+"""The outcome of an attempt: what a worker writes to the job's row when it settles the job."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from enum import StrEnum
+from typing import Final
+
+from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState, Progress
+
+
+class OutcomeLabel(StrEnum):
+    """The values of the ``outcome`` label of `brooq_settle_total`."""
+
+    DONE = "done"
+    FAILED = "failed"
+    DEAD = "dead"
+    CANCELED = "canceled"
+    PRESERVED = "preserved"
+    REQUEUED = "requeued"
+    LOST = "lost"
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of an attempt, to be written to the job's row."""
+
+    event: Event
+    delay: timedelta | None = None
+    """How long the job waits before its next attempt; ``None`` keeps its ``available_at``."""
+    refund: bool = False
+    """Whether the attempt is subtracted from ``attempts`` again."""
+    error: str | None = None
+    """The new ``last_error``; ``None`` keeps the old one."""
+    result: str | None = None
+    """The handler's return value as JSON text; ``None`` if it is not stored."""
+    traceback: str | None = None
+    """The traceback for ``errors``, if the job becomes ``failed`` or ``dead``."""
+    progress: Progress | None = None
+    """The new ``progress``; ``None`` keeps the old one."""
+    clear_payload: bool = False
+    result_dropped: bool = False
+    """Whether the handler returned a value that could not be stored."""
+
+    def simplified(self) -> Outcome | None:
+        """Return this outcome without the least important data that the database may reject, if it has any."""
+        if self.traceback or self.progress:
+            return replace(self, traceback=None, progress=None)
+        return None if self.result is None else replace(self, result=None, result_dropped=True)
+
+    @property
+    def state(self) -> JobState:
+        """The job's state after this outcome."""
+        return TRANSITIONS[self.event][1]
+
+    @property
+    def label(self) -> OutcomeLabel:
+        """The value of the label ``outcome`` in the metrics."""
+        if self.event is Event.REQUEUED:
+            return OutcomeLabel.REQUEUED
+        return OutcomeLabel.PRESERVED if self.refund and self.event is Event.FAILED else OutcomeLabel(self.state.value)
+
+
+SUCCESS: Final = Outcome(Event.DONE)
+"""The outcome of a job that has succeeded, without a result. Most attempts end with this object."""
+JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")
+"""The outcome of a job that reached its ``expires_at`` before the handler started."""
