@@ -37,6 +37,8 @@ CLIENT_CHECK_INTERVAL: Final = 250
 """Milliseconds between a server's checks, during a statement, that its client is still connected."""
 CHECKS_CLIENT: Final = "brooq_checks_client"
 """The key in a connection's ``info`` that says whether its server can make these checks."""
+IS_SIMULATED: Final = "brooq_is_simulated"
+"""The key in a connection's ``info`` that is set if its transactions are savepoints of the test helpers."""
 SERVER_TIMEOUT_SHARE: Final = 0.9
 """The part of a call's timeout after which the server cancels a statement. The client aborts only if that fails."""
 _TRANSIENT_REJECTION: Final = re.compile(
@@ -385,13 +387,12 @@ def end_with_client(connection: Connection) -> None:
     By default, it notices only when it sends a result, and keeps its locks until then. A pooler passes the disconnect
     on. Servers on Windows, and version 14 on anything but Linux, cannot do this.
     """
-    if connection.info.get(CHECKS_CLIENT) is False:
+    if connection.info.get(CHECKS_CLIENT) is False or IS_SIMULATED in connection.info:
         return
     # Unlike a query, this still lets a handler begin with SET TRANSACTION.
     setting = f"SET LOCAL client_connection_check_interval = {CLIENT_CHECK_INTERVAL}"
     dbapi = connection.dialect.loaded_dbapi
-    # The driver's cursor is faster, and may be used in an event listener.
-    with _wrap_errors(dbapi), contextlib.closing(connection.connection.cursor()) as cursor:
+    with _driver_cursor(connection) as cursor:
         if CHECKS_CLIENT in connection.info:
             cursor.execute(setting)
             return
@@ -403,6 +404,30 @@ def end_with_client(connection: Connection) -> None:
             cursor.execute("ROLLBACK TO SAVEPOINT brooq_client_check")
             connection.info[CHECKS_CLIENT] = False
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
+
+
+def mark_transaction(connection: Connection) -> None:
+    """Set a variable that lasts as long as the current transaction, for `is_transaction_marked`."""
+    if IS_SIMULATED not in connection.info:
+        with _driver_cursor(connection) as cursor:
+            cursor.execute("SET LOCAL brooq.marked = on")
+
+
+def is_transaction_marked(connection: Connection) -> bool:
+    """Return whether the current transaction is still the one in which `mark_transaction` was called."""
+    if IS_SIMULATED in connection.info:
+        return True
+    with _driver_cursor(connection) as cursor:
+        # Not SHOW, which fails if a pooler has switched to a session that has never seen the variable.
+        cursor.execute("SELECT current_setting('brooq.marked', true)")
+        return any(value == "on" for (value,) in cursor.fetchall())
+
+
+@contextlib.contextmanager
+def _driver_cursor(connection: Connection) -> Iterator[Any]:
+    """Yield a cursor of the driver, which is faster than *connection* and may be used in an event listener."""
+    with _wrap_errors(connection.dialect.loaded_dbapi), contextlib.closing(connection.connection.cursor()) as cursor:
+        yield cursor
 
 
 @contextlib.contextmanager

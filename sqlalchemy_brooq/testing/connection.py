@@ -22,9 +22,9 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, PoolProxiedConnect
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import CHECKS_CLIENT
+from sqlalchemy_brooq.db.connection import IS_SIMULATED
 from sqlalchemy_brooq.db.engines import sync_engine
-from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.errors import LifecycleError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.testing import schedules
@@ -35,6 +35,10 @@ _PSYCOPG_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 """These count as one driver, because a sync psycopg connection can also serve an async engine."""
 _READ_ONLY_STATEMENT: Final = re.compile(r"\s*(?:SELECT|SHOW|VALUES|TABLE)\b(?!.*\bINTO\b)", re.IGNORECASE | re.DOTALL)
 """A heuristic: a function called by such a statement could still write."""
+_ENDING_STATEMENT: Final = re.compile(
+    r"(?:^\s*END|(?:^|;)\s*(?:COMMIT|ROLLBACK|ABORT))(?:\s+(?:WORK|TRANSACTION|AND|NO|CHAIN))*\s*(?:;|$)", re.IGNORECASE
+)
+"""A heuristic for SQL that would end the transaction of the whole test, and so leave its data in the database."""
 _NESTING_HINT: Final = "in a test, concurrent transactions are nested savepoints on one connection"
 _DISCARDED_MESSAGE: Final = f"this transaction was rolled back together with an earlier one: {_NESTING_HINT}"
 _ABORTED_MESSAGE: Final = "current transaction is aborted, commands ignored until end of transaction block"
@@ -339,11 +343,12 @@ class _VirtualConnection:
     without effect: the test's transaction has its own.
     """
 
-    __slots__ = ("_has_written", "_savepoint", "_untracked_cursors", "autocommit", "shared")
+    __slots__ = ("_has_ended", "_has_written", "_savepoint", "_untracked_cursors", "autocommit", "shared")
 
     def __init__(self, shared: SharedConnection) -> None:
         self.shared = shared
         self._savepoint: _Savepoint | None = None
+        self._has_ended = False
         self._has_written = False
         self._untracked_cursors = 0
         self.autocommit = False
@@ -389,12 +394,14 @@ class _VirtualConnection:
             self._has_written, self._untracked_cursors = False, 0
 
     def is_in_transaction(self) -> bool:
-        """Return whether a transaction is open, like asyncpg's method. The worker uses it to detect misuse."""
-        return self._savepoint is not None
+        """Return False after a commit or rollback, like asyncpg's method. The worker uses it to detect misuse."""
+        return self._savepoint is not None or not self._has_ended
 
     def track(self, statement: str) -> None:
         """Note that *statement* is about to be executed on one of this connection's cursors."""
         self._untracked_cursors -= 1
+        if _ENDING_STATEMENT.search(statement) and "$$" not in statement:  # the body of a procedure may commit
+            raise mark_misuse(TransactionMisused("this SQL would end the transaction in which the test runs"))
         if self._has_written or _READ_ONLY_STATEMENT.match(statement):
             return
         self._has_written = True
@@ -406,6 +413,7 @@ class _VirtualConnection:
         self._raise_if_crashed()
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is not None:
+            self._has_ended = True
             self.shared.commit(savepoint)
 
     def rollback(self) -> None:
@@ -413,6 +421,7 @@ class _VirtualConnection:
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is None:
             return
+        self._has_ended = True
         if self._has_only_read or (self.autocommit and not self.shared.crashed):
             if not savepoint.discarded:
                 self.shared.commit(savepoint)
@@ -448,9 +457,9 @@ class _SharedPool(NullPool):
         self.shared = shared
 
     def connect(self) -> PoolProxiedConnection:
-        """Return a virtual connection. It never disconnects, and asking the server to check would count as a write."""
+        """Return a virtual connection. The worker must not set its variables there, which would count as a write."""
         connection = super().connect()
-        connection.info[CHECKS_CLIENT] = False
+        connection.info[IS_SIMULATED] = True
         return connection
 
     def recreate(self) -> _SharedPool:

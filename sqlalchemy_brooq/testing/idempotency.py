@@ -18,7 +18,7 @@ from sqlalchemy import Connection, DateTime, Inspector, Uuid, inspect
 
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
-from sqlalchemy_brooq.db.sql.catalog import has_written, transaction_start
+from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.enqueue import DURATION_PARAMETERS, job_table_oid, notify
 from sqlalchemy_brooq.errors import RegistrationError
@@ -40,7 +40,6 @@ _SKIPPED_STATEMENTS: Final = (
     notify(limit_wait=True),
     job_table_oid(),
     set_lock_timeout(),
-    transaction_start(),
     has_written(),
 )
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")

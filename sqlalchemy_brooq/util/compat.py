@@ -12,8 +12,7 @@ import sys
 import traceback
 from _json import encode_basestring, make_encoder
 from _queue import SimpleQueue
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, Engine, Executable, MetaData, Pool, Table
@@ -113,27 +112,6 @@ def event_listeners(engine: Engine) -> list[tuple[str, Callable[..., Any]]]:
         for name in cls.dispatch._event_names  # noqa: SLF001
         for listener in getattr(target.dispatch, name)
     ]
-
-
-@contextmanager
-def listening(connection: Connection, listeners: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
-    """Add event listeners to *connection* for the duration of the block, as if with ``retval=True``.
-
-    This bypasses the global registry of ``event.listen``, which is too slow to update for every job.
-    """
-    dispatch = connection.dispatch
-    collections = {name: getattr(dispatch, name).for_modify(dispatch).local.listeners for name in listeners}
-    for name, listener in listeners.items():
-        collections[name].append(listener)
-    # Dispatching slows down every statement, so switch it off again, unless event.listen() has set the flag meanwhile.
-    marker: Any = object()
-    had_events, connection._has_events = connection._has_events, marker  # noqa: SLF001
-    try:
-        yield
-    finally:
-        connection._has_events = had_events or connection._has_events is not marker  # noqa: SLF001
-        for name, listener in listeners.items():
-            collections[name].remove(listener)
 
 
 def invalidate_pool(connection: Connection) -> None:

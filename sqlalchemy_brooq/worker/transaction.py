@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -21,7 +20,15 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, Guard, SocketHandle, check_out, end_with_client
+from sqlalchemy_brooq.db.connection import (
+    READ_COMMITTED,
+    Guard,
+    SocketHandle,
+    check_out,
+    end_with_client,
+    is_transaction_marked,
+    mark_transaction,
+)
 from sqlalchemy_brooq.db.errors import (
     IN_FAILED_TRANSACTION,
     LOCK_ERRORS,
@@ -30,14 +37,14 @@ from sqlalchemy_brooq.db.errors import (
     sqlstate,
     standard_errors,
 )
-from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder, transaction_start
+from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, conflict_key
 from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
-from sqlalchemy_brooq.util.compat import is_flushing, listening
+from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import store
@@ -50,26 +57,10 @@ _CHAIN_LOCK_TIMEOUT: Final = "500ms"
 """How long an insert of chained jobs waits for a lock before retrying. Must be less than ``deadlock_timeout``."""
 _ON_BEGIN: Final = "_brooq_on_begin"
 """The attribute of a guarded session that holds its ``after_begin`` callback."""
-_COMMENT: Final = r"--[^\n]*+|/\*(?:[^*]|\*(?!/))*+\*/"
-_QUOTED: Final = re.compile(
-    rf"""{_COMMENT}
-    | \bE'(?:[^'\\]|\\.|'')*+' | '[^']*+' | "[^"]*+"
-    | (?<!\w)(\$(?!\d)\w*\$).*?\1
-    | \bbegin\s+atomic\b.*?;(?:\s|{_COMMENT})*+end\b""",
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
-)
-"""Matches the SQL in which a semicolon does not end a statement: comments, strings, names and function bodies."""
-_WRITES: Final = re.compile(
-    rf"(?:\s|{_COMMENT})*+(?:insert|update|delete|merge|replace|truncate|create|alter|drop)\b", re.IGNORECASE
-)
-_ENDS_TRANSACTION: Final = re.compile(
-    rf"(?:\s|{_COMMENT})*+"
-    r"(?:commit|end|abort|prepare\s+transaction|rollback(?!\s+(?:(?:work|transaction)\s+)?to\b))\b",
-    re.IGNORECASE,
-)
-"""Matches SQL that ends a transaction, but not ``ROLLBACK TO SAVEPOINT``."""
+_WRITE_TAGS: Final = ("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "CREATE", "ALTER", "DROP")
+"""How PostgreSQL's response to a write begins."""
 _MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
-_ENDED_MESSAGE: Final = f"the transaction was ended through the driver, and its writes may remain; {_MISUSE_MESSAGE}"
+_ENDED_MESSAGE: Final = f"the transaction was ended by SQL or the driver, and its writes may remain; {_MISUSE_MESSAGE}"
 _OTHER_BIND_MESSAGE: Final = (
     "a write to a second bind (database {!r}) cannot commit atomically with the job;"
     " use a session_factory with twophase=True, or commit it in a separate session"
@@ -306,9 +297,9 @@ class AttemptTransaction:
 class GuardedSession:
     """A session whose transaction application code may use, but not end. Its other binds are read-only.
 
-    Whether a transaction is ended through the session, the connection, a transaction object or SQL, a connection event
-    fires first. The listeners for these events raise `TransactionMisused`. The driver's connection fires no events, so
-    its misuse can only be detected afterwards.
+    Before SQLAlchemy ends a transaction, a connection event fires, whose listener raises `TransactionMisused`. SQL text
+    and the driver fire no such event, so they are detected afterwards: the transaction is marked before its first
+    statement, and must still have that mark when the application has finished.
     """
 
     connection: Connection
@@ -321,10 +312,9 @@ class GuardedSession:
         self._state_unknown = False
         self._misuse: str | None = None
         self._misuse_repeats = False
-        self._has_begun = False  # drivers send BEGIN with the first statement
+        self._has_begun = False
         self._is_prepared_for_abort = False
-        self._started_at: object = None
-        self._other_binds: dict[Connection, bool] = {}  # and whether the server can report their writes
+        self._other_binds: dict[Connection, _ReadOnlyBind] = {}
 
     def begin(self, watch_ping: Guard) -> None:
         """Begin a transaction on the bind of the ``job`` table.
@@ -357,10 +347,7 @@ class GuardedSession:
         Raises:
             TransactionMisused: The code tried to end it, or suppressed an error that made it unusable.
         """
-        listeners: dict[str, Any] = {
-            "before_cursor_execute": self._on_statement,
-            "after_cursor_execute": self._after_statement,
-        }
+        listeners: dict[str, Any] = {"before_cursor_execute": self._on_statement}
         if isinstance(self._transaction, TwoPhaseTransaction):
             listeners["prepare_twophase"] = listeners["commit_twophase"] = self._on_end
             listeners["rollback_twophase"] = self._on_rollback
@@ -369,20 +356,21 @@ class GuardedSession:
             vars(self.session)[_ON_BEGIN] = self._on_begin
         vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
         vars(self.session)["begin"] = self._begin_again
+        for name, listener in listeners.items():
+            event.listen(self.connection, name, listener)
         try:
-            with listening(self.connection, listeners):
-                yield
+            yield
         except Exception as error:
             if self._misuse_repeats:  # the application may have suppressed that error, and run into another one
                 mark_misuse(error)
             raise
+        finally:
+            for name, listener in listeners.items():
+                event.remove(self.connection, name, listener)
         self._check_intact()
 
     def prepare_for_abort(self) -> None:
-        """Make `abort`, or the death of the process, release the transaction's locks even during a statement.
-
-        This waits for the first statement, so that a handler does not open its transaction earlier than it needs to.
-        """
+        """Make `abort`, or the death of the process, release the transaction's locks even during a statement."""
         if self._is_prepared_for_abort:
             return
         self._is_prepared_for_abort = True
@@ -398,20 +386,19 @@ class GuardedSession:
             return
         if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
             return
-        if _is_idle(self._driver_connection):
-            self._reject(_ENDED_MESSAGE)
-        if self._started_at and _query(self.connection, transaction_start()) not in (None, self._started_at):
+        if _is_idle(self._driver_connection) or self._has_lost_mark():
             self._reject(_ENDED_MESSAGE)
 
     def check_other_binds(self) -> None:
-        """Raise `TransactionMisused` if another bind has writes that looked like reads, such as a function call."""
-        for connection, reports_writes in self._other_binds.items():
-            if reports_writes and _query(connection, has_written()):
-                self._reject(_OTHER_BIND_MESSAGE.format(connection.engine.url.database))
+        """Raise `TransactionMisused` if the application has written to another bind, or tried to."""
+        for bind in self._other_binds.values():
+            if bind.has_written():
+                self._reject(bind.message)
 
     def commit(self) -> None:
         """Commit the transaction."""
         try:
+            self._release_other_binds()
             self.session.commit()
         except BaseException:
             self._state_unknown = True
@@ -421,9 +408,8 @@ class GuardedSession:
         """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
         for name in (_ON_BEGIN, "connection", "begin"):
             vars(self.session).pop(name, None)
-        for connection in self._other_binds:
-            event.remove(connection, "before_cursor_execute", self._on_other_statement)
         try:
+            self._release_other_binds()
             if self._state_unknown:
                 self.session.invalidate()
             else:
@@ -452,15 +438,39 @@ class GuardedSession:
         elif self._socket is not None:
             self._socket.abort()
 
-    def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
-        """Wrap ``Session.connection``, which leads to the driver, to identify the transaction for `check_not_ended`.
+    def _release_other_binds(self) -> None:
+        while self._other_binds:
+            self._other_binds.popitem()[1].release()
 
-        The driver's status alone cannot distinguish one transaction from the next. Calls with ``bind_arguments`` are
-        exempt from the extra queries, because enqueuing makes them.
+    def _open(self) -> None:
+        """Open and mark the transaction. Drivers send BEGIN only with the first statement, and so does this class.
+
+        Otherwise a handler's work before that statement would count as time idle in a transaction.
         """
+        if self._has_begun:
+            return
+        self.prepare_for_abort()
+        try:
+            mark_transaction(self.connection)
+        except BaseException:
+            self._state_unknown = True
+            raise
+        self._has_begun = not _is_idle(self._driver_connection)
+
+    def _has_lost_mark(self) -> bool:
+        try:
+            return not is_transaction_marked(self.connection)
+        except DBAPIError as error:
+            if sqlstate(error) == IN_FAILED_TRANSACTION:  # it cannot commit anyway
+                return False
+            self._state_unknown = True
+            raise
+
+    def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
+        """Wrap ``Session.connection``, which leads to the driver, whose statements fire no event."""
         connection = type(self.session).connection(self.session, *args, **kwargs)
-        if connection is self.connection and not (self._started_at or kwargs.get("bind_arguments")):
-            self._started_at = _query(connection, transaction_start())
+        if connection is self.connection:
+            self._open()
         return connection
 
     def _begin_again(self, nested: bool = False) -> SessionTransaction:
@@ -492,27 +502,14 @@ class GuardedSession:
     def _on_end(self, *_: Any) -> None:
         self._reject(_MISUSE_MESSAGE)
 
-    def _on_statement(self, _connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+    def _on_statement(self, *_: Any) -> None:
         if self._has_begun and _is_idle(self._driver_connection):
             self._reject(_ENDED_MESSAGE)
-        if _has_statement(sql, _ENDS_TRANSACTION):
-            self._reject(_MISUSE_MESSAGE)
-        self.prepare_for_abort()
-        return sql, parameters
-
-    def _after_statement(self, *_: Any) -> None:
-        self._has_begun = self._has_begun or not _is_idle(self._driver_connection)
+        self._open()
 
     def _on_begin(self, connection: Connection) -> None:
         if connection is not self.connection and connection not in self._other_binds:
-            is_postgresql = connection.dialect.name == "postgresql"
-            # With the test helpers, it shares a transaction that already has writes.
-            self._other_binds[connection] = is_postgresql and not _query(connection, has_written())
-            event.listen(connection, "before_cursor_execute", self._on_other_statement)
-
-    def _on_other_statement(self, connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
-        if _has_statement(sql, _WRITES):
-            self._reject(_OTHER_BIND_MESSAGE.format(connection.engine.url.database))
+            self._other_binds[connection] = _ReadOnlyBind(connection, self._reject)
 
     def _reject(self, message: str, *, repeats: bool = True) -> None:
         self._state_unknown = True
@@ -522,6 +519,50 @@ class GuardedSession:
             follows_error = sys.exception() is not None or self.connection.get_transaction() is not self._transaction
             self._misuse, self._misuse_repeats = message, repeats and not follows_error
         raise mark_misuse(TransactionMisused(self._misuse), repeats=self._misuse_repeats)
+
+
+class _ReadOnlyBind:
+    """Calls *reject* with a message if a guarded session writes to a second *connection*.
+
+    SQLAlchemy knows in advance which of its own statements write. For SQL text, the database has to tell.
+    """
+
+    def __init__(self, connection: Connection, reject: Callable[[str], None]) -> None:
+        self.message = _OTHER_BIND_MESSAGE.format(connection.engine.url.database)
+        self._connection = connection
+        self._reject = reject
+        # With the test helpers, it shares a transaction that already has writes.
+        self._can_ask_server = connection.dialect.name == "postgresql" and not _query(connection, has_written())
+        self._sqlite_version = self._read_sqlite_version()
+        event.listen(connection, "before_cursor_execute", self._before_statement)
+        event.listen(connection, "after_cursor_execute", self._after_statement)
+
+    def has_written(self) -> bool:
+        """Return whether there were writes that looked like reads, such as a function call."""
+        if self._can_ask_server:
+            return bool(_query(self._connection, has_written()))
+        return self._read_sqlite_version() != self._sqlite_version
+
+    def release(self) -> None:
+        """Allow writes again, before the connection returns to its pool."""
+        event.remove(self._connection, "before_cursor_execute", self._before_statement)
+        event.remove(self._connection, "after_cursor_execute", self._after_statement)
+
+    def _read_sqlite_version(self) -> object:
+        """Return a value that each write to SQLite changes, or ``None`` for other databases."""
+        if self._connection.dialect.name != "sqlite":
+            return None
+        return self._connection.exec_driver_sql("SELECT total_changes(), * FROM pragma_schema_version").one()
+
+    def _before_statement(self, _connection: Any, _cursor: Any, _sql: str, _values: Any, context: Any, _: bool) -> None:
+        if context.isinsert or context.isupdate or context.isdelete or context.isddl:
+            self._reject(self.message)
+
+    def _after_statement(self, _connection: Any, cursor: Any, *_: Any) -> None:
+        changed_rows = cursor.description is None and cursor.rowcount > 0
+        tag = getattr(cursor, "statusmessage", None) or ""
+        if changed_rows or tag.startswith(_WRITE_TAGS):
+            self._reject(self.message)
 
 
 # On the class, because adding and removing a listener for each job is slow.
@@ -539,12 +580,6 @@ def chained_jobs(claim: Claim) -> list[Job]:
         values = vars(job)  # a new object needs no change tracking, and the insert validates it
         values["meta"] = {**(values.get("meta") or {}), "chained_by": str(claim.id)}
     return jobs
-
-
-def _has_statement(sql: str, pattern: re.Pattern[str]) -> bool:
-    """Return whether any of the statements in *sql* begins with *pattern*."""
-    statements = _QUOTED.sub(" ", sql).split(";") if ";" in sql else [sql]
-    return any(map(pattern.match, statements))
 
 
 def _is_idle(driver_connection: Any) -> bool:

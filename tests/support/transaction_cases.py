@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
 from typing import Any, NamedTuple
 
 from sqlalchemy import text
@@ -94,10 +93,6 @@ def then_write(action: Action) -> Action:
     return act
 
 
-def _execute(sql: str, session: Session) -> None:
-    session.execute(text(sql))
-
-
 def call_method(target: Callable[[Session], Any], name: str) -> Action:
     return lambda session: getattr(target(session), name)()
 
@@ -111,14 +106,6 @@ TARGETS: dict[str, tuple[Callable[[Session], Any], tuple[str, ...]]] = {
         ("commit", "rollback", "close"),
     ),
 }
-SQL = (
-    "COMMIT",
-    "rollback",
-    " /* comment */ end",
-    "-- comment\nABORT WORK",
-    "commit and chain",
-    "PREPARE TRANSACTION 'x'",
-)
 #: Each case first writes a note with its index.
 CASES: dict[str, Case] = {
     "return": Case(lambda _: None, "done"),
@@ -159,5 +146,3 @@ for _name, (_target, _methods) in TARGETS.items():
         CASES[f"{_name}.{_method}(), swallowed, then a write"] = _case._replace(
             action=then_write(swallowing(_action)), error=""
         )
-for _sql in SQL:
-    CASES[_sql] = Case(partial(_execute, _sql), "dead", "TransactionMisused")

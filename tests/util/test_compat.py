@@ -59,7 +59,7 @@ def test_private_names_are_confined_to_compat() -> None:
     foreign = {(path.name, name) for path, tree in trees.items() for name in private_names(tree) if name not in known}
 
     used = {"_add_table", "_flushing", "_warn", "_json_serializer", "_json_deserializer", "_run_exitfuncs"}
-    used |= {"_creator", "_event_names", "_invalidate", "_transport", "_new", "_commit_all", "_json", "_has_events"}
+    used |= {"_creator", "_event_names", "_invalidate", "_transport", "_new", "_commit_all", "_json"}
     used |= {"_add_event", "_current_frames"}
     assert foreign == {("compat.py", name) for name in used}
 

@@ -1,4 +1,4 @@
-"""Application code cannot end the worker's transaction, or write outside it through the worker's session."""
+"""Application code that ends the worker's transaction, or writes outside it through its session, fails the job."""
 
 from __future__ import annotations
 
@@ -82,11 +82,35 @@ def run(
     return {row["payload"]: (row["last_error"] or row["state"]).partition(":")[0] for row in rows}
 
 
-def test_multiple_statements_cannot_end_transaction(engine: Engine, make_queue: MakeQueue) -> None:
+@all_drivers
+def test_transaction_ended_by_sql_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)
-    endings = ("COMMIT", "rollback", "COMMIT; BEGIN", "-- it's over\nEND", r"SELECT '\'; COMMIT AND CHAIN; SELECT ''")
+    endings = ("COMMIT", "rollback", " /* comment */ end", "ABORT WORK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN")
+    rejected = {"prepare": steps(sql(INSERT), swallowing(sql("PREPARE TRANSACTION 'x'")))}
+    for ending in endings:
+        rejected[f"{ending} first"] = sql(ending)
+        rejected[f"{ending} last"] = steps(sql(INSERT), sql(ending))
+        rejected[f"{ending}, write"] = steps(sql(ending), swallowing(sql(INSERT)))
+        rejected[f"{ending}, raise"] = steps(sql(ending), raising(brooq.RetryLater("1s")))
+        rejected[f"{ending}, chain"] = steps(sql(ending), lambda _: brooq.current_claim().chain(brooq.Job("u")))
+    allowed = {
+        "savepoint": steps(sql("SAVEPOINT a"), sql(INSERT), sql("ROLLBACK TO a")),
+        "isolation": sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"),
+        "nothing": steps(),
+    }
+
+    results = run(engine, make_queue, driver, rejected | allowed)
+
+    assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_transaction_ended_among_several_statements_is_reported(
+    engine: Engine, make_queue: MakeQueue, driver: str
+) -> None:
+    create_probe_table(engine)
+    endings = ("COMMIT", "COMMIT; BEGIN", "ROLLBACK; BEGIN", "-- it's over\nEND", "COMMIT AND CHAIN; SELECT 1")
     rejected = {ending: sql(f"{INSERT}; {ending}") for ending in endings}
-    rejected["swallowed"] = swallowing(rejected["COMMIT"])
     allowed = [
         "SELECT 'it''s; commit', 1 AS \"; end\" /* ; abort */ -- ; rollback",
         r"SELECT E'\'; commit'",
@@ -95,10 +119,9 @@ def test_multiple_statements_cannot_end_transaction(engine: Engine, make_queue: 
         "CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT 1; END",
     ]
 
-    results = run(engine, make_queue, "psycopg", rejected | {each: sql(each) for each in allowed})
+    results = run(engine, make_queue, driver, rejected | {each: sql(each) for each in allowed})
 
     assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
-    assert count_rows(engine) == 0
 
 
 @all_drivers
@@ -125,7 +148,9 @@ def test_transaction_ended_through_driver_is_reported(engine: Engine, make_queue
 WRITES: dict[str, Action] = {
     "ORM": lambda session: session.add(Note(n=1)),
     "Core": lambda session: session.execute(insert(Note).values(n=2)),
-    "text": sql("/* comment */ INSERT INTO note VALUES (3)", Note),
+    "text": sql("/* comment */ INSERT INTO note (n) VALUES (3)", Note),
+    "text, swallowed": swallowing(sql("INSERT INTO note (n) VALUES (6)", Note)),
+    "text with a result": lambda session: sql("INSERT INTO note (n) VALUES (7) RETURNING n", Note)(session).all(),
     "savepoint": swallowing(in_savepoint(lambda session: session.add(Note(n=4)))),
 }
 
@@ -178,7 +203,8 @@ def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue)
     create_probe_table(engine)
     Note.metadata.create_all(engine)
     other = create_engine(engine.url, poolclass=NullPool)
-    actions = [sql(f"{INSERT}; COMMIT"), steps(sql(INSERT), raw_commit), WRITES["ORM"], sql("TABLE note", Note)]
+    endings = [sql(f"{INSERT}; COMMIT"), steps(sql(INSERT), raw_commit), steps(raw_sql(INSERT), raw_commit)]
+    actions = [*endings, *WRITES.values(), sql("TABLE note", Note)]
     queue = make_queue(engine, max_attempts=1, options={"session_factory": sessionmaker(engine, binds={Note: other})})
 
     @queue.handler("t", transactional=True)
@@ -189,7 +215,7 @@ def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue)
         session.add_all(brooq.Job("t", n) for n in range(len(actions)))
         records = testing.drain(session, queue)
 
-    assert [(record.error or "").partition(":")[0] for record in records] == [MISUSED, MISUSED, MISUSED, ""]
+    assert [(record.error or "").partition(":")[0] for record in records] == [MISUSED] * (len(actions) - 1) + [""]
     assert count_rows(engine) == 0
 
 

@@ -305,12 +305,6 @@ def describe_session() -> Executable:
 
 
 @cache
-def transaction_start() -> Executable:
-    """Select when the transaction began, in seconds. This identifies it without assigning a transaction ID."""
-    return select(func.extract("epoch", func.transaction_timestamp()))
-
-
-@cache
 def has_written() -> Executable:
     """Select whether the transaction has written to a table. ``SELECT ... FOR UPDATE`` does not count."""
     lock = _PG_LOCKS.c
