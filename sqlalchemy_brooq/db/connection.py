@@ -21,7 +21,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate, standard_errors
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
-from sqlalchemy_brooq.db.sql.common import limit_statements
+from sqlalchemy_brooq.db.sql.common import CLIENT_CHECK_INTERVAL, MARK_VARIABLE, limit_statements
 from sqlalchemy_brooq.util.compat import invalidate_pool, socket_of
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
@@ -33,8 +33,6 @@ MIN_RECONNECT_DELAY: Final = 0.1
 MAX_RECONNECT_DELAY: Final = 2.0
 PING_AFTER: Final = 0.25
 """Seconds since its last checkout after which a pooled connection is pinged. A busy worker never pings."""
-CLIENT_CHECK_INTERVAL: Final = 250
-"""Milliseconds between a server's checks, during a statement, that its client is still connected."""
 CHECKS_CLIENT: Final = "brooq_checks_client"
 """The key in a connection's ``info`` that says whether its server can make these checks."""
 IS_SIMULATED: Final = "brooq_is_simulated"
@@ -387,7 +385,7 @@ def end_with_client(connection: Connection) -> None:
     By default, it notices only when it sends a result, and keeps its locks until then. A pooler passes the disconnect
     on. Servers on Windows, and version 14 on anything but Linux, cannot do this.
     """
-    if connection.info.get(CHECKS_CLIENT) is False or IS_SIMULATED in connection.info:
+    if connection.info.get(CHECKS_CLIENT) is False:
         return
     # Unlike a query, this still lets a handler begin with SET TRANSACTION.
     setting = f"SET LOCAL client_connection_check_interval = {CLIENT_CHECK_INTERVAL}"
@@ -406,21 +404,15 @@ def end_with_client(connection: Connection) -> None:
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
 
 
-def mark_transaction(connection: Connection) -> None:
-    """Set a variable that lasts as long as the current transaction, for `is_transaction_marked`."""
-    if IS_SIMULATED not in connection.info:
-        with _driver_cursor(connection) as cursor:
-            cursor.execute("SET LOCAL brooq.marked = on")
-
-
-def is_transaction_marked(connection: Connection) -> bool:
-    """Return whether the current transaction is still the one in which `mark_transaction` was called."""
+def mark_transaction(connection: Connection) -> bool:
+    """Call `end_with_client`, and make `has_mark` true until the transaction ends. Return False if it is simulated."""
     if IS_SIMULATED in connection.info:
-        return True
-    with _driver_cursor(connection) as cursor:
-        # Not SHOW, which fails if a pooler has switched to a session that has never seen the variable.
-        cursor.execute("SELECT current_setting('brooq.marked', true)")
-        return any(value == "on" for (value,) in cursor.fetchall())
+        return False
+    end_with_client(connection)
+    if not connection.info[CHECKS_CLIENT]:  # otherwise that setting is the mark, which saves a round trip
+        with _driver_cursor(connection) as cursor:
+            cursor.execute(f"SET LOCAL {MARK_VARIABLE} = on")
+    return True
 
 
 @contextlib.contextmanager

@@ -46,7 +46,8 @@ BATCH_LOCK_TIMEOUT: Final = "100ms"
 SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
 MARK_DONE: Final = claim_sql.mark_done()
-SETTLE_STATEMENTS: Final = (SETTLE, SETTLE_DONE, MARK_DONE)
+MARK_DONE_IF_MARKED: Final = claim_sql.mark_done(if_marked=True)
+SETTLE_STATEMENTS: Final = (SETTLE, SETTLE_DONE, MARK_DONE, MARK_DONE_IF_MARKED)
 CLAIM: Final = claim_sql.claim()
 SETTLE_AND_CLAIM: Final = claim_sql.settle_and_claim()
 SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
@@ -421,13 +422,16 @@ def min_batch_size(capacity: int) -> int:
     return min(max(1, capacity // 4), MAX_BATCH_SIZE // 2)
 
 
+def mark_done(connection: Connection, claim: Claim, *, if_marked: bool) -> bool:
+    """Try to write `SUCCESS` in the open transaction, with a cheaper statement than that of `settle_one`."""
+    fence = {"worker": claim_state(claim).worker, "job_id": claim.id, "outcome_claimed_at": claim.claimed_at}
+    return bool(connection.execute(MARK_DONE_IF_MARKED if if_marked else MARK_DONE, fence).rowcount)
+
+
 def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:
     """Write *outcome* in the open transaction. Return whether it was written, and whether the job is awaited."""
-    fence = {"worker": claim_state(claim).worker, "job_id": claim.id, "outcome_claimed_at": claim.claimed_at}
-    if outcome is SUCCESS and connection.execute(MARK_DONE, fence).rowcount:
-        return True, False
     statement, parameters = _prepare_settle([Settlement(claim, outcome)])
-    missing, awaited = connection.execute(statement, {"worker": fence["worker"], **parameters}).one()
+    missing, awaited = connection.execute(statement, {"worker": claim_state(claim).worker, **parameters}).one()
     return not missing, awaited
 
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event
+from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event, select
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction
@@ -25,8 +25,6 @@ from sqlalchemy_brooq.db.connection import (
     Guard,
     SocketHandle,
     check_out,
-    end_with_client,
-    is_transaction_marked,
     mark_transaction,
 )
 from sqlalchemy_brooq.db.errors import (
@@ -38,10 +36,10 @@ from sqlalchemy_brooq.db.errors import (
     standard_errors,
 )
 from sqlalchemy_brooq.db.sql.catalog import has_written, is_blocking_lock_holder
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.db.sql.common import has_mark, set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, conflict_key
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.graph import new_ancestors
 from sqlalchemy_brooq.util.compat import is_flushing
@@ -57,6 +55,7 @@ _CHAIN_LOCK_TIMEOUT: Final = "500ms"
 """How long an insert of chained jobs waits for a lock before retrying. Must be less than ``deadlock_timeout``."""
 _ON_BEGIN: Final = "_brooq_on_begin"
 """The attribute of a guarded session that holds its ``after_begin`` callback."""
+_HAS_MARK: Final = select(has_mark())
 _WRITE_TAGS: Final = ("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "CREATE", "ALTER", "DROP")
 """How PostgreSQL's response to a write begins."""
 _MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
@@ -208,10 +207,9 @@ class AttemptTransaction:
 
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
-        # Our own query must be answered within a lease. The handler's writes below are subject to its timeouts.
+        # Our own statement must be answered within a lease. The handler's writes below are subject to its timeouts.
         self._attempt.watch_connection(self._guarded)
-        self._guarded.check_not_ended()
-        self._guarded.prepare_for_abort()
+        self._guarded.open()
         if self._outcome is None:  # a concluded attempt has no timeouts
             self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
@@ -253,7 +251,12 @@ class AttemptTransaction:
     def _try_commit(self, outcome: Outcome) -> bool:
         """Write *outcome* and commit, unless the lease is lost. Return False to retry a locked row."""
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
-        written, awaited = self._write(outcome)
+        # A plain success checks the mark itself, which saves a round trip.
+        if outcome is SUCCESS and store.mark_done(connection, claim, if_marked=self._guarded.is_marked):
+            written, awaited = True, False
+        else:
+            self._guarded.check_not_ended()
+            written, awaited = self._write(outcome)
         if written:
             attempt.mark_unconfirmed(outcome)
             self._guarded.commit()
@@ -299,7 +302,7 @@ class GuardedSession:
 
     Before SQLAlchemy ends a transaction, a connection event fires, whose listener raises `TransactionMisused`. SQL text
     and the driver fire no such event, so they are detected afterwards: the transaction is marked before its first
-    statement, and must still have that mark when the application has finished.
+    statement, and must still have that mark when the outcome is written.
     """
 
     connection: Connection
@@ -313,7 +316,7 @@ class GuardedSession:
         self._misuse: str | None = None
         self._misuse_repeats = False
         self._has_begun = False
-        self._is_prepared_for_abort = False
+        self.is_marked = False
         self._other_binds: dict[Connection, _ReadOnlyBind] = {}
 
     def begin(self, watch_ping: Guard) -> None:
@@ -369,16 +372,22 @@ class GuardedSession:
                 event.remove(self.connection, name, listener)
         self._check_intact()
 
-    def prepare_for_abort(self) -> None:
-        """Make `abort`, or the death of the process, release the transaction's locks even during a statement."""
-        if self._is_prepared_for_abort:
+    def open(self) -> None:
+        """Open and mark the transaction before its first statement, and check before later ones that it is still open.
+
+        Opening it earlier would make a handler's other work count as time idle in a transaction. From now on, `abort`
+        or the death of the process releases the transaction's locks even during a statement.
+        """
+        if self._has_begun:
+            if _is_idle(self._driver_connection):
+                self._reject(_ENDED_MESSAGE)
             return
-        self._is_prepared_for_abort = True
         try:
-            end_with_client(self.connection)
+            self.is_marked = mark_transaction(self.connection)
         except BaseException:
             self._state_unknown = True
             raise
+        self._has_begun = self.is_marked or not _is_idle(self._driver_connection)
 
     def check_not_ended(self) -> None:
         """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
@@ -386,7 +395,8 @@ class GuardedSession:
             return
         if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
             return
-        if _is_idle(self._driver_connection) or self._has_lost_mark():
+        has_ended = _is_idle(self._driver_connection)
+        if has_ended or (self.is_marked and _query(self.connection, _HAS_MARK) is False):
             self._reject(_ENDED_MESSAGE)
 
     def check_other_binds(self) -> None:
@@ -442,35 +452,11 @@ class GuardedSession:
         while self._other_binds:
             self._other_binds.popitem()[1].release()
 
-    def _open(self) -> None:
-        """Open and mark the transaction. Drivers send BEGIN only with the first statement, and so does this class.
-
-        Otherwise a handler's work before that statement would count as time idle in a transaction.
-        """
-        if self._has_begun:
-            return
-        self.prepare_for_abort()
-        try:
-            mark_transaction(self.connection)
-        except BaseException:
-            self._state_unknown = True
-            raise
-        self._has_begun = not _is_idle(self._driver_connection)
-
-    def _has_lost_mark(self) -> bool:
-        try:
-            return not is_transaction_marked(self.connection)
-        except DBAPIError as error:
-            if sqlstate(error) == IN_FAILED_TRANSACTION:  # it cannot commit anyway
-                return False
-            self._state_unknown = True
-            raise
-
     def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
         """Wrap ``Session.connection``, which leads to the driver, whose statements fire no event."""
         connection = type(self.session).connection(self.session, *args, **kwargs)
-        if connection is self.connection:
-            self._open()
+        if connection is self.connection and not self._has_begun:
+            self.open()
         return connection
 
     def _begin_again(self, nested: bool = False) -> SessionTransaction:
@@ -503,9 +489,7 @@ class GuardedSession:
         self._reject(_MISUSE_MESSAGE)
 
     def _on_statement(self, *_: Any) -> None:
-        if self._has_begun and _is_idle(self._driver_connection):
-            self._reject(_ENDED_MESSAGE)
-        self._open()
+        self.open()
 
     def _on_begin(self, connection: Connection) -> None:
         if connection is not self.connection and connection not in self._other_binds:

@@ -124,6 +124,20 @@ def test_transaction_ended_among_several_statements_is_reported(
     assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
 
 
+def test_ended_transaction_is_reported_without_client_checks(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.db.connection.CLIENT_CHECK_INTERVAL", -1)  # rejected, as on Windows
+    actions = {
+        "ended": sql("COMMIT AND CHAIN"),
+        "ended, progress": steps(sql("COMMIT AND CHAIN"), lambda _: brooq.current_claim().progress(1)),
+        "intact": sql("SELECT 1"),
+        "intact, progress": steps(sql("SELECT 1"), lambda _: brooq.current_claim().progress(1)),
+    }
+
+    assert list(run(engine, make_queue, "psycopg", actions).values()) == [MISUSED, MISUSED, "done", "done"]
+
+
 @all_drivers
 def test_transaction_ended_through_driver_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)

@@ -45,6 +45,7 @@ from sqlalchemy_brooq.db.sql.common import (
     append_error,
     clamp_timestamp,
     entering,
+    has_mark,
     held,
     in_array,
     is_json,
@@ -129,14 +130,19 @@ def settle(*, only_done: bool = False) -> Executable:
     return summary
 
 
-def mark_done() -> Executable:
+def mark_done(*, if_marked: bool = False) -> Executable:
     """Write one plain success, unless the job is locked or ``awaited``. The row count tells whether it was written.
 
     Unlike `settle` it has no arrays, so the server reuses its plan on the application's connections too.
     Parameters: ``worker``, ``job_id`` and ``outcome_claimed_at``.
+
+    Args:
+        if_marked: Whether to write nothing unless the transaction `has_mark`.
     """
     fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     job = select(JOB.c.id).where(fence, JOB.c.awaited.is_not(true()))
+    if if_marked:
+        job = job.where(has_mark())
     locked = select(job.with_for_update(skip_locked=True, key_share=True).cte("locked")).scalar_subquery()
     return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=_ENDED_AT)
 

@@ -9,7 +9,21 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
-from sqlalchemy import Update, all_, and_, bindparam, case, cast, column, func, literal_column, select, true, update
+from sqlalchemy import (
+    Update,
+    all_,
+    and_,
+    bindparam,
+    case,
+    cast,
+    column,
+    func,
+    literal_column,
+    or_,
+    select,
+    true,
+    update,
+)
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.engine import Dialect
 from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
@@ -20,6 +34,13 @@ from sqlalchemy_brooq.states import MAX_ERRORS, RESULT_DROPPED, TERMINAL, TRANSI
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
+CLIENT_CHECK_INTERVAL: Final = 251
+"""Milliseconds between a server's checks, during a statement, that its client is still connected.
+
+The value is unusual, because it also serves as the mark of a transaction; see `has_mark`.
+"""
+MARK_VARIABLE: Final = "brooq.marked"
+"""The mark of a transaction on a server that cannot make these checks."""
 
 
 class PackedArray(TypeDecorator[Sequence[Any]]):
@@ -295,3 +316,13 @@ def set_lock_timeout() -> Executable:
     """
     before = func.current_setting("lock_timeout").label("before")
     return select(before, func.set_config("lock_timeout", bindparam("limit", type_=Text), True))
+
+
+def has_mark() -> ColumnElement[bool]:
+    """Return whether the current transaction is still the one in which `mark_transaction` was called."""
+
+    def is_set(name: str, value: str) -> ColumnElement[bool]:
+        setting = func.current_setting(literal_column(f"'{name}'"), true())
+        return setting.is_not_distinct_from(literal_column(f"'{value}'"))
+
+    return or_(is_set("client_connection_check_interval", f"{CLIENT_CHECK_INTERVAL}ms"), is_set(MARK_VARIABLE, "on"))
