@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event, select
-from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
@@ -202,7 +202,7 @@ class AttemptTransaction:
     def _check_after_error(self) -> None:
         """Report an ended transaction instead of the handler's error, which would suggest that it was rolled back."""
         self._attempt.watch_connection(self._guarded)
-        with contextlib.suppress(DBAPIError):
+        with contextlib.suppress(DBAPIError, PendingRollbackError):  # the second follows a failed savepoint
             self._guarded.check_not_ended()
 
     def _flush(self) -> None:
