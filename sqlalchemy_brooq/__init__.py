@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from sqlalchemy_brooq import migrations, tracing
 from sqlalchemy_brooq.claim import Claim, current_claim
-from sqlalchemy_brooq.config import Config, HandlerOptions
+from sqlalchemy_brooq.config import Config, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.errors import (
     AttemptTimeout,
     BrooqError,
@@ -20,13 +20,13 @@ from sqlalchemy_brooq.errors import (
     FailJob,
     Interruption,
     InvalidJob,
-    InvalidPayload,
     JobNotFound,
     JobUnsuccessful,
     LeaseLost,
     LifecycleError,
     MaxExecutionExceeded,
     PayloadError,
+    PayloadMismatch,
     PreserveAttempt,
     ProtectedColumn,
     RegistrationError,
@@ -56,13 +56,16 @@ from sqlalchemy_brooq.producer.api import (
     replay,
     resume,
 )
-from sqlalchemy_brooq.queue import Queue
-from sqlalchemy_brooq.runtime import service_app
+from sqlalchemy_brooq.queue import Queue, service_app
 from sqlalchemy_brooq.schedules import Schedule
-from sqlalchemy_brooq.states import Enqueued, JobEvent, JobState, Lease, Parent
-from sqlalchemy_brooq.tasks import Task
+from sqlalchemy_brooq.states import Enqueued, Event, JobEvent, JobState, Lease, Parent
+from sqlalchemy_brooq.tasks import JobFactory, JobKeywords, Task, TaskKeywords, TransactionalTask
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.topics import HasTopic
 from sqlalchemy_brooq.util.version import __version__ as __version__
+from sqlalchemy_brooq.worker.service import ServiceHealth
+from sqlalchemy_brooq.worker.worker import Health, StopReport
 
 __all__ = [
     "AttemptTimeout",
@@ -72,13 +75,18 @@ __all__ = [
     "Config",
     "ConfigError",
     "Enqueued",
+    "Event",
     "FailJob",
+    "HandlerKeywords",
     "HandlerOptions",
+    "HasTopic",
+    "Health",
     "Interruption",
     "InvalidJob",
-    "InvalidPayload",
     "Job",
     "JobEvent",
+    "JobFactory",
+    "JobKeywords",
     "JobLogFilter",
     "JobNotFound",
     "JobState",
@@ -87,8 +95,10 @@ __all__ = [
     "LeaseLost",
     "LifecycleError",
     "MaxExecutionExceeded",
+    "Metrics",
     "Parent",
     "PayloadError",
+    "PayloadMismatch",
     "PreserveAttempt",
     "ProtectedColumn",
     "Queue",
@@ -97,12 +107,16 @@ __all__ = [
     "RetryLater",
     "Schedule",
     "SchemaMismatch",
+    "ServiceHealth",
     "Shutdown",
     "Signal",
     "Snooze",
+    "StopReport",
     "Suspended",
     "Task",
+    "TaskKeywords",
     "TransactionMisused",
+    "TransactionalTask",
     "acancel",
     "aenqueue",
     "aenqueue_many",

@@ -16,10 +16,10 @@ from functools import partial
 from typing import Any, Final, ParamSpec, Protocol
 from uuid import UUID
 
-from sqlalchemy_brooq.errors import Interruption, InvalidPayload, LifecycleError, Suspended, mark_misuse
+from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended, mark_misuse
 from sqlalchemy_brooq.models import Job, read_headers
 from sqlalchemy_brooq.states import Lease, Parent, Progress
-from sqlalchemy_brooq.util.durations import DurationLike
+from sqlalchemy_brooq.util.durations import DurationLike, parse_timeout
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 _P = ParamSpec("_P")
@@ -113,22 +113,31 @@ class Claim:
         if self._state.cause is not None:
             raise self._state.cause
 
-    def wait(self, seconds: float) -> None:
+    def wait(self, seconds: DurationLike | float) -> None:
         """Sleep for *seconds*, raising `cause` as soon as the handler is interrupted.
 
         This blocks the thread. In an ``async def`` handler, use ``asyncio.sleep`` instead.
 
+        Args:
+            seconds: A number of seconds, a ``timedelta``, or a string such as ``"500ms"``.
+
         Raises:
             Interruption: The handler should stop.
+            ValueError: *seconds* is invalid.
         """
+        try:
+            timeout = parse_timeout(seconds)
+        except ValueError as error:
+            mark_misuse(error)
+            raise
         with _lock:
             self.check()
             wakeup = self._state.wakeup = self._state.wakeup or threading.Event()
-        wakeup.wait(seconds)
+        wakeup.wait(timeout)
         self.check()
 
     def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
-        """Report how far the job has got. This never blocks, so call it as often as you like, also from async code.
+        """Report the job's progress. This never blocks, so call it as often as you like, also from async code.
 
         The worker writes the latest values to ``job.progress`` about once a second, and with the attempt's outcome.
 
@@ -350,15 +359,6 @@ def current_claim() -> Claim:
     if claim is None:
         raise LookupError("current_claim() was called outside a job; it only works in code that a worker is running")
     return claim
-
-
-def load_payload(claim: Claim, load: Callable[[Any], Any]) -> Any:
-    """Convert the payload of *claim* for its handler, and record whether *load* rejects it."""
-    try:
-        return load(claim.payload)
-    except InvalidPayload:
-        claim_state(claim).payload_rejected = True
-        raise
 
 
 def claim_state(claim: Claim) -> ClaimState:

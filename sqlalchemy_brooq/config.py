@@ -16,7 +16,20 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypedDict, TypeVar, dataclass_transform
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    Self,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    dataclass_transform,
+    get_args,
+)
 
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr, suggest
@@ -47,6 +60,12 @@ _SYNONYMS: Final = {
     "eta": "available_at",
 }
 """Names from other queues, for which the closest spelling would be a misleading suggestion."""
+
+Wakeup: TypeAlias = Literal["listen", "poll"]
+Interrupt: TypeAlias = Literal["cooperative", "raise"]
+OnInvalid: TypeAlias = Literal["retry", "dead"]
+Missed: TypeAlias = Literal["latest", "all"]
+Overlap: TypeAlias = Literal["allow", "skip"]
 
 _T = TypeVar("_T")
 _Stored = TypeVar("_Stored")
@@ -145,7 +164,8 @@ def _at_least(minimum: int) -> Rule:
     return Rule(f"at least {minimum}", lambda value: value >= minimum)
 
 
-def _one_of(*choices: str) -> Rule:
+def _one_of(literal: object) -> Rule:
+    choices = get_args(literal)
     return Rule(" or ".join(map(repr, choices)), lambda value: value in choices)
 
 
@@ -289,10 +309,10 @@ class Config(_Settings):
     poll_interval: _Duration = Setting(
         DURATION, "1s", _POSITIVE, help="How often an idle worker polls for jobs, plus a random jitter of up to half."
     )
-    wakeup: _Str = Setting(
+    wakeup: Setting[Wakeup, Wakeup] = Setting(
         STRING,
         "listen",
-        _one_of("listen", "poll"),
+        _one_of(Wakeup),
         help="With listen, PostgreSQL notifies workers of new jobs; with poll, they only poll.",
     )
     lease: _Duration = Setting(
@@ -419,22 +439,24 @@ class _HandlerOnlyOptions(_Settings):
     backoff: Setting[tuple[timedelta, ...] | _BackoffFunction | None, _Backoff | None] = Setting(
         BACKOFF, help="The exact retry delays, of which the last repeats, or a function of the attempt and the error."
     )
-    interrupt: _Str = Setting(
+    interrupt: Setting[Interrupt, Interrupt] = Setting(
         STRING,
         "cooperative",
-        _one_of("cooperative", "raise"),
+        _one_of(Interrupt),
         help="How a sync handler is interrupted: it checks its claim, or an exception is raised in its thread.",
     )
-    on_invalid: _Str = Setting(
-        STRING, "retry", _one_of("retry", "dead"), help="Whether a job with an invalid payload is retried or dead."
+    on_invalid: Setting[OnInvalid, OnInvalid] = Setting(
+        STRING, "retry", _one_of(OnInvalid), help="Whether a job with an invalid payload is retried or dead."
     )
     cron: _OptionalStr = Setting(CRON, help="When to enqueue a periodic job of the topic.")
     every: _OptionalDuration = Setting(DURATION, None, _AT_LEAST_A_SECOND, help="An interval to use instead of cron.")
     timezone: _Str = Setting(TIME_ZONE, "UTC", help="The time zone of cron.")
-    missed: _Str = Setting(STRING, "latest", _one_of("latest", "all"), help="Which missed ticks fire after downtime.")
+    missed: Setting[Missed, Missed] = Setting(
+        STRING, "latest", _one_of(Missed), help="Which missed ticks fire after downtime."
+    )
     catch_up: _Duration = Setting(DURATION, "1d", help="How old a missed tick may be and still fire.")
-    overlap: _Str = Setting(
-        STRING, "allow", _one_of("allow", "skip"), help="Whether a tick fires while the previous job is unfinished."
+    overlap: Setting[Overlap, Overlap] = Setting(
+        STRING, "allow", _one_of(Overlap), help="Whether a tick fires while the previous job is unfinished."
     )
     local_concurrency: _OptionalInt = Setting(
         INTEGER, None, _at_least(1), help="How many slots the topic may occupy in each process."
@@ -479,6 +501,8 @@ class HandlerOptions(_HandlerOnlyOptions):
 
         Raises:
             ConfigError: An option conflicts with a setting.
+
+        :meta private:
         """
         own = {name: value for name, value in vars(self).items() if value is not None}
         values = {name: getattr(config, name) for name in SETTINGS} | own
@@ -504,7 +528,7 @@ _settings_class(ResolvedOptions)  # as a decorator, it would make mypy read inhe
 
 
 class CallKeywords(TypedDict, total=False):
-    """The keyword arguments of `Queue.handler`, for type checkers, which cannot derive them from a dataclass."""
+    """The options except ``transactional``, for type checkers, which cannot derive them from a dataclass."""
 
     max_attempts: int | None
     attempt_timeout: DurationLike | None
@@ -516,14 +540,14 @@ class CallKeywords(TypedDict, total=False):
     keep_payload: bool
     retry_on: _Exceptions | None
     backoff: _Backoff | None
-    interrupt: str
-    on_invalid: str
+    interrupt: Interrupt
+    on_invalid: OnInvalid
     cron: str | None
     every: DurationLike | None
     timezone: str
-    missed: str
+    missed: Missed
     catch_up: DurationLike
-    overlap: str
+    overlap: Overlap
     local_concurrency: int | None
     global_concurrency: int | None
     key_concurrency: int | None
@@ -533,7 +557,7 @@ class CallKeywords(TypedDict, total=False):
 
 
 class HandlerKeywords(CallKeywords, total=False):
-    """Adds the option on which `Queue.handler` is overloaded."""
+    """The keyword arguments of `Queue.handler` and `Queue.register`: the options of `HandlerOptions`."""
 
     transactional: bool
 

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
+from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration, parse_duration
 
@@ -51,8 +52,8 @@ class PayloadError(InvalidJob):
     """A payload can't be stored in ``jsonb``, or would not arrive unchanged; no SQL was sent."""
 
 
-class InvalidPayload(BrooqError, ValueError):
-    """The payload does not match the type that the handler's parameter is annotated with.
+class PayloadMismatch(BrooqError, ValueError):
+    """The payload does not match the parameters of the task.
 
     A handler may also raise it after checks of its own. The option ``on_invalid`` decides what happens to the job.
 
@@ -100,12 +101,12 @@ class JobUnsuccessful(BrooqError):
 
     job_id: UUID
     """The job's id."""
-    state: str
+    state: JobState
     """``dead`` or ``canceled``."""
     last_error: str | None
     """The job's ``last_error``."""
 
-    def __init__(self, job_id: UUID, state: str, last_error: str | None) -> None:
+    def __init__(self, job_id: UUID, state: JobState, last_error: str | None) -> None:
         super().__init__(f"job {job_id} is {state}" + (f": {last_error}" if last_error else ""))
         self.job_id, self.state, self.last_error = job_id, state, last_error
 

@@ -7,18 +7,18 @@ import functools
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import Field, replace
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, ClassVar, Final, Protocol, TypeVar, get_type_hints, overload
+from typing import Any, Final, Protocol, TypeVar, get_type_hints, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.claim import Claim, load_payload
+from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
-from sqlalchemy_brooq.payload import ReturnType, is_payload_type, make_loader, union_classes
+from sqlalchemy_brooq.payload import ReturnType, is_payload_type, union_classes
 from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util import suggest
@@ -28,6 +28,7 @@ from sqlalchemy_brooq.worker.middleware import Middleware
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 TASK_HINT: Final = "for a function with ordinary arguments, use @queue.task"
+_PAYLOAD_HINT: Final = "for typed arguments, use @queue.task, or call Model.model_validate(claim.payload)"
 
 
 class Registry:
@@ -79,16 +80,17 @@ class Registry:
             existing, new = qualified_name(self.handlers[topic].function), qualified_name(function)
             raise RegistrationError(f"topic {topic!r} already has a handler: {existing}; give {new} another topic")
         try:
-            call = function if is_task else _adapt_handler(function, transactional=resolved.transactional)
+            if not is_task:
+                _check_handler(function, transactional=resolved.transactional)
         except TypeError as error:
             raise RegistrationError(f"invalid handler for {topic!r}: {error}") from error.__cause__
-        is_async = _is_async(vars(call)["__wrapped__"] if is_task else function)
+        is_async = _is_async(vars(function)["__wrapped__"] if is_task else function)
         if is_async and options.interrupt == "raise":
             raise ConfigError(
                 [f"interrupt: 'raise' has no effect on {topic!r}, which is async and is canceled; remove it"]
             )
         return_type = ReturnType(functools.partial(_evaluate_return_annotation, function))
-        handler = Handler(topic, call, resolved, is_async, is_task, return_type=return_type)
+        handler = Handler(topic, function, resolved, is_async, is_task, return_type=return_type)
         handler = _with_middleware(handler, self._middleware)
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:
@@ -98,8 +100,8 @@ class Registry:
         self.handlers = MappingProxyType({**self.handlers, topic: handler})
         self._options = {**self._options, topic: options}
         if resolved.transactional:
-            for parameter in get_signature(call).parameters.values():
-                classes = union_classes(evaluate_annotation(parameter.annotation, call))
+            for parameter in get_signature(function).parameters.values():
+                classes = union_classes(evaluate_annotation(parameter.annotation, function))
                 self.session_classes.update(cls for cls in classes if is_subclass(cls, Session, AsyncSession))
 
     def add_schedule(self, schedule: Schedule, job_options: Mapping[str, str]) -> None:
@@ -192,17 +194,13 @@ def _check_engine(handler: Handler, has_async_engine: bool | None) -> None:
 # Handler signatures
 
 
-def _adapt_handler(function: Callable[..., Any], *, transactional: bool) -> Callable[..., Any]:
-    """Return *function* in the form that the worker calls: ``(claim)``, or ``(claim, session)`` if transactional.
-
-    Raises:
-        TypeError: *function* is not a valid handler.
-    """
+def _check_handler(function: Callable[..., Any], *, transactional: bool) -> None:
+    """Raise `TypeError` unless *function* takes ``(claim)``, or ``(claim, session)`` if it is *transactional*."""
     check_callable(function)
     try:
         signature = get_signature(function)
     except ValueError:  # a builtin without a signature
-        return function
+        return
 
     _check_claim(signature, function)
     hints = {
@@ -210,24 +208,12 @@ def _adapt_handler(function: Callable[..., Any], *, transactional: bool) -> Call
         for parameter in list(signature.parameters.values())[1 : 3 if transactional else 2]
         if parameter.kind in POSITIONAL
     }
-    payloads = [(index, hint) for index, hint in enumerate(hints.values()) if is_payload_type(hint)]
-    if len(payloads) > 1:
-        raise TypeError("two parameters have a payload type, but one of them must receive the session")
-    _check_arguments(signature, hints, transactional=transactional, typed=bool(payloads))
+    for name, hint in hints.items():
+        if is_payload_type(hint):  # it would silently get the session, or keep its default
+            raise TypeError(f"parameter {name!r} would not receive the payload; {_PAYLOAD_HINT}")
+    _check_arguments(signature, hints, transactional=transactional)
     if transactional:
         check_session_type(hints, function)
-    return _with_payload(function, *payloads[0]) if payloads else function
-
-
-def _with_payload(function: Callable[..., Any], index: int, annotation: Any) -> Callable[..., Any]:
-    """Wrap *function* so that it receives the typed payload, at position *index* after the claim."""
-    load = make_loader(annotation)
-
-    @functools.wraps(function, updated=())
-    def call(claim: Claim, *args: Any) -> Any:
-        return function(claim, *args[:index], load_payload(claim, load), *args[index:])
-
-    return call
 
 
 def check_callable(function: Callable[..., Any]) -> None:
@@ -244,20 +230,20 @@ def _check_claim(signature: inspect.Signature, function: Callable[..., Any]) -> 
         raise TypeError(f"its first parameter, {first.name!r}, would receive a Claim; {TASK_HINT}")
 
 
-def _check_arguments(signature: inspect.Signature, hints: dict[str, Any], *, transactional: bool, typed: bool) -> None:
-    arguments = ["claim", *["payload"] * typed, *["session"] * transactional]
+def _check_arguments(signature: inspect.Signature, hints: dict[str, Any], *, transactional: bool) -> None:
+    arguments = ["claim", "session"] if transactional else ["claim"]
     try:
         signature.bind(*arguments)
     except TypeError as error:
         message = f"it must accept ({', '.join(arguments)}): {error}"
         has_session = "session" in hints or any(is_subclass(hint, Session, AsyncSession) for hint in hints.values())
-        if name := next((name for name, hint in hints.items() if isinstance(hint, Exception)), None):
-            message += f"; {describe_unresolved(name, hints[name])}"
-        elif has_session and not transactional:
+        if has_session and not transactional:
             message += "; set transactional=True to receive a session"
-        elif hints and not typed:
-            message += "; to receive the payload, use a dataclass, TypedDict, pydantic model or msgspec Struct"
-        raise TypeError(message if "claim" in signature.parameters else f"{message}; {TASK_HINT}") from None
+        elif hints:
+            message += f"; {_PAYLOAD_HINT}"
+        elif "claim" not in signature.parameters:
+            message += f"; {TASK_HINT}"
+        raise TypeError(message) from None
 
 
 def check_session_type(hints: dict[str, Any], function: Callable[..., Any]) -> None:
@@ -279,7 +265,7 @@ def get_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
-    """Return the evaluated annotation, or the exception, which matters only if the parameter is for the payload."""
+    """Return the evaluated annotation, or the exception, which matters only for the arguments of a task."""
     function = inspect.unwrap(function)
     if isinstance(function, functools.partial):
         return evaluate_annotation(annotation, function.func)
@@ -297,14 +283,6 @@ def _evaluate_return_annotation(function: Callable[..., Any]) -> Any:
         return evaluate_annotation(get_signature(function).return_annotation, function)
     except ValueError:  # a builtin without a signature
         return Any
-
-
-def describe_unresolved(name: str, error: Exception) -> str:
-    """Return the message for a parameter whose annotation raised *error*."""
-    return (
-        f"cannot resolve the annotation of {name!r} ({error}):"
-        " define or import the type at module level, outside `if TYPE_CHECKING`, before the function"
-    )
 
 
 def can_receive(hint: Any, *classes: type) -> bool:
@@ -331,30 +309,11 @@ def is_subclass(hint: Any, *classes: type) -> bool:
 
 
 # The static types of `Queue.handler`. A handler that takes only a claim, or a claim and a session, keeps its own type.
-# With a payload or a session subclass the parameter types must be inferred, so the result is a `Callable`.
-
-
-class _DataclassLike(Protocol):
-    __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
-
-
-class _TypedDictLike(Protocol):
-    __total__: ClassVar[bool]
-    __required_keys__: ClassVar[frozenset[str]]
-
-
-class _StructLike(Protocol):
-    __struct_fields__: ClassVar[tuple[str, ...]]
-
-
-class _PydanticLike(Protocol):
-    __pydantic_validator__: ClassVar[Any]
-
+# With a session subclass the parameter type must be inferred, so the result is a `Callable`.
 
 _F = TypeVar("_F", bound=Callable[[Claim], Any])
 _SF = TypeVar("_SF", bound=Callable[[Claim, Session], Any])
 _AF = TypeVar("_AF", bound=Callable[[Claim, AsyncSession], Awaitable[Any]])
-_P = TypeVar("_P", bound=_DataclassLike | _TypedDictLike | _StructLike | _PydanticLike | None)
 _S = TypeVar("_S", bound=Session)
 _A = TypeVar("_A", bound=AsyncSession)
 _R = TypeVar("_R")
@@ -362,29 +321,19 @@ _AR = TypeVar("_AR", bound=Awaitable[Any])
 
 
 class HandlerDecorator(Protocol):
-    """Decorates a handler that is not transactional: ``(claim)`` or ``(claim, payload)``."""
+    """Decorates a handler that is not transactional: ``(claim)``."""
 
-    @overload
-    def __call__(self, function: _F, /) -> _F: ...
-    @overload
-    def __call__(self, function: Callable[[Claim, _P], _R], /) -> Callable[[Claim, _P], _R]: ...
+    def __call__(self, function: _F, /) -> _F:
+        """Register *function*."""
 
 
 class TransactionalDecorator(Protocol):
-    """Decorates a transactional handler: ``(claim, session)``, or with the payload before or after the session."""
+    """Decorates a transactional handler: ``(claim, session)``."""
 
     @overload
     def __call__(self, function: _AF, /) -> _AF: ...
     @overload
     def __call__(self, function: _SF, /) -> _SF: ...
-    @overload
-    def __call__(self, function: Callable[[Claim, _P, _A], _AR], /) -> Callable[[Claim, _P, _A], _AR]: ...
-    @overload
-    def __call__(self, function: Callable[[Claim, _P, _S], _R], /) -> Callable[[Claim, _P, _S], _R]: ...
-    @overload
-    def __call__(self, function: Callable[[Claim, _A, _P], _AR], /) -> Callable[[Claim, _A, _P], _AR]: ...
-    @overload
-    def __call__(self, function: Callable[[Claim, _S, _P], _R], /) -> Callable[[Claim, _S, _P], _R]: ...
     @overload
     def __call__(self, function: Callable[[Claim, _A], _AR], /) -> Callable[[Claim, _A], _AR]: ...
     @overload

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
 from functools import partial, update_wrapper, wraps
 from inspect import iscoroutinefunction, unwrap
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 import sqlalchemy as sa
@@ -29,6 +29,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy_brooq import payload as payloads
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
+from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.compat import add_table
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
@@ -77,6 +78,9 @@ _TIMED_CHILD_MESSAGE: Final = (
 )
 _MAX_SCHEMA_BYTES: Final = 63
 _MAX_HEADER_CHARS: Final = 8192
+
+StateName: TypeAlias = Literal["pending", "processing", "failed", "done", "dead", "canceled"]
+"""The values of `JobState`, as they are read from the database. They compare equal to its members."""
 
 _Init = TypeVar("_Init", bound=Callable[..., None])
 _Hook = TypeVar("_Hook", bound=Callable[["Job"], object])
@@ -192,7 +196,8 @@ class Job(Base):
 
     Args:
         topic: The kind of work, which selects the handler: 1 to 255 characters of ``a-z 0-9 . - _``, beginning with a
-            letter or digit.
+            letter or digit. A task stands for its topic; only ``task.job()`` checks the arguments and applies the
+            defaults of the decorator.
         payload: Any JSON value; ``None`` is JSON's ``null``. Objects of dataclasses, msgspec Structs and pydantic
             models are written as JSON, also within lists and dicts. A ``UUID``, ``datetime``, ``date`` or ``Decimal``
             becomes a string, and an ``Enum`` its value.
@@ -240,7 +245,7 @@ class Job(Base):
     topic: Mapped[str]
     priority: Mapped[int] = mapped_column(sa.SmallInteger, server_default=text("0"))
     payload: Mapped[Any] = mapped_column(JSONB(none_as_null=False), nullable=False, server_default=text("'{}'::jsonb"))
-    state: Mapped[str] = mapped_column(server_default=text("'pending'::text"))
+    state: Mapped[StateName | JobState] = mapped_column(sa.Text, server_default=text("'pending'::text"))
     attempts: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
     requeues: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
     available_at: Mapped[datetime] = MergedIfChanged(
@@ -273,7 +278,7 @@ class Job(Base):
     @_forward_only_given_arguments
     def __init__(
         self,
-        topic: str,
+        topic: TopicLike,
         payload: Any = payloads.EMPTY,
         *,
         idempotency_key: str | None = None,
@@ -560,13 +565,14 @@ def use_tables(dialect: Dialect) -> None:
     _tables_used = True
 
 
-def validate_topic(topic: str) -> str:
-    """Return *topic* as a plain ``str``, or raise `InvalidJob`."""
+def validate_topic(topic: TopicLike) -> str:
+    """Return *topic*, or the topic of a task, as a plain ``str``; or raise `InvalidJob`."""
+    topic = topic_of(topic)
     if isinstance(topic, str) and len(topic) <= MAX_NAME_LENGTH and _TOPIC_PATTERN.fullmatch(topic):
         return str.__str__(topic)  # drivers treat a StrEnum differently
     if callable(topic):
-        name = getattr(topic, "__name__", "task")
-        raise InvalidJob(f"topic must be a string, got {name}: for a @queue.task, use {name}.job(...) or {name}.topic")
+        name = getattr(topic, "__name__", "a function")
+        raise InvalidJob(f"topic must be a string or a task, got {name}: decorate it with @queue.task")
     length = f" ({len(topic)} characters)" if isinstance(topic, str) and len(topic) > MAX_NAME_LENGTH else ""
     raise InvalidJob(
         f"topic must be 1 to {MAX_NAME_LENGTH} characters of a-z 0-9 . - _ and start with a letter or digit,"

@@ -26,7 +26,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NamedTuple, NewType, Union, get_args, get_origin
 from uuid import UUID
 
-from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
+from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
 from sqlalchemy_brooq.util.compat import dump_json
 from sqlalchemy_brooq.util.values import (
     JSON_SCALARS,
@@ -344,7 +344,7 @@ def _dump_json_form(model: Any) -> Any:
 
 
 def _dump_payload_model(model: Any) -> Any:
-    """Convert a model, or raise `PayloadError` if a typed handler would silently get other values.
+    """Convert a model, or raise `PayloadError` if a handler that rebuilds it would silently get other values.
 
     The handler may instead read the JSON itself, so defaults are stored, except for an unset ``None``.
     """
@@ -362,7 +362,7 @@ def _dump_payload_model(model: Any) -> Any:
         return forms[-1]
     change = None
     for form in forms:
-        with contextlib.suppress(Exception):  # a typed handler fails with it too, and other readers do not mind
+        with contextlib.suppress(Exception):  # rebuilding it fails in the handler too, and other readers do not mind
             if (change := find_change(model, load(form), _json_forms)) is None:
                 return form
     if change is not None:
@@ -467,7 +467,7 @@ def _pydantic_dumper() -> Callable[..., Any]:
 
 
 def make_loader(annotation: Any) -> Loader:
-    """Return a function that converts a JSON value to *annotation*, or raises `InvalidPayload`.
+    """Return a function that converts a JSON value to *annotation*, or raises `PayloadMismatch`.
 
     Raises:
         TypeError: The annotation is unsupported, or refers to an undefined name.
@@ -484,8 +484,6 @@ def _make_uuid_parser() -> Loader:
 def _make_adapter(annotation: Any, root: str = "", **config: Any) -> _PydanticAdapter | _MsgspecAdapter:
     """Return the adapter for *annotation*. The paths in its error messages begin with *root*."""
     classes = union_classes(annotation)
-    if table := next(filter(_is_sqlmodel_table, classes), None):
-        raise TypeError(f"{table.__name__} is a table model: enqueue its primary key and load the row in the handler")
     try:
         if classes and all(map(is_struct, classes)):
             return _MsgspecAdapter(annotation, root)
@@ -517,14 +515,14 @@ class _PydanticAdapter:
             # to_json() is several times faster, but would also accept what is not JSON.
             text = self._core.to_json([value]) if type(value) in (str, int) else json.dumps([value])
         except RecursionError:
-            raise InvalidPayload("payload: nested too deeply") from None
+            raise PayloadMismatch("payload: nested too deeply") from None
         except TypeError:  # the engine's json_deserializer has produced other types
             return self._validate(partial(self._adapter.validate_python, strict=False), [value])
         # Strict mode accepts a string for a date only in JSON.
         return self._validate(self._adapter.validator.validate_json, text)
 
     def validate(self, value: Any) -> Any:
-        """Return what the annotation makes of the Python object *value*, or raise `InvalidPayload`."""
+        """Return what the annotation makes of the Python object *value*, or raise `PayloadMismatch`."""
         return self._validate(self._object_adapter.validate_python, [value])
 
     @cached_property
@@ -575,7 +573,7 @@ class _PydanticAdapter:
             problems = [_format_error(each, self._declared, self._root) for each in error.errors()[:_MAX_PROBLEMS]]
             if omitted := error.error_count() - len(problems):
                 problems.append(f"and {omitted} more")
-        raise InvalidPayload(*problems)  # outside the except block, so that the original is not chained
+        raise PayloadMismatch(*problems)  # outside the except block, so that the original is not chained
 
 
 def _check_loadable(schema: Any, definitions: dict[str, Any]) -> None:
@@ -640,7 +638,7 @@ class _MsgspecAdapter:
             return self._msgspec.convert(value, self._annotation, str_keys=True)
         except self._msgspec.ValidationError as error:
             problem = _format_msgspec_error(str(error), self._root)
-        raise InvalidPayload(problem)
+        raise PayloadMismatch(problem)
 
     def validate(self, value: Any) -> Any:
         """Return *value* as a Struct, which only `load` can check."""
@@ -678,7 +676,7 @@ class ArgumentCodec:
         self._parse_uuid = _make_uuid_parser() if annotation is UUID else None
 
     def load(self, value: Any) -> Any:
-        """Return the argument for a JSON value, or raise `InvalidPayload`."""
+        """Return the argument for a JSON value, or raise `PayloadMismatch`."""
         if type(value) is self._scalar_type:
             return value
         if self._parse_uuid is not None:
@@ -702,7 +700,7 @@ class ArgumentCodec:
             trip = self._round_trip(value)
             if objects or not is_equal(trip.loaded, expected):  # without models, equality is enough
                 self._check(trip, value, expected)
-        except InvalidPayload as error:
+        except PayloadMismatch as error:
             raise PayloadError(f"invalid argument {error}") from None
         except RecursionError:
             raise _too_deep(self._what) from None
@@ -714,24 +712,24 @@ class ArgumentCodec:
         def without(omit: list[ModelField]) -> _RoundTrip:
             try:
                 return self._check(self._round_trip(adapter.dump(value, omit, by_alias=True)), value, expected)
-            except (InvalidPayload, PayloadError):
-                with contextlib.suppress(InvalidPayload, PayloadError):  # a model does not read serialization aliases
+            except (PayloadMismatch, PayloadError):
+                with contextlib.suppress(PayloadMismatch, PayloadError):  # a model does not read serialization aliases
                     return self._check(self._round_trip(adapter.dump(value, omit, by_alias=False)), value, expected)
                 raise
 
         def is_enough(omit: list[ModelField], goal: Any) -> bool:
-            with contextlib.suppress(InvalidPayload, PayloadError):
+            with contextlib.suppress(PayloadMismatch, PayloadError):
                 return _is_identical(without(omit).loaded, goal)
             return False
 
         unset = adapter.find_unset(value)
-        with contextlib.suppress(InvalidPayload, PayloadError):
+        with contextlib.suppress(PayloadMismatch, PayloadError):
             shortest = without(unset)
             if not unset or find_change(shortest.loaded, expected, _json_forms) is None:  # the usual case
                 return shortest
         try:
             goal = without([]).loaded
-        except (InvalidPayload, PayloadError):  # a default need not be valid, as in `name: str = None`
+        except (PayloadMismatch, PayloadError):  # a default need not be valid, as in `name: str = None`
             goal = without(unset).loaded
         if is_enough(unset, goal):
             return without(unset)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -12,36 +11,44 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
+from wsgiref.types import WSGIApplication
 
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
-from sqlalchemy_brooq.db.connection import check_out, short_transaction
-from sqlalchemy_brooq.db.engines import Database, begin_read_committed, is_factory_of, sync_engine
-from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, Registry, TransactionalDecorator, qualified_name
-from sqlalchemy_brooq.models import Job, use_tables, validate_topic
-from sqlalchemy_brooq.producer import api, notify
-from sqlalchemy_brooq.runtime import QueueGroup
+from sqlalchemy_brooq.group import QueueGroup, describe_health
+from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator, qualified_name
+from sqlalchemy_brooq.lifecycle import QueueState
+from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued, JobEvent
-from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
+from sqlalchemy_brooq.tasks import (
+    P,
+    R,
+    Task,
+    TaskDecorator,
+    TaskKeywords,
+    TransactionalTask,
+    TransactionalTaskDecorator,
+    tick_keywords,
+)
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.tracing import untraced
+from sqlalchemy_brooq.telemetry.server import HealthApp
+from sqlalchemy_brooq.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.util.durations import DurationLike
-from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import late_logger
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
-from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.signals import StopSignals
-from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
+from sqlalchemy_brooq.worker.worker import Health, StopReport
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -59,7 +66,7 @@ class Queue:
         session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
             ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``, or a session class. By default, sessions have
             the class with which transactional handlers annotate them, such as SQLModel's ``Session``.
-        registry: The prometheus_client registry for the metrics; the global one by default.
+        metrics_registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
             driver, the default copies its URL, ``connect_args`` and event listeners; starting raises `LifecycleError`
             if psycopg cannot use one of them.
@@ -74,29 +81,35 @@ class Queue:
         config: Config | None = None,
         *,
         session_factory: Callable[[], Any] | None = None,
-        registry: CollectorRegistry | None = None,
+        metrics_registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
     ) -> None:
-        self._database: Database | None = None
-        # Given together with an engine, these two belong to it, and must not carry over to the next one.
-        self._session_factory, self._worker_engine = (None, None) if engine else (session_factory, worker_engine)
-        self.handler_registry = Registry()  # internal, for the test helpers and the commands
-        self.config = config if config is not None else Config()
-        self.metrics = Metrics(registry)
-        self.metrics.count_enqueued(notify.subscribe)
-        self._lock = threading.Lock()
-        self._worker: Worker | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._unsubscribe: Callable[[], object] = lambda: None
-        self._closed = False
-        self.last_report = StopReport(0, 0)  # internal: what `run` returns if the application has called `stop`
-        register_after_fork(self._reset_after_fork)
-        if engine is not None:
+        config = config if config is not None else Config()
+        if engine is None:
+            self._state = QueueState(config, metrics_registry, session_factory, worker_engine)
+        else:
+            # Given together with an engine, these two belong to it, and must not carry over to the next one.
+            self._state = QueueState(config, metrics_registry)
             self.bind(engine, session_factory=session_factory, worker_engine=worker_engine)
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "running" if self._worker else "idle" if self.is_bound else "unbound"
-        return f"<Queue {state} serving {', '.join(sorted(self.topics)) or 'no topic'}>"
+        if self._state.is_closed:
+            status = "closed"
+        elif self._state.worker is not None:
+            status = "running"
+        else:
+            status = "idle" if self.is_bound else "unbound"
+        return f"<Queue {status} serving {', '.join(sorted(self.topics)) or 'no topic'}>"
+
+    @property
+    def config(self) -> Config:
+        """The queue's settings. To change them, use `bind` or `reconfigure`."""
+        return self._state.config
+
+    @property
+    def metrics(self) -> Metrics:
+        """The queue's Prometheus metrics."""
+        return self._state.metrics
 
     # -- the database
 
@@ -106,7 +119,7 @@ class Queue:
         config: Config | None = None,
         *,
         session_factory: Callable[[], Any] | None = None,
-        registry: CollectorRegistry | None = None,
+        metrics_registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
     ) -> None:
         """Use the database of *engine*. The arguments are those of `Queue`. No connection is opened.
@@ -121,18 +134,7 @@ class Queue:
             RegistrationError: A transactional handler is async and the engine is not, or the reverse.
             ConfigError: *config* conflicts with the options of a handler.
         """
-        session_factory, worker_engine = session_factory or self._session_factory, worker_engine or self._worker_engine
-        database = Database(engine, session_factory, worker_engine, self.handler_registry.session_classes)
-        with self._lock:
-            if self._worker is not None:
-                raise LifecycleError("cannot bind a running queue: call stop() first")
-            self.handler_registry.bind(config or self.config, has_async_engine=isinstance(engine, AsyncEngine))
-            if self._database is not None:
-                self._database.close()
-            self._database, self.config, self._closed = database, config or self.config, False
-            if registry is not None:
-                self.metrics = Metrics(registry)
-                self.metrics.count_enqueued(notify.subscribe)
+        self._state.bind(engine, config, session_factory, metrics_registry, worker_engine)
 
     def copy(self, engine: Engine | AsyncEngine, config: Config | None = None, **options: Any) -> Queue:
         """Return a queue for another shard or schema. The arguments and errors are those of `bind`.
@@ -140,41 +142,22 @@ class Queue:
         It has this queue's settings, and the tasks, handlers, schedules, middleware and callbacks registered so far.
         A *session_factory* or *worker_engine* is not copied, because it may connect to this queue's database.
         """
-        queue = Queue(None, self.config, registry=self.metrics.chosen_registry)
-        queue.handler_registry = self.handler_registry.copy()
+        queue = Queue(None, self.config, metrics_registry=self.metrics.chosen_registry)
+        queue._state.registry = self._state.registry.copy()
         queue.bind(engine, config, **options)
         return queue
 
     @property
     def is_bound(self) -> bool:
         """Whether the queue has an engine."""
-        return self._database is not None
-
-    def needs_async_engine(self) -> bool:
-        """Return whether the handlers or the session factory require an ``AsyncEngine``.
-
-        :meta private:
-        """
-        return is_factory_of(self._session_factory, AsyncSession) or any(
-            handler.is_async and handler.options.transactional for handler in self.handler_registry.handlers.values()
-        )
-
-    @property
-    def database(self) -> Database:
-        """The engines and sessions of the queue. Raises `LifecycleError` if it is not bound.
-
-        :meta private:
-        """
-        if self._database is None:
-            raise LifecycleError("the queue has no database: call queue.bind(engine) first")
-        return self._database
+        return self._state.is_bound
 
     # -- handlers
 
     @property
     def topics(self) -> frozenset[str]:
         """The topics that have a handler in this queue."""
-        return frozenset(self.handler_registry.handlers)
+        return frozenset(self._state.registry.handlers)
 
     @overload
     def task(self, topic: Callable[P, R], /, **options: Unpack[TaskKeywords]) -> Task[P, R]: ...
@@ -210,9 +193,10 @@ class Queue:
             return self.task(**options)(topic)
 
         def register(function: Callable[P, R]) -> Task[P, R]:
+            task_class = TransactionalTask if options.get("transactional") else Task
             with _logging_invalid(function):
-                task = Task(function, topic, options)
-            with self._registering(f"the handler for {task.topic!r}") as registry:
+                task: Task[P, R] = task_class(function, topic, options)
+            with self._state.registering(f"the handler for {task.topic!r}") as registry:
                 handler = task.parameters.make_handler()
                 registry.add(task.topic, handler, task.options, self.config, is_task=True, **tick_keywords(task))
             return task
@@ -221,15 +205,15 @@ class Queue:
 
     @overload
     def handler(
-        self, topic: str, *, transactional: Literal[False] = False, **options: Unpack[CallKeywords]
+        self, topic: TopicLike, *, transactional: Literal[False] = False, **options: Unpack[CallKeywords]
     ) -> HandlerDecorator: ...
     @overload
     def handler(
-        self, topic: str, *, transactional: Literal[True], **options: Unpack[CallKeywords]
+        self, topic: TopicLike, *, transactional: Literal[True], **options: Unpack[CallKeywords]
     ) -> TransactionalDecorator: ...
     @overload
-    def handler(self, topic: str, **options: Unpack[HandlerKeywords]) -> Callable[[Function], Function]: ...
-    def handler(self, topic: str, **options: Any) -> Callable[[Any], Any]:
+    def handler(self, topic: TopicLike, **options: Unpack[HandlerKeywords]) -> Callable[[Function], Function]: ...
+    def handler(self, topic: TopicLike, **options: Any) -> Callable[[Any], Any]:
         """Decorate a function, ``def`` or ``async def``, as the handler of *topic*; see `register`.
 
         Args:
@@ -240,7 +224,7 @@ class Queue:
             ConfigError: An option is invalid.
             RegistrationError: As for `register`.
         """
-        if not isinstance(topic, str):
+        if not isinstance(topic, str | HasTopic):
             name = getattr(topic, "__name__", "function")
             raise RegistrationError(f'the decorator of {name} needs a topic: use @queue.handler("topic"); {TASK_HINT}')
         resolved = HandlerOptions(**options)
@@ -253,16 +237,15 @@ class Queue:
 
     def register(
         self,
-        topic: str,
+        topic: TopicLike,
         function: Callable[..., Any],
         options: HandlerOptions | None = None,
         **keywords: Unpack[HandlerKeywords],
     ) -> None:
         """Register *function* as the handler of *topic*.
 
-        The function is called with the `Claim`. With the option ``transactional`` it also gets a session. If a
-        parameter after the claim is annotated with a dataclass, a TypedDict, a msgspec Struct or a pydantic model, it
-        gets the payload as an object of that type.
+        The function is called with the `Claim`. With the option ``transactional`` it also gets a session. It reads
+        the JSON payload from ``claim.payload``. To have it validated and converted, use `task`.
 
         Args:
             topic: The topic to handle: 1 to 255 characters of ``a-z 0-9 . - _``, beginning with a letter or digit.
@@ -278,7 +261,7 @@ class Queue:
         """
         with _logging_invalid(function):
             topic, options = validate_topic(topic), replace(options or HandlerOptions(), **keywords)
-        with self._registering(f"the handler for {topic!r}") as registry:
+        with self._state.registering(f"the handler for {topic!r}") as registry:
             registry.add(topic, function, options, self.config, is_task=False)
 
     def schedule(self, schedule: Schedule) -> None:
@@ -289,14 +272,14 @@ class Queue:
         Raises:
             RegistrationError: The queue already has a schedule with this name, or was started.
         """
-        with self._registering(f"schedule {schedule.name!r}") as registry:
+        with self._state.registering(f"schedule {schedule.name!r}") as registry:
             registry.add_schedule(schedule, {})
 
     @overload
-    def middleware(self, function: Function, /, *, topics: str = "*", outermost: bool = False) -> Function: ...
+    def middleware(self, function: Function, /, *, topics: TopicLike = "*", outermost: bool = False) -> Function: ...
     @overload
-    def middleware(self, /, *, topics: str = "*", outermost: bool = False) -> Callable[[Function], Function]: ...
-    def middleware(self, function: Any = None, /, *, topics: str = "*", outermost: bool = False) -> Any:
+    def middleware(self, /, *, topics: TopicLike = "*", outermost: bool = False) -> Callable[[Function], Function]: ...
+    def middleware(self, function: Any = None, /, *, topics: TopicLike = "*", outermost: bool = False) -> Any:
         """Decorate a generator function that wraps each attempt. The first one registered is outermost.
 
         It runs in the handler's thread or asyncio task, outside the transaction of a transactional handler. The
@@ -306,7 +289,7 @@ class Queue:
         Args:
             function: Takes the `Claim` and yields once. An async generator can only wrap async handlers. Registering
                 it again for the same *topics* has no effect.
-            topics: A shell-style pattern, such as ``"mail.*"``.
+            topics: A shell-style pattern, such as ``"mail.*"``, or a task.
             outermost: Wrap the middleware that is already registered, as integrations do.
 
         Raises:
@@ -315,8 +298,8 @@ class Queue:
         """
         if function is None:
             return partial(self.middleware, topics=topics, outermost=outermost)
-        with self._registering("middleware") as registry:
-            registry.add_middleware(function, topics, outermost=outermost)
+        with self._state.registering("middleware") as registry:
+            registry.add_middleware(function, topic_of(topics), outermost=outermost)
         return function
 
     def on(self, event: str, callback: Callable[[JobEvent], object]) -> None:
@@ -333,7 +316,7 @@ class Queue:
         Raises:
             RegistrationError: The event is unknown, the queue was started, or *callback* is not a sync callable.
         """
-        with self._registering(f"the callback for {event}") as registry:
+        with self._state.registering(f"the callback for {event}") as registry:
             registry.add_callback(event, callback)
 
     def reconfigure(self, **settings: Any) -> None:
@@ -346,12 +329,7 @@ class Queue:
             ConfigError: A setting is invalid or conflicts with a handler's options. Nothing was changed.
             LifecycleError: The queue was started or closed.
         """
-        with self._lock:
-            if self._was_started():
-                raise LifecycleError("reconfigure() must be called before start()")
-            config = replace(self.config, **settings)
-            self.handler_registry.reconfigure(config)
-            self.config = config
+        self._state.reconfigure(settings)
 
     # -- enqueuing
 
@@ -364,11 +342,11 @@ class Queue:
         Raises:
             LifecycleError: The queue has an ``AsyncEngine``: use `abegin`.
         """
-        return self.database.begin()
+        return self._state.database.begin()
 
     def abegin(self) -> AbstractAsyncContextManager[AsyncSession]:
         """`begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others."""
-        return self.database.abegin()
+        return self._state.database.abegin()
 
     def enqueue(self, job: Job) -> Enqueued:
         """Enqueue *job* in its own transaction.
@@ -379,7 +357,7 @@ class Queue:
             InvalidJob: The job is invalid; no SQL was sent.
             LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
         """
-        return _enqueue(self.database.require_sync("enqueue", "aenqueue"), job)
+        return _enqueue(self._state.database.require_sync("enqueue", "aenqueue"), job)
 
     def cancel(self, job_id: UUID | str) -> bool:
         """Cancel the job *job_id* in its own transaction.
@@ -392,24 +370,26 @@ class Queue:
             InvalidJob: *job_id* is not a UUID or a UUID string.
             LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
         """
-        return _cancel(self.database.require_sync("cancel", "acancel"), job_id)
+        return _cancel(self._state.database.require_sync("cancel", "acancel"), job_id)
 
     async def aenqueue(self, job: Job) -> Enqueued:
-        """`enqueue` for a queue with an ``AsyncEngine``."""
-        return await greenlet_spawn(_enqueue, self.database.require_async("aenqueue", "enqueue").sync_engine, job)
+        """Like `enqueue`, without blocking the event loop, for either kind of engine."""
+        engine = self._state.database.engine
+        return await _run_blocking(engine, partial(_enqueue, sync_engine(engine), job))
 
     async def acancel(self, job_id: UUID | str) -> bool:
-        """`cancel` for a queue with an ``AsyncEngine``."""
-        return await greenlet_spawn(_cancel, self.database.require_async("acancel", "cancel").sync_engine, job_id)
+        """Like `cancel`, without blocking the event loop, for either kind of engine."""
+        engine = self._state.database.engine
+        return await _run_blocking(engine, partial(_cancel, sync_engine(engine), job_id))
 
-    def result(self, job_id: UUID | str, timeout: DurationLike = "30s") -> Any:
+    def result(self, job_id: UUID | str, timeout: DurationLike | float = "30s") -> Any:
         """Wait until a job is done, through any retries, and return its JSON result (``None`` without ``keep_result``).
 
         This polls at intervals of 5 to 500 ms, and holds no connection in between. The job may run in any worker.
 
         Args:
             job_id: The id of a committed job.
-            timeout: A ``timedelta``, or a string such as ``"30s"``.
+            timeout: A ``timedelta``, a string such as ``"30s"``, or a number of seconds.
 
         Raises:
             JobUnsuccessful: The job is dead or canceled.
@@ -418,17 +398,16 @@ class Queue:
             TimeoutError: The job has not ended in time. It is not canceled.
             LifecycleError: The queue has an ``AsyncEngine``: use `aresult`.
         """
-        poller = api.ResultPoller(self.database.require_sync("result", "aresult"), job_id, timeout)
+        poller = api.ResultPoller(self._state.database.require_sync("result", "aresult"), job_id, timeout)
         while (delay := poller.poll()) is not None:
             time.sleep(delay)
         return poller.result
 
-    async def aresult(self, job_id: UUID | str, timeout: DurationLike = "30s") -> Any:  # noqa: ASYNC109
+    async def aresult(self, job_id: UUID | str, timeout: DurationLike | float = "30s") -> Any:  # noqa: ASYNC109
         """Like `result`, without blocking the event loop, for either kind of engine."""
-        engine = self.database.engine
+        engine = self._state.database.engine
         poller = api.ResultPoller(sync_engine(engine), job_id, timeout)
-        run: Any = greenlet_spawn if isinstance(engine, AsyncEngine) else asyncio.to_thread
-        while (delay := await run(poller.poll)) is not None:  # noqa: ASYNC110
+        while (delay := await _run_blocking(engine, poller.poll)) is not None:  # noqa: ASYNC110
             await asyncio.sleep(delay)
         return poller.result
 
@@ -444,13 +423,13 @@ class Queue:
             LifecycleError: The queue is running or closed, needs a ``worker_engine``, or gevent or eventlet has
                 patched threading; its sessions are registered with zope.sqlalchemy; or the database is not PostgreSQL.
         """
-        self.start_worker(running_loop())
+        self._state.start(running_loop())
 
     async def astart(self) -> None:
         """`start` without blocking the event loop. If the call is canceled, the worker is stopped again."""
-        require_native_threads()
+        require_native_threads(LifecycleError)
         loop = asyncio.get_running_loop()
-        starting = asyncio.ensure_future(run_in_thread(lambda: self.start_worker(loop)))
+        starting = asyncio.ensure_future(run_in_thread(lambda: self._state.start(loop)))
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
@@ -471,9 +450,7 @@ class Queue:
         Raises:
             LifecycleError: It was called from a handler, or in the handlers' event loop (await `astop` there).
         """
-        self._check_deadlock()
-        with self._lock:
-            return self._stop()
+        return self._state.stop()
 
     async def astop(self) -> StopReport | None:
         """`stop` without blocking the event loop."""
@@ -484,14 +461,7 @@ class Queue:
 
         The application's engine stays open.
         """
-        self._check_deadlock()
-        with self._lock:
-            self._closed = True
-            try:
-                self._stop()
-            finally:
-                if self._database is not None:
-                    self._database.close()
+        self._state.close()
 
     async def aclose(self) -> None:
         """`close` without blocking the event loop."""
@@ -529,112 +499,25 @@ class Queue:
             LifecycleError: It was not called in the main thread, or the queue is running or closed. Or the worker has
                 stopped, because its login was rejected for a whole ``lease`` or a hung handler blocked the event loop.
         """
-        return QueueGroup({self: ""}).run(RunOptions(), ready, StopSignals())
+        return QueueGroup({self._state: ""}).run(RunOptions(), ready, StopSignals())
 
     def health(self) -> Health | None:
         """Return the health of the worker; ``None`` if no worker is running."""
-        worker = self._worker
-        return worker.health() if worker is not None else None
+        return self._state.health()
 
-    def worker_engine(self) -> Engine:
-        """Return the psycopg engine that the worker connects with.
 
-        :meta private:
-        """
-        return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
+def queue_state(queue: Queue) -> QueueState:
+    """Return the state behind *queue*, which is not part of the public API."""
+    return queue._state  # noqa: SLF001
 
-    def start_worker(
-        self, loop: asyncio.AbstractEventLoop | None, options: RunOptions | None = None, *, checked: bool = False
-    ) -> Worker:
-        """`start`, with async handlers in *loop*. If the caller has *checked* the database, this does not wait for it.
 
-        :meta private:
-        """
-        with self._lock:
-            if self._closed:
-                raise LifecycleError("the queue is closed; create a new one")
-            if self._worker is not None:
-                raise LifecycleError("the queue is already running")
-            require_native_threads()
-            use_tables(self.database.engine.dialect)
-            self.database.check_pool()
-            self.database.check_sessions(has_transactional=self.handler_registry.has_transactional)
-            if not checked:
-                with (
-                    untraced(),
-                    self.database.explain_connect_errors(),
-                    short_transaction(self.worker_engine()) as connection,
-                ):
-                    check_startup(connection)
-            handlers, callbacks = self.handler_registry.handlers, self.handler_registry.callbacks
-            worker = Worker(
-                self.database,
-                self.config,
-                handlers,
-                self.metrics,
-                loop=loop,
-                callbacks=callbacks,
-                options=options,
-                schedules=self.handler_registry.schedules,
-            )
-            worker.start()
-            self._worker, self._loop = worker, loop
-            self.metrics.workers.inc(self.config.workers)
-            self.metrics.init_topics(self.topics)
-            self._unsubscribe = notify.subscribe(self._on_commit)
-            return worker
+def service_app(queue: Queue) -> WSGIApplication:
+    """Return a WSGI application that serves ``/healthz`` and ``/metrics`` for *queue*, which can be mounted anywhere.
 
-    @contextlib.contextmanager
-    def _registering(self, what: str) -> Iterator[Registry]:
-        with self._lock:
-            if self._was_started():
-                raise RegistrationError(f"{what} must be registered before start()")
-            yield self.handler_registry
-
-    def _was_started(self) -> bool:
-        return self._worker is not None or self._closed
-
-    def _reset_after_fork(self) -> None:
-        """Reset the queue in a forked child process: the worker and its connections belong to the parent."""
-        self._lock = threading.Lock()
-        worker, self._worker, self._loop = self._worker, None, None
-        if worker is not None:
-            worker.detach_after_fork()
-        if self._database is not None:
-            self._database.detach_after_fork()
-
-    def _check_deadlock(self) -> None:
-        if self._loop is not None and running_loop() is self._loop:
-            raise LifecycleError("stop() would block the handlers' event loop; use `await queue.astop()`")
-        worker = self._worker
-        if worker is not None and in_handler_of(worker.name):
-            raise LifecycleError("stop() in a handler would deadlock; stop the queue from another thread")
-
-    def _stop(self) -> StopReport | None:
-        worker = self._worker
-        if worker is None:
-            return None
-        self._unsubscribe()
-        try:
-            self.last_report = worker.stop()
-            return self.last_report
-        finally:
-            # Only now, because health() must keep working while the handlers drain.
-            self._worker = self._loop = None
-            self.metrics.workers.dec(self.config.workers)
-            self.database.close()  # idle connections; the engine stays usable
-
-    def _on_commit(self, changes: notify.JobChanges, schema: str | None) -> None:
-        """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
-        worker = self._worker
-        if worker is None or schema != translated_schema(sync_engine(self.database.engine)):
-            return
-        if not self.handler_registry.handlers.keys().isdisjoint(changes.topics):
-            worker.check_for_jobs(changes.topics)
-        if changes.has_blocked:
-            worker.check_blocked()
-        if worker.name in changes.holders:
-            worker.check_leases()
+    Args:
+        queue: A `Queue`, started or not. If it has an ``api_token``, all other paths require that token.
+    """
+    return HealthApp(lambda: describe_health(queue.health()), queue.metrics, queue.config.api_token)
 
 
 @contextlib.contextmanager
@@ -645,6 +528,13 @@ def _logging_invalid(function: Callable[..., Any]) -> Iterator[None]:
     except ValueError as error:
         late_logger(__name__).error("could not register %s: %s", qualified_name(function), error)
         raise
+
+
+async def _run_blocking(engine: Engine | AsyncEngine, function: Callable[[], R]) -> R:
+    """Call *function*, which uses the sync API of *engine*, without blocking the event loop."""
+    if isinstance(engine, AsyncEngine):
+        return await greenlet_spawn(function)
+    return await asyncio.to_thread(function)
 
 
 def _enqueue(engine: Engine, job: Job) -> Enqueued:

@@ -21,11 +21,12 @@ from sqlalchemy.orm import Mapped, Mapper, mapped_column, validates
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq import models
-from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS, find_ignored_timing
+from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS, Missed, Overlap, find_ignored_timing
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Base, MergedIfChanged
 from sqlalchemy_brooq.payload import EMPTY, encode_payload
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
+from sqlalchemy_brooq.topics import TopicLike
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike
 
@@ -50,7 +51,7 @@ class Schedule(Base):
 
     Args:
         name: The primary key: 1 to 255 printable characters.
-        topic: The topic of the jobs.
+        topic: The topic of the jobs, or a task, which stands for its topic.
         payload: The payload of the jobs; ``{}`` by default. For a task, its arguments by name.
         cron: A cron expression with five fields, or six with the seconds first.
         every: Instead of *cron*, an interval of at least one second, aligned to the Unix epoch.
@@ -78,9 +79,9 @@ class Schedule(Base):
     every: Mapped[timedelta | None]
     timezone: Mapped[str] = mapped_column(server_default=text("'UTC'::text"))
     priority: Mapped[int] = mapped_column(sa.SmallInteger, server_default=text("0"))
-    missed: Mapped[str] = mapped_column(server_default=text("'latest'::text"))
+    missed: Mapped[Missed] = mapped_column(sa.Text, server_default=text("'latest'::text"))
     catch_up: Mapped[timedelta] = mapped_column(server_default=text("'1 day'::interval"))
-    overlap: Mapped[str] = mapped_column(server_default=text("'allow'::text"))
+    overlap: Mapped[Overlap] = mapped_column(sa.Text, server_default=text("'allow'::text"))
     paused: Mapped[bool] = mapped_column(server_default=text("false"))
     headers: Mapped[dict[str, str] | None] = mapped_column(JSONB(none_as_null=True))
 
@@ -96,16 +97,16 @@ class Schedule(Base):
     def __init__(
         self,
         name: str,
-        topic: str,
+        topic: TopicLike,
         payload: Any = EMPTY,
         *,
         cron: str | None = None,
         every: timedelta | str | None = None,
         timezone: str = "UTC",
         priority: int = 0,
-        missed: str = "latest",
+        missed: Missed = "latest",
         catch_up: DurationLike = "1d",
-        overlap: str = "allow",
+        overlap: Overlap = "allow",
         paused: bool = False,
         headers: Mapping[str, str] | None = None,
     ) -> None:

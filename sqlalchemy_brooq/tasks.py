@@ -16,11 +16,12 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import handlers
-from sqlalchemy_brooq.claim import Claim, load_payload
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import OPTIONS, CallKeywords, HandlerOptions, find_unknown
-from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, RegistrationError, mark_misuse
+from sqlalchemy_brooq.errors import ConfigError, InvalidJob, PayloadMismatch, RegistrationError, mark_misuse
 from sqlalchemy_brooq.models import Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.payload import ArgumentCodec
+from sqlalchemy_brooq.topics import HasTopic
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
 
@@ -61,11 +62,8 @@ _FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__de
 """With these, ``inspect.iscoroutinefunction``, on which frameworks and mocks rely, recognizes an async task."""
 
 
-class JobFactory(Generic[P]):
-    """Creates the jobs of a task. `using` returns one, and a `Task` is one itself."""
-
-    topic: str
-    """The topic of the jobs."""
+class JobFactory(HasTopic, Generic[P]):
+    """Creates the jobs of a task. `Task.using` returns one, and a `Task` is one itself."""
 
     def __init__(self, topic: str, parameters: Parameters, keywords: Mapping[str, Any]) -> None:
         self.topic = topic
@@ -142,12 +140,13 @@ class Task(JobFactory[P], Generic[P, R]):
         return self.__qualname__  # by reference, like a function
 
 
-TopicLike = str | JobFactory[...]
+class TransactionalTask(Task[P, R], Generic[S, P, R]):
+    """A `Task` whose function takes a session first, which its jobs do not."""
 
+    if TYPE_CHECKING:
 
-def topic_of(topic: TopicLike) -> str:
-    """Return *topic*, or the topic of a task."""
-    return topic.topic if isinstance(topic, JobFactory) else topic
+        def __call__(self, /, session: S, *args: P.args, **kwargs: P.kwargs) -> R:  # type: ignore[override]
+            """Call the function."""
 
 
 def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
@@ -232,19 +231,19 @@ class Parameters:
         return {name: self._codec(name).dump(value) for name, value in arguments.items()}
 
     def load(self, payload: Any) -> dict[str, Any]:
-        """Return the arguments in *payload*, or raise `InvalidPayload`."""
+        """Return the arguments in *payload*, or raise `PayloadMismatch`."""
         if not isinstance(payload, dict):
-            raise InvalidPayload(f"payload: must be an object of arguments, got {type(payload).__name__}")
+            raise PayloadMismatch(f"payload: must be an object of arguments, got {type(payload).__name__}")
         arguments, problems = {}, []
         if not payload.keys() >= self.required:
             problems = [f"{name}: missing argument" for name in sorted(self.required - payload.keys())]
         for name, value in payload.items():
             try:
                 arguments[name] = self._codec(name).load(value)
-            except InvalidPayload as error:
+            except PayloadMismatch as error:
                 problems += error.problems
         if problems:
-            raise InvalidPayload(*problems)
+            raise PayloadMismatch(*problems)
         return arguments
 
     def make_handler(self) -> Callable[..., Any]:
@@ -254,7 +253,11 @@ class Parameters:
 
         @functools.wraps(function, updated=())
         def call(claim: Claim, *args: Any) -> Any:
-            arguments = load_payload(claim, load)
+            try:
+                arguments = load(claim.payload)
+            except PayloadMismatch:
+                claim_state(claim).payload_rejected = True
+                raise
             for name in positional:
                 args += (arguments.pop(name, self.defaults.get(name)),)
             return function(*args, **arguments)
@@ -268,7 +271,7 @@ class Parameters:
         if codec := self._codecs.get(name, self._kwargs_codec):
             return codec
         # A key that cannot be the name of a parameter is data, and may be a secret.
-        raise InvalidPayload(f"{name if name.isidentifier() else 'payload'}: unknown argument")
+        raise PayloadMismatch(f"{name if name.isidentifier() else 'payload'}: unknown argument")
 
 
 def _check_session(parameter: Parameter | None, function: Callable[..., Any]) -> None:
@@ -285,7 +288,10 @@ def _make_codec(parameter: Parameter, function: Callable[..., Any]) -> ArgumentC
     if parameter.kind is parameter.VAR_POSITIONAL:
         raise TypeError(f"*{name} cannot be stored by name: use a list, or functools.wraps if this is a decorator")
     if isinstance(hint, Exception):
-        raise TypeError(handlers.describe_unresolved(name, hint))
+        raise TypeError(
+            f"cannot resolve the annotation of {name!r} ({hint}):"
+            " define or import the type at module level, outside `if TYPE_CHECKING`, before the function"
+        )
     if hint is Claim:
         raise TypeError(f"parameter {name!r} is a Claim: call brooq.current_claim() in the task, or use @queue.handler")
     if handlers.is_subclass(hint, Session, AsyncSession):
@@ -325,14 +331,6 @@ class KeyTemplate:
 
 
 # The static types of `Queue.task`
-
-if TYPE_CHECKING:
-
-    class TransactionalTask(Task[P, R], Generic[S, P, R]):
-        """A task whose function takes a session, which its jobs do not."""
-
-        def __call__(self, /, session: S, *args: P.args, **kwargs: P.kwargs) -> R:  # type: ignore[override]
-            """Call the function."""
 
 
 class TaskDecorator(Protocol):

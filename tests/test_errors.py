@@ -21,7 +21,7 @@ ID = UUID(int=1)
 NOW = datetime(2030, 5, 17, tzinfo=UTC)
 ARGUMENTS: dict[type, tuple[Any, ...]] = {
     brooq.ConfigError: (["first", "second"],),
-    brooq.InvalidPayload: ("first", "second"),
+    brooq.PayloadMismatch: ("first", "second"),
     brooq.JobNotFound: (ID,),
     brooq.JobUnsuccessful: (ID, brooq.JobState.DEAD, "error"),
     brooq.RetryLater: ("5s",),

@@ -65,7 +65,7 @@ def test_error_messages(fragments: list[str]) -> None:
             TextFormatter().format(record)
             JsonFormatter().format(record)
             mask_secrets(text)
-            with pytest.raises(brooq.InvalidPayload):
+            with pytest.raises(brooq.PayloadMismatch):
                 make_loader(Amount)({"text": text})
 
 

@@ -119,7 +119,7 @@ def run_checks(
         yield from _run(engine, "schema", _check_table)
         yield from _run(engine, "schema", _check_citus)
         yield from _run(engine, "indexes", _check_indexes)
-        yield from _run(engine, "rights", _check_privileges)
+        yield from _run(engine, "privileges", _check_privileges)
         yield from _run(engine, "claim", _check_claim)
         yield from _run(engine, "topics", _check_topics, topics)
         yield from _run(engine, "workers", _check_workers, topics)

@@ -99,11 +99,11 @@ class Relative:
 
 @dataclass(frozen=True, slots=True)
 class Relatives:
-    """Parents or children: a short list, unsuccessful ones first, and counts, which are lower bounds if `is_more`."""
+    """Parents or children: a short list, unsuccessful ones first, and counts, which are lower bounds if `has_more`."""
 
     jobs: list[Relative]
     states: dict[str, int]
-    is_more: bool
+    has_more: bool
 
 
 @dataclass(frozen=True, slots=True)

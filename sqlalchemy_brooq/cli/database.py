@@ -35,7 +35,7 @@ from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.connection import limit_connect, short_transaction
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.db.sql.catalog import table_identity
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 
 _LEVEL_WIDTH: Final = max(map(len, Level)) + len(COLUMN_GAP)
 _MIN_WRAP_WIDTH: Final = 40
@@ -194,8 +194,9 @@ def _check_table(
 @contextmanager
 def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
     if queues and queues[0].is_bound and url is None:
-        with closing(queues[0].database):
-            yield with_schema(queues[0].worker_engine(), schema)
+        state = queue_state(queues[0])
+        with closing(state.database):
+            yield with_schema(state.worker_engine(), schema)
     else:
         with database_engine(url, schema) as engine:
             yield engine

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.util.platforms import IS_POSIX
 
 DEV_URL_VARIABLE: Final = "BROOQ_DEV_URL"
@@ -89,8 +89,9 @@ def _worker_command(target: str, **options: object) -> list[str]:
 
 def prepare_dev_queue(queue: Queue, dev_url: str) -> None:
     """In a worker of ``dev``, raise `UsageError` unless *queue* uses the embedded database, and migrate its schema."""
-    expected, engine = make_url(dev_url), queue.database.engine
-    if not (_is_same_database(engine.url, expected) and _is_same_database(queue.worker_engine().url, expected)):
+    state = queue_state(queue)
+    expected, engine = make_url(dev_url), state.database.engine
+    if not (_is_same_database(engine.url, expected) and _is_same_database(state.worker_engine().url, expected)):
         click.echo(f"{URL_VARIABLE}={dev_url}", err=True)  # an error message would mask the password
         raise UsageError(f"the queue is bound to another database: create its engine from the {URL_VARIABLE} above")
     if schema := translated_schema(sync_engine(engine)):

@@ -289,9 +289,9 @@ def _step_lines(job: JobDetails) -> Iterator[str]:
 
 
 def _relative_lines(relatives: Relatives) -> Iterator[str]:
-    if relatives.is_more or sum(relatives.states.values()) > len(relatives.jobs):
+    if relatives.has_more or sum(relatives.states.values()) > len(relatives.jobs):
         counts = ", ".join(f"{count:,} {state}" for state, count in relatives.states.items())
-        yield f"{'at least ' if relatives.is_more else ''}{counts}, including:"
+        yield f"{'at least ' if relatives.has_more else ''}{counts}, including:"
     for job in relatives.jobs:
         yield f"{job.id}  {job.state:10}  {job.topic or ''}{'' if job.required else ' (any outcome)'}"
 

@@ -31,7 +31,7 @@ from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.util.durations import parse_duration
 from sqlalchemy_brooq.util.platforms import IS_POSIX
 
@@ -368,7 +368,8 @@ def database_engine(url: str | None, schema: str | None, *, pool_size: int = 2) 
     load_dotenv(Path())
     context = click.get_current_context(silent=True)
     if not url and context and context.obj:  # the target of `execute`
-        yield with_schema(load_queue(context.obj, Path()).worker_engine(), schema)
+        queue = load_queue(context.obj, Path())
+        yield with_schema(queue_state(queue).worker_engine(), schema)
         return
     resolved = resolve_url(url)
     defaults = {"connect_timeout": str(CONNECT_TIMEOUT), "application_name": "brooq-worker"}
@@ -401,7 +402,7 @@ def ensure_bound(queue: Queue) -> None:
         raise UsageError(
             f"the queue has no database: set {URL_VARIABLE}, or call queue.bind(engine) in the application"
         )
-    create = create_async_engine if queue.needs_async_engine() else create_engine
+    create = create_async_engine if queue_state(queue).needs_async_engine() else create_engine
     # Polling suggests a pooler in transaction mode, which cannot keep prepared statements.
     arguments = {"prepare_threshold": None} if queue.config.wakeup == "poll" else {}
     engine = create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True)

@@ -41,7 +41,8 @@ from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.runtime import QueueGroup
+from sqlalchemy_brooq.group import QueueGroup
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
@@ -152,7 +153,7 @@ def _load_application(
     # server connections between transactions.
     if all(queue.config.wakeup == "listen" for queue in queues):
         os.environ.setdefault("PGAPPNAME", f"{socket.gethostname()}:{os.getpid()}")
-    return QueueGroup(queues)
+    return QueueGroup({queue_state(queue): name for queue, name in queues.items()})
 
 
 def _excluded_topics(topics: frozenset[str], include: Sequence[str], exclude: Sequence[str]) -> frozenset[str]:

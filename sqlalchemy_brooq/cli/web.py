@@ -30,6 +30,7 @@ from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, SECRET, Config, host_and_p
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry.server import format_address
 from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 
@@ -123,7 +124,7 @@ def web_command(
         if queue is not None and url is None:
             ensure_bound(queue)
             stack.callback(queue.close)
-            require_postgresql(queue.database.engine.dialect)
+            require_postgresql(queue_state(queue).database.engine.dialect)
             app = create_app(queue, schema=schema, **app_options)
         else:
             engine = stack.enter_context(database_engine(url, schema, pool_size=_THREADS))

@@ -46,25 +46,33 @@ def upgrade(op: Op, to: str, since: str | None = None) -> None:
         module.upgrade()
 
 
-def downgrade(op: Op, to: str | None = None, since: str = "brooq0001") -> None:
+def downgrade(op: Op, to: str | None = None, since: str | None = None) -> None:
     """Undo an `upgrade`, in the ``downgrade()`` function of the revision that called it.
 
     Args:
         op: Alembic's ``op``.
         to: The revision to return to. ``None`` drops the table with all jobs.
-        since: The table's current revision; it is compared with the database.
+        since: The table's current revision; it is compared with the database. By default the revision that is found
+            there. With alembic's ``--sql``, it is required.
 
     Raises:
         alembic.util.CommandError: There is no such revision, or the table isn't this library's or doesn't have the
             revision *since*.
     """
-    _validate_revision("since", since)
+    _validate_revision("since", since, None)
     _validate_revision("to", to, None, BASE)
-    if revision_index(to) >= revision_index(since):
+    if since is not None and revision_index(to) >= revision_index(since):
         raise command_error(f"to={to!r} must be older than since={since!r}")
     if is_skipped(op.get_context()):
         return
-    for module in reversed(_load_revisions(op, to, _current_revision(op, since))):
+    if op.get_context().as_sql and since is None:
+        raise command_error(f"--sql cannot read the current revision: pass it, such as since={REVISIONS[-1]!r}")
+    current = _current_revision(op, since)
+    if current is None:
+        raise command_error("there is no table job to downgrade")
+    if revision_index(current) < revision_index(to):
+        raise command_error(f"table job is at revision {current}, older than {to}: use upgrade(op, to={to!r})")
+    for module in reversed(_load_revisions(op, to, current)):
         module.downgrade()
 
 

@@ -35,7 +35,7 @@ from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, revision_index
 from sqlalchemy_brooq.models import JOB, VERSION_MARK
-from sqlalchemy_brooq.util.durations import format_duration
+from sqlalchemy_brooq.util.durations import DurationLike, format_duration, parse_bounded_duration
 
 VERSION_TABLE: Final = "brooq_alembic_version"
 """The table in which `migrate` records the revision. Other alembic environments have their own."""
@@ -76,7 +76,7 @@ class MigrationResult:
 
 
 def migrate(
-    database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedelta = _LOCK_TIMEOUT
+    database: Engine | URL | str, *, to: str = HEAD, lock_timeout: DurationLike = _LOCK_TIMEOUT
 ) -> MigrationResult:
     """Upgrade or downgrade the ``job`` table, and record its revision in ``brooq_alembic_version``.
 
@@ -89,8 +89,8 @@ def migrate(
     Args:
         database: An ``Engine`` or a URL.
         to: ``"head"`` or a revision. ``"base"`` drops the table with all jobs.
-        lock_timeout: A ``timedelta``: how long to wait for another migration of the same database, and for transactions
-            that hold locks on the table. One minute by default.
+        lock_timeout: How long to wait for another migration of the same database, and for transactions that hold locks
+            on the table: a ``timedelta``, or a string such as ``"30s"``. One minute by default.
 
     Raises:
         SchemaMismatch: The ``job`` table does not belong to this library, is newer than this version, or differs from
@@ -99,6 +99,7 @@ def migrate(
         ConfigError: There is no such revision, or *database* is not PostgreSQL.
     """
     target = _resolve_revision(to)
+    lock_timeout = parse_bounded_duration(lock_timeout)
     deadline = time.monotonic() + lock_timeout.total_seconds()
     with _connect_and_lock(database, lock_timeout) as connection:
         state = _read_state(connection)
@@ -129,7 +130,9 @@ def migrate(
     return MigrationResult(before, after, f"migrated the schema {state.schema!r} from {before or BASE} to {target}")
 
 
-def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedelta = _LOCK_TIMEOUT) -> MigrationResult:
+def stamp(
+    database: Engine | URL | str, *, to: str = HEAD, lock_timeout: DurationLike = _LOCK_TIMEOUT
+) -> MigrationResult:
     """Record the revision of an existing ``job`` table without changing it, so that `migrate` manages it from now on.
 
     Args:
@@ -146,7 +149,7 @@ def stamp(database: Engine | URL | str, *, to: str = HEAD, lock_timeout: timedel
     from alembic import command
 
     _resolve_revision(to)
-    with _connect_and_lock(database, lock_timeout) as connection:
+    with _connect_and_lock(database, parse_bounded_duration(lock_timeout)) as connection:
         state = _read_state(connection)
         revision, table = state.revision, f"table job in the schema {state.schema!r}"
         if to == BASE:

@@ -33,7 +33,8 @@ from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.replays import replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
+from sqlalchemy_brooq.topics import TopicLike
+from sqlalchemy_brooq.util.durations import DurationLike, parse_timeout
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncSessionLike: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
@@ -219,14 +220,14 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     return result
 
 
-def pause(session: SessionLike, topic: str) -> bool:
+def pause(session: SessionLike, topic: TopicLike) -> bool:
     """Stop all workers from claiming jobs of *topic*, once the transaction of *session* commits.
 
     Jobs that are already claimed still run, and enqueuing continues. The pause lasts until `resume`.
 
     Args:
         session: As for `enqueue`.
-        topic: Any valid topic, even one without jobs or a handler.
+        topic: A task or any valid topic, even one without jobs or a handler.
 
     Returns:
         Whether this call paused the topic; False if it was paused already.
@@ -242,7 +243,7 @@ def pause(session: SessionLike, topic: str) -> bool:
     return connection.scalar(pause_topic(topic)) is not None
 
 
-def resume(session: SessionLike, topic: str) -> bool:
+def resume(session: SessionLike, topic: TopicLike) -> bool:
     """End the `pause` of *topic* in the transaction of *session*. Arguments and errors are as for `pause`.
 
     Returns:
@@ -277,12 +278,12 @@ async def areplay(session: AsyncSessionLike, job_id: UUID | str) -> Enqueued:
     return await run_sync("areplay", session, lambda target: replay(target, job_id))
 
 
-async def apause(session: AsyncSessionLike, topic: str) -> bool:
+async def apause(session: AsyncSessionLike, topic: TopicLike) -> bool:
     """`pause` in the transaction of an async session."""
     return await run_sync("apause", session, lambda target: pause(target, topic))
 
 
-async def aresume(session: AsyncSessionLike, topic: str) -> bool:
+async def aresume(session: AsyncSessionLike, topic: TopicLike) -> bool:
     """`resume` in the transaction of an async session."""
     return await run_sync("aresume", session, lambda target: resume(target, topic))
 
@@ -311,10 +312,10 @@ class ResultPoller:
     It polls, because a notification would cost every job and miss plain SQL.
     """
 
-    def __init__(self, engine: Engine, job_id: UUID | str, timeout: DurationLike) -> None:
+    def __init__(self, engine: Engine, job_id: UUID | str, timeout: DurationLike | float) -> None:
         self._engine = engine
         self._job_id = parse_job_id(job_id)
-        self._timeout = parse_duration(timeout).total_seconds()
+        self._timeout = parse_timeout(timeout)
         self._started = time.monotonic()
         self.result: Any = None
 

@@ -36,13 +36,13 @@ def replay_one(connection: Connection, job_id: UUID, changes: JobChanges) -> Enq
             raise mark_misuse(InvalidJob(message), repeats=False)  # it may have ended by then
         if job.is_cleared:
             raise InvalidJob(
-                f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue it anew"
+                f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue a new job"
             )
         if job.replay_id is not None:
             changes.count(job.topic, created=False)
             return Enqueued(job.replay_id, created=False)
         if job.failure:
-            raise InvalidJob(f"job {job_id} cannot be replayed: {job.failure}; replay the parent or enqueue both anew")
+            raise InvalidJob(f"job {job_id} cannot be replayed: {job.failure}; replay the parent or enqueue new jobs")
     raise BrooqError(f"could not insert or find the replay of job {job_id} {CONFLICT_HINT}")
 
 

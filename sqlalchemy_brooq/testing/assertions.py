@@ -11,12 +11,13 @@ from unittest.mock import ANY
 from sqlalchemy import Connection, select
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
+from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.tasks import JobFactory, TopicLike, topic_of
+from sqlalchemy_brooq.tasks import JobFactory
+from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import pluralize
 
 _MAX_LISTED: Final = 20
@@ -116,7 +117,7 @@ def _find_matches(jobs: list[Job], topic: TopicLike, payload: Any, key: str | No
     if isinstance(topic, JobFactory) and isinstance(payload, dict):
         payload = dict(payload)
         for name, value in payload.items():
-            with suppress(PayloadError, InvalidPayload):  # it is ANY, or in its stored form already
+            with suppress(PayloadError, PayloadMismatch):  # it is ANY, or in its stored form already
                 payload |= topic.parameters.dump({name: value})
     payload = copy_payload(payload)  # compare it in its stored form
     return [job for job in jobs if (topic_of(topic), payload, key) == (job.topic, job.payload, job.idempotency_key)]

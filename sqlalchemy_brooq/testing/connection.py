@@ -26,7 +26,7 @@ from sqlalchemy_brooq.db.connection import CHECKS_CLIENT
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import require_postgresql
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
 from sqlalchemy_brooq.util.platforms import new_event_loop
@@ -59,8 +59,8 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
         engines: Other engines that the application uses for the same database.
     """
     engine = get_engine(queue)
-    source = engine if isinstance(engine, Engine) else queue.worker_engine()
-    session_class = queue.database.session_class()
+    source = engine if isinstance(engine, Engine) else queue_state(queue).worker_engine()
+    session_class = queue_state(queue).database.session_class()
     session_class = getattr(session_class, "sync_session_class", session_class)
     with source.connect() as connection:
         connection.execution_options(isolation_level="READ COMMITTED")
@@ -69,7 +69,7 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
         shared, routes = route_engines([engine, *engines], connection)
         # Discard the writes before the session closes, so that its rollback has nothing to warn about.
         with routes, session_class(sync_engine(engine)) as session, shared.discard_writes():
-            schedules.declared[session] = queue.handler_registry.schedules
+            schedules.declared[session] = queue_state(queue).registry.schedules
             yield session
 
 
@@ -85,8 +85,8 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
         await connection.execution_options(isolation_level="READ COMMITTED")
         shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
         with routes:
-            async with queue.database.session_class()(engine, expire_on_commit=False) as session:
-                schedules.declared[session.sync_session] = queue.handler_registry.schedules
+            async with queue_state(queue).database.session_class()(engine, expire_on_commit=False) as session:
+                schedules.declared[session.sync_session] = queue_state(queue).registry.schedules
                 savepoint = await connection.run_sync(lambda _: shared.savepoint())
                 try:
                     yield session
@@ -98,8 +98,8 @@ def get_engine(queue: Queue) -> Engine | AsyncEngine:
     """Return the application's engine, or raise `TypeError` if *queue* is not a `Queue`."""
     if not isinstance(queue, Queue):
         raise TypeError(f"queue must be a Queue, got {type(queue).__name__}")
-    require_postgresql(queue.database.engine.dialect)
-    return queue.database.engine
+    require_postgresql(queue_state(queue).database.engine.dialect)
+    return queue_state(queue).database.engine
 
 
 def route_engines(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedConnection, ExitStack]:

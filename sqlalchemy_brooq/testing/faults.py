@@ -10,9 +10,9 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import AttemptTimeout, Interruption, Shutdown
-from sqlalchemy_brooq.tasks import TopicLike, topic_of
 from sqlalchemy_brooq.testing.connection import before_execute
 from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
+from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
 from sqlalchemy_brooq.worker.leases import timeout_error

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
@@ -208,7 +208,7 @@ class _CrashTest:
     def run(self, queue: Queue, handler: Callable[..., Any], ignore: Collection[str]) -> CrashReport:
         worker = self._make_worker(_no_fault)
         _, topic = worker.find(self._job_id)
-        registered = queue.handler_registry.handlers.get(topic)
+        registered = queue_state(queue).registry.handlers.get(topic)
         if registered is None or unwrap(registered.function) != unwrap(handler):
             raise RegistrationError(f"{handler!r} is not the handler of topic {topic!r} in {queue!r}")
 

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.models import Job, parse_job_id
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.producer.session import get_connection
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
@@ -67,7 +67,7 @@ def drain(
     """
     target = api.resolve_session("drain", session)
     with worker_factory(target, queue, engines) as make_worker:
-        schedules.fire_due(target, queue.handler_registry.schedules)
+        schedules.fire_due(target, queue_state(queue).registry.schedules)
         return make_worker(apply_faults).drain(limit)
 
 
@@ -150,8 +150,8 @@ def worker_factory(target: Session | Connection, queue: Queue, engines: Sequence
     engine = get_engine(queue)
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running: stop it before running jobs in a test")
-    queue.database.check_sessions(has_transactional=queue.handler_registry.has_transactional)
-    has_async_handlers = any(handler.is_async for handler in queue.handler_registry.handlers.values())
+    queue_state(queue).database.check_sessions(has_transactional=queue_state(queue).registry.has_transactional)
+    has_async_handlers = any(handler.is_async for handler in queue_state(queue).registry.handlers.values())
     if has_async_handlers and not in_greenlet() and running_loop() is not None:
         raise LifecycleError("cannot run async handlers from a running event loop: use the async test helpers")
     with _synchronized(target) as connection:

@@ -33,7 +33,7 @@ from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
-from sqlalchemy_brooq.queue import Queue
+from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
@@ -101,7 +101,7 @@ class InlineWorker:
     def __init__(
         self, queue: Queue, shared: SharedConnection, run_coroutine: Callable[[Any], None], hook: AttemptHook
     ) -> None:
-        self.engine = sync_engine(queue.database.engine)
+        self.engine = sync_engine(queue_state(queue).database.engine)
         self.shared = shared
         self._queue = queue
         self._run_coroutine = run_coroutine
@@ -111,7 +111,7 @@ class InlineWorker:
         self._claimed: deque[Attempt] = deque()
 
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
-        handlers, lease = queue.handler_registry.handlers, queue.config.lease
+        handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
         self._reporter = _RecordingReporter(queue, shared)
         self.tracker = AttemptTracker(name, self._reporter)
         self._planner = _SingleJobPlanner(handlers)
@@ -121,7 +121,10 @@ class InlineWorker:
         self._dispatcher = Dispatcher(0, self._store, group)
         self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
 
-        sessions, async_sessions = queue.database.sessions(self.engine), queue.database.async_sessions()
+        sessions, async_sessions = (
+            queue_state(queue).database.sessions(self.engine),
+            queue_state(queue).database.async_sessions(),
+        )
         runner = Runner(
             self.tracker,
             partial(_make_session, sessions),
@@ -249,7 +252,7 @@ class _RecordingReporter(EventReporter):
     """Collects the results of attempts, and reports nothing after a simulated crash."""
 
     def __init__(self, queue: Queue, shared: SharedConnection) -> None:
-        super().__init__(queue.metrics, _InlineHooks(queue.handler_registry.callbacks, queue.metrics))
+        super().__init__(queue.metrics, _InlineHooks(queue_state(queue).registry.callbacks, queue.metrics))
         self._shared = shared
         self.results: deque[tuple[Claim, Outcome | None]] = deque()
         self.traces: dict[UUID, str] = {}

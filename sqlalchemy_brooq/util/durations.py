@@ -6,10 +6,13 @@ without a unit, because ``30`` could mean seconds or milliseconds.
 
 from __future__ import annotations
 
+import math
 import re
+import threading
 from datetime import timedelta
 from fractions import Fraction
-from typing import Final, Literal, TypeAlias
+from numbers import Real
+from typing import Final, Literal, TypeAlias, cast
 
 from sqlalchemy_brooq.util import short_repr
 
@@ -48,6 +51,21 @@ def parse_bounded_duration(value: DurationLike) -> timedelta:
     if duration > MAX_DURATION:
         raise ValueError(f"{format_duration(duration)} is too long: at most {format_duration(MAX_DURATION)}")
     return duration
+
+
+def parse_timeout(value: DurationLike | float) -> float:
+    """Return the seconds for a blocking wait. As in the standard library, *value* may also be a number of seconds.
+
+    A negative number, such as the time until a deadline that has passed, counts as zero.
+
+    Raises:
+        ValueError: *value* is neither a number nor a duration.
+    """
+    if isinstance(value, Real) and not math.isnan(value):
+        seconds = max(float(value), 0.0)
+    else:
+        seconds = parse_duration(cast("DurationLike", value)).total_seconds()
+    return min(seconds, threading.TIMEOUT_MAX)
 
 
 def _parse_string(text: str) -> timedelta:

@@ -8,8 +8,6 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from sqlalchemy_brooq.errors import LifecycleError
-
 IS_POSIX: Final = hasattr(os, "register_at_fork")
 """Whether the platform has forks and POSIX signals."""
 
@@ -28,7 +26,7 @@ def resident_memory() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
-def require_native_threads(error_class: type[Exception] = LifecycleError) -> None:
+def require_native_threads(error_class: type[Exception]) -> None:
     """Raise *error_class* if threads have been replaced with greenlets.
 
     A busy handler would then block the heartbeat and lose its lease, and locks created before the patch would deadlock.

@@ -15,6 +15,9 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
+from sqlalchemy_brooq.errors import ConfigError
+from sqlalchemy_brooq.queue import queue_state
+from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
 
 try:
     from flask import Flask, abort
@@ -51,7 +54,7 @@ def create_app(
     masks: Iterable[str] = (),
     title: str = "Jobs",
     schema: str | None = None,
-    statement_timeout: timedelta = timedelta(seconds=1),
+    statement_timeout: DurationLike = "1s",
 ) -> Flask:
     """Return the dashboard and the API as a WSGI application, which can be mounted under any prefix.
 
@@ -69,10 +72,11 @@ def create_app(
         masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, progress and errors.
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
-        statement_timeout: The timeout of each SQL statement. Values whose query times out are shown as unknown.
+        statement_timeout: The timeout of each SQL statement: a ``timedelta``, or a string such as ``"500ms"``. Values
+            whose query times out are shown as unknown.
 
     Raises:
-        ConfigError: A token is too short, both tokens are equal, or a mask has an unsupported syntax.
+        ConfigError: A token is too short, both tokens are equal, or a mask or *statement_timeout* is invalid.
     """
     audit_log.disabled = False  # by default, dictConfig() disables the loggers that exist when it is called
     app = Flask("sqlalchemy_brooq.web")
@@ -80,6 +84,10 @@ def create_app(
     app.jinja_env.globals["title"] = title
     auth = Auth(authorize=authorize, anonymous=anonymous, read_only=read_only)
     redactor = Redactor(validate_masks(masks))
+    try:
+        timeout = parse_bounded_duration(statement_timeout)
+    except ValueError as error:
+        raise ConfigError([f"statement_timeout: {error}"]) from None
     queue = source if isinstance(source, Queue) else None
 
     @lru_cache(maxsize=1)
@@ -87,7 +95,7 @@ def create_app(
         auth.set_tokens(token or (config.api_token if config else None), read_token)
         if engine is not None and is_postgresql(engine.dialect):
             app.extensions["brooq.backend"] = Backend(
-                with_schema(_get_engine(source), schema), statement_timeout, redactor, _get_ttls(config)
+                with_schema(_get_engine(source), schema), timeout, redactor, _get_ttls(config)
             )
 
     @app.before_request
@@ -106,7 +114,7 @@ def create_app(
 
 def _application_engine(source: Engine | AsyncEngine | Queue) -> Engine | AsyncEngine | None:
     if isinstance(source, Queue):
-        return source.database.engine if source.is_bound else None
+        return queue_state(source).database.engine if source.is_bound else None
     return source
 
 
@@ -125,7 +133,7 @@ def _get_ttls(config: Config | None) -> dict[JobState, timedelta] | None:
 
 def _get_engine(source: Engine | AsyncEngine | Queue) -> Engine:
     if isinstance(source, Queue):
-        return source.worker_engine()
+        return queue_state(source).worker_engine()
     if isinstance(source, AsyncEngine) or needs_psycopg_engine(source):
         return create_psycopg_engine(source)
     return source

@@ -156,7 +156,7 @@ def _apply_to_many(action: Action, body: schemas.BulkRequest) -> schemas.Changes
     matches = backend.count_jobs(query)
     return schemas.DryRun(
         expected=min(matches.total, MAX_BULK_JOBS),
-        is_more=matches.total > MAX_BULK_JOBS,
+        has_more=matches.total > MAX_BULK_JOBS,
         states=dict(matches.states),
         replayed=matches.replayed,
         ended_since=_format_time_bound(query.period),

@@ -81,7 +81,7 @@ class Grant:
     """The identity and role of an authenticated user."""
 
     role: Role
-    who: str
+    user: str
     """The user name, shown in the dashboard and the audit log."""
     by_header: bool = False
     """Skip the CSRF check, because the credentials came in a header that a cross-site request cannot set."""
@@ -249,8 +249,8 @@ class RejectionLog:
         self._logged_at: deque[float] = deque(maxlen=MAX_LOGGED_REJECTIONS)
         self._skipped = 0
 
-    def record(self, what: str) -> None:
-        """Log that *what* was rejected in the current request, or count it for the next line."""
+    def record(self, target: str) -> None:
+        """Log that *target* was rejected in the current request, or count it for the next line."""
         now = self._clock()
         with self._lock:
             if len(self._logged_at) == MAX_LOGGED_REJECTIONS and now < self._logged_at[0] + LOGIN_WINDOW_SECONDS:
@@ -259,8 +259,8 @@ class RejectionLog:
             self._logged_at.append(now)
             skipped, self._skipped = self._skipped, 0
         note = f" ({skipped:,} earlier rejections were not logged)" if skipped else ""
-        extra = {"event": "rejected", "who": _client_address(), "what": what, "count": skipped + 1}
-        audit_log.warning("rejected a %s from %s%s", what, _client_address(), note, extra=extra)
+        extra = {"event": "rejected", "user": _client_address(), "target": target, "count": skipped + 1}
+        audit_log.warning("rejected a %s from %s%s", target, _client_address(), note, extra=extra)
 
 
 class _Token:
@@ -302,7 +302,7 @@ def require_write() -> None:
 
 
 def _describe_user(grant: Grant) -> str:
-    return f"{grant.who} at {_client_address()}"
+    return f"{grant.user} at {_client_address()}"
 
 
 def _client_address() -> str:
@@ -311,7 +311,7 @@ def _client_address() -> str:
 
 def _audit_session(grant: Grant, event: str) -> None:
     user = _describe_user(grant)
-    audit_log.warning("%s %s", user, event, extra={"event": event, "who": user})
+    audit_log.warning("%s %s", user, event, extra={"event": event, "user": user})
 
 
 def _to_role(value: object, name: str) -> Role | None:

@@ -223,10 +223,10 @@ class Backend:
             nonlocal logged
             count = counts.changed - logged
             if count or always:
-                what = "(continued)" if logged and not isinstance(selection, JobQuery) else description
-                what += note
-                extra = {"event": event, "who": user, "what": what, "count": count}
-                audit_log.warning("%s %s %d: %s", user, event, count, what, extra=extra)
+                target = "(continued)" if logged and not isinstance(selection, JobQuery) else description
+                target += note
+                extra = {"event": event, "user": user, "target": target, "count": count}
+                audit_log.warning("%s %s %d: %s", user, event, count, target, extra=extra)
                 logged += count
 
         try:

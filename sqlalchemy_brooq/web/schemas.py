@@ -317,7 +317,7 @@ class DryRun(BaseModel):
     """The number of jobs that match a filter."""
 
     expected: int = Field(description="The value to send as `expected` in the actual request.")
-    is_more: bool = Field(description="Whether more jobs match than one request may change.")
+    has_more: bool = Field(description="Whether more jobs match than one request may change.")
     states: dict[JobState, int]
     replayed: int = Field(description="Already replayed, and will be skipped.")
     ended_since: str | None = Field(description="How far back finished jobs were searched.")

@@ -10,7 +10,7 @@ from typing import Final
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.config import Config, ResolvedOptions
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
-from sqlalchemy_brooq.errors import AttemptTimeout, MaxExecutionExceeded
+from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
 from sqlalchemy_brooq.states import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
@@ -230,7 +230,7 @@ class Watchdog(Service):
             else:
                 delay = min(delay, self._check_timeouts(attempt, now - attempt.started_at))
                 self._check_hung(attempt, now)
-        require_native_threads()  # a handler may import a module that applies the patch
+        require_native_threads(LifecycleError)  # a handler may import a module that applies the patch
         return max(delay, WATCHDOG_MIN_INTERVAL)
 
     def _check_timeouts(self, attempt: Attempt, elapsed: float) -> float:

@@ -98,7 +98,7 @@ def misused(error: BaseException) -> Outcome | None:
 
 def await_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     """Return a failure that uses no attempt, if the payload may come from a version that is still being deployed."""
-    is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.InvalidPayload)
+    is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.PayloadMismatch)
     if not is_rejected or options.on_invalid != "retry" or claim.claimed_at - claim.created_at >= DEPLOYMENT_WINDOW:
         return None
     delay = min(options.backoff_max, MAX_DEPLOYMENT_DELAY)
@@ -173,7 +173,7 @@ def _state_delay(message: str, requested: timedelta, used: timedelta | None) -> 
 
 def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: bool) -> bool:
     """Return whether ``on_invalid`` or, unless the error is *exempt* from it, ``retry_on`` rules out a retry."""
-    if isinstance(error, errors.InvalidPayload):
+    if isinstance(error, errors.PayloadMismatch):
         return options.on_invalid == "dead"
     if exempt or options.retry_on is None or isinstance(error, options.retry_on) or is_interruption(error):
         return False

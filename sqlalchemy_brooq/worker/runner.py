@@ -24,9 +24,9 @@ from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, sqlstate
 from sqlalchemy_brooq.errors import (
     Interruption,
-    InvalidPayload,
     LifecycleError,
     PayloadError,
+    PayloadMismatch,
     Signal,
     delay_of,
     find_exception,
@@ -280,7 +280,7 @@ class Runner:
         try:
             outcome = attempt.outcome or self._decide(attempt, error)
             interrupted = retry.is_interruption(error)
-            deliberate = isinstance(error, InvalidPayload) or find_exception(error, Signal) is not None
+            deliberate = isinstance(error, PayloadMismatch) or find_exception(error, Signal) is not None
             deliberate = deliberate or retry.sleep_delay(error) is not None
             delay = delay_of(error)
         except BaseException:  # noqa: BLE001
@@ -288,8 +288,8 @@ class Runner:
             interrupted, deliberate, delay = False, False, None
         expected = deliberate or (interrupted and claim.interrupted)
         trace = None if expected else format_traceback(error, attempt.handler.function)
-        # The cause of an InvalidPayload may quote the payload.
-        if outcome is not None and outcome.error and not (deliberate and isinstance(error, InvalidPayload)):
+        # The cause of a PayloadMismatch may quote the payload.
+        if outcome is not None and outcome.error and not (deliberate and isinstance(error, PayloadMismatch)):
             outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
 
         claim_state(claim).closed = True  # tasks that the handler has left behind must not start further steps

@@ -45,7 +45,7 @@ def test_healthy_database_passes(engine: Engine) -> None:
 
     assert {finding.level for finding in findings} == {Level.OK}
     assert [finding.check for finding in findings] == [
-        *("database", "version", "clock", "schema", "indexes", "rights", "claim", "topics"),
+        *("database", "version", "clock", "schema", "indexes", "privileges", "claim", "topics"),
         *("workers", "ready jobs", "leases", "requeues"),
         *("autovacuum", "dead rows", "old transactions", "wake-up"),
     ]
@@ -324,7 +324,7 @@ def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -
     findings = [finding for finding in findings_for(other_role, topics=frozenset()) if finding.level.needs_attention]
 
     assert [(finding.check, finding.level) for finding in findings] == [
-        ("rights", Level.PROBLEM),
+        ("privileges", Level.PROBLEM),
         ("claim", Level.PROBLEM),
         ("topics", Level.UNKNOWN),
         ("workers", Level.UNKNOWN),
@@ -464,7 +464,7 @@ def test_table_in_other_schema(empty_database_url: URL) -> None:
 
 
 def test_missing_privileges(other_role: Engine) -> None:
-    problem = single_problem(other_role, "rights")
+    problem = single_problem(other_role, "privileges")
 
     assert "lacks UPDATE, DELETE on job; SELECT, INSERT, UPDATE, DELETE on brooq_" in problem.text
     assert "GRANT UPDATE, DELETE ON job" in problem.advice[0]
@@ -473,7 +473,7 @@ def test_missing_privileges(other_role: Engine) -> None:
 def test_missing_schema_privilege_is_reported_too(engine: Engine, other_role: Engine) -> None:
     run_sql(engine, "REVOKE USAGE ON SCHEMA public FROM PUBLIC")
 
-    tables, schema = findings_for(other_role.execution_options(schema_translate_map={None: "public"}), "rights")
+    tables, schema = findings_for(other_role.execution_options(schema_translate_map={None: "public"}), "privileges")
 
     assert "GRANT UPDATE, DELETE ON public.job" in tables.advice[0]
     assert "GRANT USAGE ON SCHEMA" in schema.advice[0]

@@ -112,7 +112,7 @@ def test_many_parents_are_summarized(engine: Engine, api: ApiClient, monkeypatch
     ]
     monkeypatch.setattr(details, "MAX_COUNTED", 40)
     parents = api.get(f"jobs/{child}")["parents"]
-    assert (sum(parents["states"].values()), parents["is_more"]) == (40, True)
+    assert (sum(parents["states"].values()), parents["has_more"]) == (40, True)
 
 
 def test_history_progress_and_steps(engine: Engine, api: ApiClient) -> None:

@@ -22,6 +22,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.worker import worker
 from tests.chaos.workload import EngineKind, build_queue
 from tests.support.host import host_process
@@ -47,7 +48,7 @@ def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identit
             identity.write_text(f"{health.worker}\n")
 
     try:
-        with host_process(sync_engine(queue.database.engine)):
+        with host_process(sync_engine(queue_state(queue).database.engine)):
             enable_own_loggers()  # as `brooq-worker run` does
             report = queue.run(ready=write_identity)
     except (OperationalError, LifecycleError) as error:

@@ -104,10 +104,10 @@ def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> bro
     external = ExternalEffects(url)
     if kind == "async":
         engine = create_async_engine(url.set(drivername="postgresql+psycopg_async"), pool_pre_ping=True)
-        queue = brooq.Queue(engine, config, registry=registry)
+        queue = brooq.Queue(engine, config, metrics_registry=registry)
         _register_async(queue, external, seconds)
     else:
-        queue = brooq.Queue(create_engine(url), config, registry=registry)
+        queue = brooq.Queue(create_engine(url), config, metrics_registry=registry)
         _register_sync(queue, external, seconds)
     queue.register(GRAPH_TOPIC, run_node)
     queue.register(POISON_TOPIC, lambda _: os.kill(os.getpid(), signal.SIGKILL), max_requeues=POISON_REQUEUES)

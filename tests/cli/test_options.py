@@ -18,6 +18,7 @@ from sqlalchemy_brooq.cli.errors import UsageError
 from sqlalchemy_brooq.cli.options import load_dotenv, read_overrides, resolve_url
 from sqlalchemy_brooq.config import SETTINGS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
+from sqlalchemy_brooq.queue import queue_state
 from tests.support.commands import SECRET, UNREACHABLE_URL, invoke
 from tests.support.processes import IS_ROOT
 
@@ -109,7 +110,9 @@ def test_public_address_requires_allow_public() -> None:
 @pytest.fixture
 def queue() -> brooq.Queue:
     """A queue that never connects."""
-    queue = brooq.Queue(create_engine("postgresql+psycopg://"), Config(lease="40s"), registry=CollectorRegistry())
+    queue = brooq.Queue(
+        create_engine("postgresql+psycopg://"), Config(lease="40s"), metrics_registry=CollectorRegistry()
+    )
     queue.register("own", print, HandlerOptions(max_attempts=7))
     queue.register("shared", print)
     return queue
@@ -120,7 +123,7 @@ def test_reconfigure_updates_derived_settings_and_handlers(queue: brooq.Queue) -
 
     assert queue.config == Config(lease="80s", max_attempts=3)
     assert queue.config.watchdog_grace == timedelta(seconds=80)
-    assert {topic: handler.options.max_attempts for topic, handler in queue.handler_registry.handlers.items()} == {
+    assert {topic: handler.options.max_attempts for topic, handler in queue_state(queue).registry.handlers.items()} == {
         "own": 7,
         "shared": 3,
     }
@@ -129,7 +132,7 @@ def test_reconfigure_updates_derived_settings_and_handlers(queue: brooq.Queue) -
 def test_failed_reconfigure_changes_nothing(queue: brooq.Queue) -> None:
     queue.register("slow", print, HandlerOptions(backoff_max="2m"))
     queue.register("slower", print, HandlerOptions(backoff_max="3m"))
-    before, handlers = queue.config, dict(queue.handler_registry.handlers)
+    before, handlers = queue.config, dict(queue_state(queue).registry.handlers)
 
     with pytest.raises(ConfigError, match="workers"):
         queue.reconfigure(workers=0)
@@ -141,7 +144,7 @@ def test_failed_reconfigure_changes_nothing(queue: brooq.Queue) -> None:
         "handler for 'slower'",
     ]
     assert queue.config is before
-    assert queue.handler_registry.handlers == handlers
+    assert queue_state(queue).registry.handlers == handlers
 
 
 def test_reconfigure_after_close_raises(queue: brooq.Queue) -> None:

@@ -30,24 +30,20 @@ def test_handlers_and_callbacks_may_use_undefined_names(
 ) -> None:
     calls: list[object] = []
 
-    @dataclass
-    class Order:
-        number: int
-
     def on_success(session: Session) -> None:
         calls.append("on_success")
 
     def on_done(event: JobEvent) -> None:
         calls.append("on_done")
 
-    def handle(claim: Claim, order: Order | None, session: Session) -> Sequence[int]:
-        calls.append(order)
+    def handle(claim: Claim, session: Session) -> Sequence[int]:
+        calls.append(claim.payload)
         claim.on_success(on_success)
         return []
 
     class Handler:
-        def __call__(self, claim: Claim, session: Session, order: Order) -> None:
-            handle(claim, order, session)
+        def __call__(self, claim: Claim, session: Session) -> None:
+            handle(claim, session)
 
     handlers: dict[str, Any] = {
         "function": handle,
@@ -60,9 +56,9 @@ def test_handlers_and_callbacks_may_use_undefined_names(
     queue.register("t", handlers[kind], brooq.HandlerOptions(transactional=True))
     queue.on("JobDone", on_done)
 
-    testing.run_job(session, queue, brooq.Job("t", Order(1)))
+    testing.run_job(session, queue, brooq.Job("t", 1))
 
-    assert calls == [Order(1), "on_success", "on_done"]
+    assert calls == [1, "on_success", "on_done"]
 
 
 def test_payload_with_undefined_name_can_be_enqueued_but_not_loaded(engine: Engine, make_queue: MakeQueue) -> None:
@@ -73,12 +69,12 @@ def test_payload_with_undefined_name_can_be_enqueued_but_not_loaded(engine: Engi
     class Cart(TypedDict):
         items: Sequence[int]
 
-    def takes_dataclass(claim: Claim, payload: Order) -> None: ...
-    def takes_typed_dict(claim: Claim, payload: Cart) -> None: ...
-    def takes_undefined(claim: Claim, payload: Sequence[int]) -> None: ...
+    def takes_dataclass(payload: Order) -> None: ...
+    def takes_typed_dict(payload: Cart) -> None: ...
+    def takes_undefined(payload: Sequence[int]) -> None: ...
 
     assert brooq.Job("t", Order([1])).payload == {"items": [1]}
     handlers: list[Any] = [takes_dataclass, takes_typed_dict, takes_undefined]
     for handler in handlers:
         with pytest.raises(brooq.RegistrationError, match="Sequence"):
-            make_queue(engine).register("t", handler)
+            make_queue(engine).task("t")(handler)

@@ -8,25 +8,20 @@ from typing import Any
 import pytest
 from sqlalchemy import URL, Engine
 from sqlalchemy.ext.asyncio import create_async_engine
-from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from tests.support.queues import MakeQueue
 
 
-class Address(TypedDict):
-    number: int
-
-
-def takes_address(claim: brooq.Claim, address: Address) -> None: ...
+def takes_claim(claim: brooq.Claim) -> None: ...
 
 
 def test_topic_is_registered_once_and_before_start(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
-    queue.register("t", takes_address)
+    queue.register("t", takes_claim)
 
-    with pytest.raises(brooq.RegistrationError, match=r"'t' already has a handler: tests.*takes_address"):
-        queue.register("t", takes_address)
+    with pytest.raises(brooq.RegistrationError, match=r"'t' already has a handler: tests.*takes_claim"):
+        queue.register("t", takes_claim)
     queue.start()
     with pytest.raises(brooq.RegistrationError, match="before start"):
         queue.register("u", lambda claim: None)

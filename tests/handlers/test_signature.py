@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -12,7 +11,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import HandlerOptions, RegistrationError
-from tests.support.queues import MakeQueue
+from tests.support.queues import MakeQueue, add_jobs
+from tests.support.sync_async import MakeHarness, write_effect
+from tests.support.waiting import eventually
 from tests.typing import accepted, rejected
 
 if TYPE_CHECKING:
@@ -22,24 +23,20 @@ if TYPE_CHECKING:
 def test_valid_signatures_are_registered() -> None:
     accepted.other_callables(accepted.queue)
 
-    assert {"untyped", "dataclass", "union", "transactional.typed", "method"} <= accepted.queue.topics
-    assert len(accepted.async_queue.topics) == 5
+    assert {"untyped", "transactional.own", "method"} <= accepted.queue.topics
+    assert len(accepted.async_queue.topics) == 2
     assert len(accepted.jobs()) == 5
 
 
 INVALID_HANDLERS: dict[Callable[..., Any], tuple[bool, str]] = {
     rejected.no_parameters: (False, "it must accept (claim): too many positional arguments"),
-    rejected.extra_parameter: (False, "it must accept (claim, payload): missing a required argument: 'more'"),
+    rejected.extra_parameter: (False, "parameter 'order' would not receive the payload"),
     rejected.forgot_transactional: (False, "'session'; set transactional=True to receive a session"),
-    rejected.int_payload: (False, "missing a required argument: 'number'; to receive the payload, use a dataclass"),
-    rejected.dict_payload: (False, "missing a required argument: 'payload'; to receive the payload, use a dataclass"),
+    rejected.int_payload: (False, "missing a required argument: 'number'; for typed arguments, use @queue.task"),
+    rejected.dict_payload: (False, "missing a required argument: 'payload'; for typed arguments, use @queue.task"),
     rejected.no_session: (True, "it must accept (claim, session): too many positional arguments"),
-    rejected.order_for_session: (True, "it must accept (claim, payload, session): too many"),
+    rejected.order_for_session: (True, "parameter 'order' would not receive the payload"),
     rejected.async_session: (
-        True,
-        "'session' of a sync handler must be Session, got AsyncSession",
-    ),
-    rejected.typed_async_session: (
         True,
         "'session' of a sync handler must be Session, got AsyncSession",
     ),
@@ -71,36 +68,68 @@ def test_async_handler_with_sync_session_is_rejected(make_queue: MakeQueue, engi
         make_queue(engine).register("t", handle, HandlerOptions(transactional=True))
 
 
-@dataclass
-class Unsupported:
-    engine: Engine
-
-
 def unresolved(claim: brooq.Claim, order: Unresolved) -> None: ...
 
 
 def unresolved_with_session(claim: brooq.Claim, order: Unresolved, session: Session) -> None: ...
 
 
-def two_payloads(claim: brooq.Claim, order: accepted.Order, address: accepted.Address) -> None: ...
+def typed(claim: brooq.Claim, order: accepted.Order) -> None: ...
 
 
-def unsupported_field(claim: brooq.Claim, payload: Unsupported) -> None: ...
+def optional(claim: brooq.Claim, invoice: accepted.Invoice | None = None) -> None: ...
+
+
+def before_session(claim: brooq.Claim, parcel: accepted.Parcel, session: Session) -> None: ...
+
+
+def after_session(claim: brooq.Claim, session: Session, address: accepted.Address) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("function", "is_transactional", "message"),
+    ("function", "is_transactional"),
     [
-        (unresolved, False, "cannot resolve the annotation of 'order' (name 'Unresolved' is"),
-        (unresolved_with_session, True, "cannot resolve the annotation of 'order' (name 'Unresolved' is"),
-        (two_payloads, True, "two parameters have a payload type"),
-        (unsupported_field, False, "unsupported payload type: "),
+        (typed, False),
+        (typed, True),
+        (optional, False),
+        (before_session, True),
+        (after_session, True),
+        (unresolved, False),
+        (unresolved_with_session, True),
     ],
 )
-def test_invalid_annotation_is_rejected(
-    engine: Engine, make_queue: MakeQueue, function: Callable[..., Any], is_transactional: bool, message: str
-) -> None:
-    with pytest.raises(RegistrationError) as excinfo:
-        make_queue(engine).register("t", function, HandlerOptions(transactional=is_transactional))
+def test_typed_payload_is_rejected(function: Callable[..., Any], is_transactional: bool) -> None:
+    with pytest.raises(RegistrationError, match=r"use @queue.task, or call Model.model_validate\(claim.payload\)"):
+        brooq.Queue().register("t", function, transactional=is_transactional)
 
-    assert message in str(excinfo.value)
+
+def test_unresolved_session_annotation_is_accepted(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+
+    def handle(claim: brooq.Claim, session: Unresolved) -> None:
+        write_effect(session, 5)  # type: ignore[arg-type]
+
+    async def ahandle(claim: brooq.Claim, session: Unresolved) -> None:
+        await session.run_sync(write_effect, 5)  # type: ignore[attr-defined]
+
+    function = handle if harness.kind == "sync" else ahandle
+    harness.queue.register("t", function, HandlerOptions(transactional=True))
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+
+    harness.wait_for_state(job_id, "done")
+    assert harness.notes() == [5]
+
+
+def test_optional_parameter_keeps_default(engine: Engine, make_queue: MakeQueue) -> None:
+    clients: list[object] = []
+    add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine)
+
+    def handle(claim: brooq.Claim, client: Unresolved = "default", times: int = 1, *, dry: bool = False) -> None:  # type: ignore[assignment]
+        clients.append(client)
+
+    queue.register("t", handle)
+    queue.start()
+
+    eventually(lambda: clients == ["default"])

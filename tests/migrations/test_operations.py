@@ -103,7 +103,29 @@ def test_operations_object_is_accepted(empty_engine: Engine) -> None:
     assert list_objects(empty_engine) == before
 
 
+def test_downgrade_starts_from_revision_in_database(empty_engine: Engine) -> None:
+    before = list_objects(empty_engine)
+
+    with empty_engine.begin() as connection:
+        op = Operations(MigrationContext.configure(connection))
+        migrations.upgrade(op, to=NEWEST)
+        migrations.downgrade(op, to="brooq0001")
+        with pytest.raises(CommandError, match="use upgrade"):
+            migrations.downgrade(op, to="brooq0002")
+        migrations.upgrade(op, to=NEWEST, since="brooq0001")
+        migrations.downgrade(op)
+
+    assert list_objects(empty_engine) == before
+
+
 # Offline mode
+
+
+def test_offline_downgrade_requires_since() -> None:
+    op = Operations(MigrationContext.configure(dialect_name="postgresql", opts={"as_sql": True}))
+
+    with pytest.raises(CommandError, match="since="):
+        migrations.downgrade(op)
 
 
 def test_offline_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine) -> None:

@@ -31,7 +31,7 @@ import typing_extensions
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq import InvalidPayload, PayloadError
+from sqlalchemy_brooq import PayloadError, PayloadMismatch
 from sqlalchemy_brooq.payload import Loader, copy_payload, make_loader
 
 if TYPE_CHECKING:
@@ -203,10 +203,10 @@ def test_errors_never_contain_values(value: AllTypes | None, changes: dict[str, 
         assert error.__cause__ is error.__context__ is None
 
 
-def load_error(load: Loader, value: Any) -> InvalidPayload | None:
+def load_error(load: Loader, value: Any) -> PayloadMismatch | None:
     try:
         load(value)
-    except InvalidPayload as error:
+    except PayloadMismatch as error:
         return error
     return None
 
@@ -242,7 +242,7 @@ CASES: dict[str, tuple[Any, Any, str]] = {
 
 @pytest.mark.parametrize(("annotation", "value", "message"), CASES.values(), ids=CASES)
 def test_error_names_path(annotation: Any, value: Any, message: str) -> None:
-    with pytest.raises(InvalidPayload) as excinfo:
+    with pytest.raises(PayloadMismatch) as excinfo:
         make_loader(annotation)(value)
 
     assert str(excinfo.value).endswith(message)
@@ -272,11 +272,11 @@ def test_dataclass_defaults_and_post_init() -> None:
     assert load({"required": 1}) == WithDefaults(1)
     assert load({"required": 1}).items is not load({"required": 1}).items
     assert load({"required": 3, "seed": 7, "computed": "mine", "shared": 1, "keyword": "x"}).computed == 21
-    with pytest.raises(InvalidPayload, match=r"^seed: Input should be a valid integer"):
+    with pytest.raises(PayloadMismatch, match=r"^seed: Input should be a valid integer"):
         load({"required": 1, "seed": "x"})
-    with pytest.raises(InvalidPayload, match=r"^payload: Value error, required is negative$"):
+    with pytest.raises(PayloadMismatch, match=r"^payload: Value error, required is negative$"):
         load({"required": -1})
-    with pytest.raises(InvalidPayload, match=r"^content: Value error, required is negative$"):
+    with pytest.raises(PayloadMismatch, match=r"^content: Value error, required is negative$"):
         make_loader(Box[WithDefaults | None])({"content": {"required": -1}})
 
 
@@ -299,7 +299,7 @@ def test_typed_dict_required_keys() -> None:
     load = make_loader(Extended)
 
     assert load({"name": "a", "fixed": 1}) == {"name": "a", "fixed": 1}
-    with pytest.raises(InvalidPayload) as excinfo:
+    with pytest.raises(PayloadMismatch) as excinfo:
         load({"nick": 1, "late": "x"})
     assert sorted(problem.partition(":")[0] for problem in excinfo.value.problems) == ["fixed", "late", "name", "nick"]
 
@@ -349,7 +349,7 @@ def test_unbound_type_variable_uses_its_constraints(variable: Any, value: Any, b
     load = make_loader(Box[variable])
 
     assert load({"content": value}) == Box(value)
-    with pytest.raises(InvalidPayload):
+    with pytest.raises(PayloadMismatch):
         load({"content": bad})
 
 
@@ -366,7 +366,7 @@ def test_deeply_nested_payload_is_invalid() -> None:
     for _ in range(5_000):
         value = {"children": [value]}
 
-    with pytest.raises(InvalidPayload, match=r"^payload: (nested too deeply|Invalid JSON)$"):
+    with pytest.raises(PayloadMismatch, match=r"^payload: (nested too deeply|Invalid JSON)$"):
         make_loader(Node)(value)
 
 

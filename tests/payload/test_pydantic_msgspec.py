@@ -17,8 +17,8 @@ import pydantic.dataclasses
 import pytest
 from sqlalchemy import URL
 
-from sqlalchemy_brooq import InvalidPayload, Job, PayloadError
-from sqlalchemy_brooq.payload import copy_payload, make_loader
+from sqlalchemy_brooq import Job, PayloadError, PayloadMismatch
+from sqlalchemy_brooq.payload import ArgumentCodec, copy_payload, make_loader
 
 T = TypeVar("T")
 SECRET = "s3cr3t"  # noqa: S105
@@ -210,7 +210,7 @@ ERRORS: dict[str, tuple[Any, Any, str]] = {
 
 @pytest.mark.parametrize(("annotation", "value", "message"), ERRORS.values(), ids=ERRORS)
 def test_error_names_field_without_value(annotation: Any, value: Any, message: str) -> None:
-    with pytest.raises(InvalidPayload) as excinfo:
+    with pytest.raises(PayloadMismatch) as excinfo:
         make_loader(annotation)(value)
 
     assert str(excinfo.value).startswith(message)
@@ -230,7 +230,7 @@ class Unknown(pydantic.BaseModel):
 
 
 def test_mapping_keys_are_redacted_with_arbitrary_types() -> None:
-    with pytest.raises(InvalidPayload) as excinfo:
+    with pytest.raises(PayloadMismatch) as excinfo:
         make_loader(Unknown)({"by_name": {"ada@post.example": "x"}})
 
     assert [problem.partition(":")[0] for problem in excinfo.value.problems] == ["by_name[…]"]
@@ -280,8 +280,8 @@ class Hero(pydantic.BaseModel):
 def test_sqlmodel_table_is_rejected() -> None:
     with pytest.raises(PayloadError, match="Hero is a table model"):
         Job("t", {"hero": Hero()})
-    with pytest.raises(TypeError, match="Hero is a table model"):
-        make_loader(Hero | None)
+    with pytest.raises(TypeError, match="Hero is an ORM class"):
+        ArgumentCodec("hero", Hero | None)
 
 
 def test_pydantic_is_imported_lazily(database_url: URL) -> None:

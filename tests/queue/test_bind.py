@@ -63,7 +63,7 @@ def test_queue_is_bound_again_unless_running(engine: Engine) -> None:
     task = queue.task(transactional=True)(absolute)
 
     for _ in range(2):
-        queue.bind(engine, fast_config(), registry=(registry := CollectorRegistry()))
+        queue.bind(engine, fast_config(), metrics_registry=(registry := CollectorRegistry()))
         queue.enqueue(task.job(-1))
         with queue:
             with pytest.raises(brooq.LifecycleError, match="running"):

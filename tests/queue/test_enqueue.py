@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from typing import Any
 
 import pytest
@@ -150,8 +151,20 @@ def test_wrong_engine_type_error_names_right_method(database_url: URL, make_queu
     engine, async_engine = create_engine(database_url), create_async_engine(database_url)
     with pytest.raises(brooq.LifecycleError, match=r"await aenqueue\(\)"):
         make_queue(async_engine).enqueue(brooq.Job("t"))
-    with pytest.raises(brooq.LifecycleError, match=r"use enqueue\(\)"):
-        asyncio.run(make_queue(engine).aenqueue(brooq.Job("t")))
+    with pytest.raises(brooq.LifecycleError, match=r"use begin\(\)"):
+        asyncio.run(make_queue(engine).abegin().__aenter__())
+
+
+def test_async_methods_use_sync_engine_outside_event_loop(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    threads: set[threading.Thread] = set()
+    event.listen(engine, "before_cursor_execute", lambda *_: threads.add(threading.current_thread()))
+
+    enqueued = asyncio.run(queue.aenqueue(brooq.Job("t")))
+
+    assert asyncio.run(queue.acancel(enqueued.id))
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 def test_derived_engine_connection_error_suggests_worker_engine(make_queue: MakeQueue) -> None:

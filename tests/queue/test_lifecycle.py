@@ -60,7 +60,7 @@ def test_constructor_has_no_side_effects(monkeypatch: pytest.MonkeyPatch) -> Non
     engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
     before = threading.active_count()
 
-    queue = brooq.Queue(engine, registry=CollectorRegistry())
+    queue = brooq.Queue(engine, metrics_registry=CollectorRegistry())
     queue.register("t", lambda claim: None)
 
     assert queue.config.workers == 2
@@ -157,7 +157,7 @@ def test_second_start_raises(engine: Engine, make_queue: MakeQueue) -> None:
 
 def test_missing_table_raises_schema_mismatch(empty_database_url: URL) -> None:
     engine = create_engine(empty_database_url)
-    queue = brooq.Queue(engine, fast_config(), registry=CollectorRegistry())
+    queue = brooq.Queue(engine, fast_config(), metrics_registry=CollectorRegistry())
     queue.register("t", lambda claim: None)
 
     with pytest.raises(brooq.SchemaMismatch, match="brooq-worker migrate") as caught:

@@ -19,7 +19,7 @@ isolation_levels = pytest.mark.parametrize("level", LEVELS)
 def register(
     harness: QueueHarness, body: Callable[[brooq.Claim], Any], *, transactional: bool, topic: str = "t"
 ) -> None:
-    """Register ``body(claim)`` as a handler. A transactional one first writes note 1."""
+    """Register ``body(claim)`` as a task. A transactional one first writes note 1."""
 
     def handle(claim: brooq.Claim, session: Session) -> Any:
         write_effect(session, 1)

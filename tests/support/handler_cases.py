@@ -191,7 +191,7 @@ HANDLER_CASES: dict[str, HandlerCase] = {
     ),
     "keys and priorities": HandlerCase(
         lambda harness, topic, n: harness.ordinary(topic, lambda claim: claim.priority, keep_result=True),
-        lambda topic: [Job(topic, [n], idempotency_key=f"k{n}", priority=n) for n in range(-2, 3)],
+        lambda topic: [Job(topic, {"n": n}, idempotency_key=f"k{n}", priority=n) for n in range(-2, 3)],
     ),
     "chains": ordinary(chain_jobs, keep_result=True),
     "chains and fails": ordinary(chain_and_fail),

@@ -14,19 +14,20 @@ from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
 from tests.support.queues import add_jobs
+from tests.support.tasks import register_function
 from tests.support.waiting import eventually
 
 sync_and_async = pytest.mark.parametrize("kind", ["sync", "async"])
 
 
 def register(queue: brooq.Queue, topic: str, kind: str, body: Callable[[brooq.Claim], Any], **options: Any) -> None:
-    """Register *body* as a sync or an async handler, depending on *kind*."""
+    """Register *body* as a sync or an async task, depending on *kind*. See `register_function`."""
 
     async def coroutine(claim: brooq.Claim) -> Any:
         await asyncio.sleep(0)
         return body(claim)
 
-    queue.register(topic, body if kind == "sync" else coroutine, brooq.HandlerOptions(**options))
+    register_function(queue, topic, body if kind == "sync" else coroutine, **options)
 
 
 class BlockingHandler:
@@ -42,7 +43,7 @@ class BlockingHandler:
     def run(self, engine: Engine, queue: brooq.Queue, kind: str = "sync") -> UUID:
         """Start *queue* with this handler and return the ID of a job once it is running."""
         (job_id,) = add_jobs(engine, brooq.Job("t"))
-        queue.register("t", self.for_kind(kind))
+        register_function(queue, "t", self.for_kind(kind))
         queue.start()
         eventually(lambda: self.started)
         return job_id

@@ -88,7 +88,7 @@ def add_host_tasks(queue: brooq.Queue, wrapped: str = "*") -> list[brooq.Task[[i
 @contextmanager
 def host_application(engine: Engine, config: brooq.Config | None = None) -> Iterator[Host]:
     """Run the block inside the host application."""
-    queue = brooq.Queue(engine, config, registry=CollectorRegistry())
+    queue = brooq.Queue(engine, config, metrics_registry=CollectorRegistry())
     with host_process(engine):
         try:
             yield Host(engine, queue, add_host_tasks(queue))

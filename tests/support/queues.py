@@ -60,7 +60,7 @@ def make_queue(request: pytest.FixtureRequest) -> Iterator[MakeQueue]:
             # Lazy: it connects to nothing unless a handler uses it.
             engine = create_async_engine(engine.url)
         queue = brooq.Queue(
-            engine, fast_config(**settings), registry=registry or CollectorRegistry(), **(options or {})
+            engine, fast_config(**settings), metrics_registry=registry or CollectorRegistry(), **(options or {})
         )
         queues.append(queue)
         return queue

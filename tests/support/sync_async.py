@@ -19,6 +19,7 @@ from sqlalchemy.util import await_only
 
 import sqlalchemy_brooq as brooq
 from tests.support.queues import fast_config
+from tests.support.tasks import register_function
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 T = TypeVar("T")
@@ -69,7 +70,9 @@ class QueueHarness:
             self.queue_engine = create_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
         else:
             self.queue_engine = create_engine(url, **options)
-        self.queue = brooq.Queue(self.queue_engine, fast_config(**settings), registry=self.registry, **queue_options)
+        self.queue = brooq.Queue(
+            self.queue_engine, fast_config(**settings), metrics_registry=self.registry, **queue_options
+        )
 
     @property
     def loop_thread(self) -> threading.Thread | None:
@@ -93,22 +96,22 @@ class QueueHarness:
         return self._loop.run(work)
 
     def transactional(self, topic: str, body: Body, **options: Any) -> None:
-        """Register *body*, called with the claim and a `Session`, as a transactional handler."""
+        """Register *body*, called with the claim and a `Session`, as a transactional task."""
 
         async def handle(claim: brooq.Claim, session: AsyncSession) -> Any:
             return await session.run_sync(lambda sync_session: body(claim, sync_session))
 
         function = handle if self._loop else body
-        self.queue.register(topic, function, brooq.HandlerOptions(transactional=True, **options))
+        register_function(self.queue, topic, function, transactional=True, **options)
 
     def ordinary(self, topic: str, body: Body, **options: Any) -> None:
-        """Register *body*, called with the claim, as an ordinary handler."""
+        """Register *body*, called with the claim, as an ordinary task."""
 
         async def handle(claim: brooq.Claim) -> Any:
             await asyncio.sleep(0)
             return body(claim)
 
-        self.queue.register(topic, handle if self._loop else body, brooq.HandlerOptions(**options))
+        register_function(self.queue, topic, handle if self._loop else body, **options)
 
     def callback(self, body: Callable[[Session], Any]) -> Callable[[Any], Any]:
         """Adapt *body* for `Claim.on_success`."""

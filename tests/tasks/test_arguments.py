@@ -186,7 +186,7 @@ def test_all_kinds_of_parameters(engine: Engine, session: Session) -> None:
 
 
 @pytest.mark.parametrize(("on_invalid", "outcome"), [("retry", "failed"), ("dead", "dead")])
-def test_mismatch_in_worker_follows_on_invalid(engine: Engine, session: Session, on_invalid: str, outcome: str) -> None:
+def test_mismatch_in_worker_follows_on_invalid(engine: Engine, session: Session, on_invalid: Any, outcome: str) -> None:
     queue = brooq.Queue(engine)
 
     @queue.task(on_invalid=on_invalid, retry_on=OSError)
@@ -200,4 +200,4 @@ def test_mismatch_in_worker_follows_on_invalid(engine: Engine, session: Session,
         ([PRIVATE], "payload: must be an object of arguments, got list"),
     ]:
         record = run_job(session, queue, brooq.Job("ship", payload))
-        assert (record.outcome, record.error) == (outcome, f"InvalidPayload: {error}")
+        assert (record.outcome, record.error) == (outcome, f"PayloadMismatch: {error}")

@@ -106,6 +106,9 @@ def test_handler_with_ordinary_arguments_points_to_task() -> None:
         queue.register("t", takes_claim, max_retries=3)
 
 
-def test_task_as_topic_points_to_job_method() -> None:
-    with pytest.raises(brooq.InvalidJob, match=r"_Double\.job\("):
-        brooq.Job(_Double)  # type: ignore[arg-type]
+def test_undecorated_function_is_not_a_topic() -> None:
+    with pytest.raises(brooq.InvalidJob, match=r"takes_nothing.*@queue\.task"):
+        brooq.Job(takes_nothing)  # type: ignore[arg-type]
+
+
+def takes_nothing() -> None: ...

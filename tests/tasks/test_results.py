@@ -83,8 +83,8 @@ def test_every_kind_of_function_uses_its_annotation(engine: Engine, session: Ses
     def transactional(session: Session) -> set[int]:
         return {1}
 
-    @queue.handler("typed", keep_result=True)
-    def typed(claim: brooq.Claim, address: Address) -> set[int]:
+    @queue.handler("handler", keep_result=True)
+    def handler(claim: brooq.Claim) -> set[int]:
         return {1}
 
     session.add_all(jobs := [brooq.Job(topic) for topic in queue.topics])

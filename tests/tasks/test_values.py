@@ -188,7 +188,7 @@ class Color(Enum):
 
 
 class Deliveries:
-    """Sends values through the database to tasks and typed handlers."""
+    """Sends values through the database to tasks, and to handlers that validate the payload."""
 
     def __init__(self, engine: Engine, session: Session) -> None:
         self._queue, self._session = brooq.Queue(engine), session
@@ -198,10 +198,9 @@ class Deliveries:
         return self._run(task_for(annotation, self._queue, self._received.append).job(value))
 
     def to_handler(self, annotation: Any, value: Any) -> Any:
-        def handle(claim: brooq.Claim, payload: Any) -> None:
-            self._received.append(payload)
+        def handle(claim: brooq.Claim) -> None:
+            self._received.append(pydantic.TypeAdapter(annotation).validate_python(claim.payload))
 
-        handle.__annotations__ = {"payload": annotation}
         topic = f"t{len(self._queue.topics)}"
         self._queue.register(topic, handle)
         return self._run(brooq.Job(topic, value))

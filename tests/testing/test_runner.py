@@ -381,19 +381,19 @@ def test_sync_drain_in_event_loop_is_rejected(engine: Engine, make_queue: MakeQu
 # -- other worker features
 
 
-def test_typed_payloads(engine: Engine, make_queue: MakeQueue) -> None:
+def test_typed_arguments(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
-    @queue.handler("note", transactional=True, on_invalid="dead")
-    def note(claim: brooq.Claim, new: NewOrder, session: Session) -> None:
+    @queue.task(transactional=True, on_invalid="dead")
+    def note(session: Session, new: NewOrder) -> None:
         session.add(Order(note=new.note))
 
     with Session(engine) as session:
-        session.add_all([Job("note", NewOrder("typed")), Job("note", {"note": 1})])
+        session.add_all([note.job(NewOrder("typed")), Job(note, {"new": {"note": 1}})])
         good, bad = drain(session, queue)
-        assert_enqueued(session, "note", NewOrder("typed"))
+        assert_enqueued(session, note, {"new": NewOrder("typed")})
         assert orders(session) == ["typed"]
-        assert len(crash_everywhere(note, session, queue, Job("note", NewOrder("again"))).places) == 2
+        assert len(crash_everywhere(note, session, queue, note.job(NewOrder("again"))).places) == 2
     assert (good.outcome, bad.outcome) == ("done", "dead")
     assert bad.error is not None
     assert "note" in bad.error

@@ -6,11 +6,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, TypeVar, assert_type
+from typing import Any, assert_type
 
 import msgspec
 import pydantic
-import pydantic.dataclasses
 from prometheus_client import CollectorRegistry
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -18,8 +17,6 @@ from sqlalchemy.orm import Session
 from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -39,16 +36,6 @@ class Invoice(pydantic.BaseModel):
     total: int
 
 
-@pydantic.dataclasses.dataclass
-class Refund:
-    total: int
-
-
-@dataclass
-class Page(Generic[T]):
-    items: list[T]
-
-
 class CustomSession(Session):
     pass
 
@@ -59,8 +46,8 @@ class CustomAsyncSession(AsyncSession):
 
 URL = "postgresql+psycopg://shop@localhost/shop"
 
-queue = brooq.Queue(create_engine(URL), registry=CollectorRegistry())
-async_queue = brooq.Queue(create_async_engine(URL), registry=CollectorRegistry())
+queue = brooq.Queue(create_engine(URL), metrics_registry=CollectorRegistry())
+async_queue = brooq.Queue(create_async_engine(URL), metrics_registry=CollectorRegistry())
 
 
 @queue.handler("untyped")
@@ -77,60 +64,13 @@ async def untyped_async(claim: brooq.Claim) -> str:
 def default(claim: brooq.Claim, dry: bool = False) -> None: ...
 
 
-@queue.handler("dataclass")
-def dataclass_(claim: brooq.Claim, order: Order) -> int:
-    return order.number
-
-
-@queue.handler("dataclass.generic")
-def generic(claim: brooq.Claim, page: Page[Order]) -> None: ...
-
-
-@queue.handler("dataclass.async", on_invalid="dead")
-async def dataclass_async(claim: brooq.Claim, order: Order) -> str:
-    return str(order)
-
-
-@queue.handler("typeddict")
-def typed_dict(claim: brooq.Claim, address: Address) -> None: ...
-
-
-@queue.handler("struct")
-def struct(claim: brooq.Claim, parcel: Parcel) -> None: ...
-
-
-@queue.handler("pydantic")
-def model(claim: brooq.Claim, invoice: Invoice) -> None: ...
-
-
-@queue.handler("pydantic.dataclass")
-def refund(claim: brooq.Claim, refund: Refund) -> None: ...
-
-
-@queue.handler("union")
-def union(claim: brooq.Claim, either: Order | Invoice | None) -> None: ...
-
-
 @queue.handler("transactional", transactional=True)
 def transactional(claim: brooq.Claim, session: Session) -> bool:
     return session.is_active
 
 
-@queue.handler("transactional.typed", transactional=True)
-def transactional_typed(claim: brooq.Claim, order: Order, session: Session) -> int:
-    return order.number
-
-
-@queue.handler("transactional.typed.last", transactional=True)
-def typed_last(claim: brooq.Claim, session: Session, order: Order) -> None: ...
-
-
 @queue.handler("transactional.own", transactional=True)
 def own_session(claim: brooq.Claim, session: CustomSession) -> None: ...
-
-
-@queue.handler("transactional.own.typed", transactional=True)
-def own_session_typed(claim: brooq.Claim, invoice: Invoice, session: CustomSession) -> None: ...
 
 
 @async_queue.handler("transactional", transactional=True)
@@ -138,52 +78,29 @@ async def async_transactional(claim: brooq.Claim, session: AsyncSession) -> bool
     return session.is_active
 
 
-@async_queue.handler("transactional.typed", transactional=True)
-async def async_transactional_typed(claim: brooq.Claim, order: Order, session: AsyncSession) -> str:
-    return str(order)
-
-
-@async_queue.handler("transactional.typed.last", transactional=True)
-async def async_typed_last(claim: brooq.Claim, session: AsyncSession, order: Order) -> None: ...
-
-
 @async_queue.handler("transactional.own", transactional=True)
 async def async_own_session(claim: brooq.Claim, session: CustomAsyncSession) -> None: ...
-
-
-@async_queue.handler("transactional.own.typed", transactional=True)
-async def async_own_session_typed(claim: brooq.Claim, parcel: Parcel, session: CustomAsyncSession) -> None: ...
 
 
 def decorators_preserve_types() -> None:
     assert_type(untyped(claim()), int)
     assert_type(default(claim(), dry=True), None)
-    assert_type(dataclass_(claim(), Order(1)), int)
     assert_type(transactional(claim(), session=Session()), bool)
-    assert_type(transactional_typed(claim(), Order(1), Session()), int)
 
 
 def untyped_callback() -> Callable[[brooq.Claim], Awaitable[str]]:
     return untyped_async
 
 
-def typed_callback() -> Callable[[brooq.Claim, Order], Awaitable[str]]:
-    return dataclass_async
-
-
 def transactional_callback() -> Callable[[brooq.Claim, AsyncSession], Awaitable[bool]]:
     return async_transactional
-
-
-def typed_transactional_callback() -> Callable[[brooq.Claim, Order, AsyncSession], Awaitable[str]]:
-    return async_transactional_typed
 
 
 def other_callables(queue: brooq.Queue) -> None:
     class Callables:
         def __call__(self, claim: brooq.Claim) -> None: ...
 
-        def method(self, claim: brooq.Claim, order: Order) -> None: ...
+        def method(self, claim: brooq.Claim) -> None: ...
 
     def with_url(url: str, claim: brooq.Claim) -> None: ...
 

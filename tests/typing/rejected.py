@@ -43,23 +43,21 @@ def order_for_session(claim: brooq.Claim, order: Order) -> None: ...
 def async_session(claim: brooq.Claim, session: AsyncSession) -> None: ...
 
 
-def typed_async_session(claim: brooq.Claim, order: Order, session: AsyncSession) -> None: ...
-
-
 def invalid_calls(queue: brooq.Queue) -> None:
-    queue.handler("t")(no_parameters)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(extra_parameter)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(forgot_transactional)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(int_payload)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(dict_payload)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t")(no_claim)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
+    queue.handler("t")(no_parameters)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType]
+    queue.handler("t")(extra_parameter)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType]
+    queue.handler("t")(forgot_transactional)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType]
+    queue.handler("t")(int_payload)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType]
+    queue.handler("t")(dict_payload)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType]
+    queue.handler("t")(no_claim)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType]
     queue.handler("t", transactional=True)(no_session)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", transactional=True)(order_for_session)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", transactional=True)(async_session)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
-    queue.handler("t", transactional=True)(typed_async_session)  # type: ignore[type-var]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", max_attempt=3)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue]
     queue.handler("t", max_attempts="3")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
     queue.handler("t", transactional="yes")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
     brooq.HandlerOptions(on_invalid=None)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    brooq.HandlerOptions(on_invalid="drop")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    brooq.Config(wakeup="notify")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     brooq.Config(lease=30)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     brooq.Config(worker=4)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]

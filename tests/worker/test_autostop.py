@@ -77,7 +77,7 @@ def crash():
     time.sleep(0.1)
     os.kill(os.getpid(), 9)
 
-other = brooq.Queue(queue.database.engine, brooq.Config(shutdown_grace="8s"))
+other = brooq.Queue(queue._state.database.engine, brooq.Config(shutdown_grace="8s"))
 other.task("other.wait")(wait.__wrapped__)
 """
 

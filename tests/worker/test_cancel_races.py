@@ -136,9 +136,9 @@ def test_cancel_result_matches_final_state(
         race.run(claim)
 
     if transactional:
-        harness.transactional("t", handle)
+        harness.transactional("t", handle, as_handler=True)
     else:
-        harness.ordinary("t", race.run)
+        harness.ordinary("t", race.run, as_handler=True)
     ids = harness.add(*(brooq.Job("t", n) for n in range(count)))
     with race.canceling():
         harness.start()
@@ -211,7 +211,7 @@ def test_each_attempt_is_counted_once(make_harness: MakeHarness) -> None:
         if error is not None:
             raise error
 
-    harness.transactional("t", handle)
+    harness.transactional("t", handle, as_handler=True)
     harness.add(*(brooq.Job("t", name) for name in scripts))
     harness.start()
 

@@ -17,6 +17,7 @@ from sqlalchemy import URL, create_engine, event, text
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.sync_async import MakeHarness, QueueHarness, only_sync, write_effect
@@ -315,7 +316,7 @@ def settle_together(
     """Run a parent for each of *chained*, holding the dispatcher back so that their outcomes form one batch."""
     started, held, released = threading.Event(), threading.Event(), threading.Event()
 
-    @event.listens_for(harness.queue.worker_engine(), "before_cursor_execute")
+    @event.listens_for(queue_state(harness.queue).worker_engine(), "before_cursor_execute")
     def hold(*_: Any) -> None:
         if threading.current_thread().name == "brooq-dispatcher" and started.is_set():
             held.set()
@@ -327,7 +328,7 @@ def settle_together(
         if job := chained[claim.payload]:
             claim.chain(job)
 
-    harness.ordinary("t", handle, max_attempts=1)
+    harness.ordinary("t", handle, max_attempts=1, as_handler=True)
     ids = harness.add(*(brooq.Job("t", n) for n in range(len(chained))))
     harness.start()
     eventually(lambda: held.is_set() and (health := harness.queue.health()) and not health.busy)

@@ -109,7 +109,7 @@ def test_jobs_of_one_transaction_run_in_creation_order(
     add_jobs(engine, *reversed(jobs))
     seen: list[int] = []
     queue = make_queue(engine, workers=1, prefetch=prefetch)
-    register(queue, "fifo", kind, lambda claim: seen.append(claim.payload))
+    register(queue, "fifo", kind, lambda claim: seen.append(claim.payload), as_handler=True)
 
     queue.start()
 

@@ -39,7 +39,7 @@ def test_last_ten_failures_are_kept(engine: Engine, session: Session, make_queue
 
 
 def test_tracebacks_are_bounded_and_redacted(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
-    queue, invalid = make_queue(engine), brooq.InvalidPayload("card: invalid")
+    queue, invalid = make_queue(engine), brooq.PayloadMismatch("card: invalid")
     invalid.__cause__ = ValueError("hunter2")
     queue.register("long", raiser(ValueError("\0\ud800" + "x" * 9_000)))
     queue.register("invalid", raiser(invalid))

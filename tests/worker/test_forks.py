@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry import metrics
 from sqlalchemy_brooq.worker import attempt
 from tests.support.handlers import sync_and_async
@@ -114,7 +115,7 @@ def test_child_does_not_use_pooled_connection_of_parent(make_queue: MakeQueue, e
 def test_async_engine_pool_is_not_shared(make_queue: MakeQueue, async_engine_url: URL) -> None:
     async_engine = create_async_engine(async_engine_url)
     queue = make_queue(async_engine)
-    inherited = queue.worker_engine()
+    inherited = queue_state(queue).worker_engine()
     with inherited.connect() as connection:
         pooled = connection.scalar(text("SELECT pg_backend_pid()"))
 
@@ -170,7 +171,7 @@ def sessions():
 with queue:
     # Four of the worker's and this one. Maintenance has a further connection until its first round has ended.
     eventually(lambda: queue.metrics.samples.get(SampleKind.SCHEDULE_DELAYS))
-    eventually(lambda: not queue._worker._connections.get("maintenance")._connection and len(sessions()) == 5)
+    eventually(lambda: not queue._state.worker._connections.get("maintenance")._connection and len(sessions()) == 5)
     before = sessions()
     if not (pid := os.fork()):
         assert queue.health() is None

@@ -222,16 +222,16 @@ def test_young_job_waits_for_a_newer_worker(
 
     @queue.task
     def greet(name: str) -> None:
-        raise brooq.InvalidPayload("name: unknown customer")
+        raise brooq.PayloadMismatch("name: unknown customer")
 
     @queue.task(on_invalid="dead")
     def strict() -> None: ...
 
-    @queue.handler("typed")
-    def typed(claim: Claim, order: Order) -> None: ...
+    @queue.task
+    def typed(order: Order) -> None: ...
 
     newer = {"name": "Ada", "language": "en"}
-    young = add_jobs(engine, Job("greet", newer), Job("typed", {"number": "A1"}))
+    young = add_jobs(engine, Job("greet", newer), Job("typed", {"order": {"number": "A1"}}))
     old, *_ = add_jobs(engine, Job("greet", newer), Job("strict", newer), greet.job("Ada"))
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET created_at = now() - interval '15 min' WHERE id = :id"), {"id": old})
@@ -242,7 +242,7 @@ def test_young_job_waits_for_a_newer_worker(
     for row in (job_row(engine, job_id) for job_id in young):
         assert (row["state"], row["attempts"]) == ("failed", 0)
         assert row["available_at"] - row["updated_at"] == timedelta(seconds=delay)
-        assert row["last_error"].startswith("InvalidPayload: ")
+        assert row["last_error"].startswith("PayloadMismatch: ")
 
 
 def test_test_helpers_count_an_invalid_payload(session: Session, queue: brooq.Queue) -> None:

@@ -229,7 +229,7 @@ def test_unknown_paths_share_one_label(fake_queue: FakeQueue) -> None:
 
 def test_app_accepts_unstarted_queue() -> None:
     engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nothing")
-    queue = Queue(engine, registry=CollectorRegistry())
+    queue = Queue(engine, metrics_registry=CollectorRegistry())
 
     assert call_app(queue).code == 503
     assert b"brooq_workers 0.0" in call_app(queue, "/metrics").body

@@ -11,6 +11,7 @@ from sqlalchemy import URL, Engine, func, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
 from tests.support.catalogs import run_sql
 from tests.support.handlers import BlockingHandler, sync_and_async
@@ -164,7 +165,7 @@ def test_outcome_is_written_after_row_is_unlocked(engine: Engine, make_queue: Ma
         connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": job_id})
         recorder.release.set()
         assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
-        await_statements(queue.worker_engine(), "outcome_id")  # the dispatcher's retries
+        await_statements(queue_state(queue).worker_engine(), "outcome_id")  # the dispatcher's retries
         assert job_row(engine, job_id)["state"] == "processing"
 
     eventually(all_settled(engine))

@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.rows import insert_jobs
@@ -267,8 +268,9 @@ def test_frozen_worker_loses_the_lock(engine: Engine, start: Start, release: thr
     add_jobs(engine, brooq.Job("t"))
     after_statement(engine, "UPDATE brooq_limit", freeze)
     queue = start({"rate_limit": "1/h"})
-    assert queue._worker is not None
-    queue._worker._services["watchdog"].stop()  # it would abort the connection
+    worker = queue_state(queue).worker
+    assert worker is not None
+    worker._services["watchdog"].stop()  # it would abort the connection
     assert frozen.wait(WAIT_TIMEOUT)
 
     start({"rate_limit": "1/h"})

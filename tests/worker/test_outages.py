@@ -12,6 +12,7 @@ from sqlalchemy import Engine, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.worker import dispatcher
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
@@ -255,7 +256,7 @@ def test_outcome_with_lost_response_counts_as_written(engine: Engine, make_queue
 
 def lose_next_response(queue: brooq.Queue, before_error: Callable[[], None] = lambda: None) -> None:
     """Let the dispatcher's next write commit, but lose its response."""
-    source = queue.worker_engine()
+    source = queue_state(queue).worker_engine()
 
     def lose(connection: object, cursor: object, statement: str, *_: object) -> None:
         if "claimed AS" in statement or "settled AS" in statement:

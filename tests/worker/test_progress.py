@@ -123,8 +123,8 @@ def test_rejected_progress_does_not_fail_the_job(make_harness: MakeHarness) -> N
         claim.progress(1, message="a data exception, as for an unsupported character")
         return 7
 
-    harness.ordinary("a", handle, keep_result=True, keep_payload=False)
-    harness.transactional("b", handle, keep_result=True, keep_payload=False)
+    harness.ordinary("a", handle, keep_result=True, keep_payload=False, as_handler=True)
+    harness.transactional("b", handle, keep_result=True, keep_payload=False, as_handler=True)
     harness.start()
 
     for job_id in harness.add(brooq.Job("a", 1), brooq.Job("b", 1)):

@@ -224,7 +224,7 @@ def test_sanitized_text_is_storable(text: str) -> None:
 
 @given(numbers, st.integers(min_value=0, max_value=100))
 def test_invalid_payload_is_dead_only_with_on_invalid(attempts: int, requeues: int) -> None:
-    error = brooq.InvalidPayload("number: missing", "total: missing")
+    error = brooq.PayloadMismatch("number: missing", "total: missing")
     limit = 2**31 - 1
 
     retried = retry.decide(attempts, requeues, options(max_attempts=limit), error)
@@ -232,7 +232,7 @@ def test_invalid_payload_is_dead_only_with_on_invalid(attempts: int, requeues: i
 
     assert error.problems == ("number: missing", "total: missing")
     assert (retried.event, dead.event) == (Event.FAILED, Event.DEAD)  # type: ignore[union-attr]
-    assert dead.error == "InvalidPayload: number: missing; total: missing"  # type: ignore[union-attr]
+    assert dead.error == "PayloadMismatch: number: missing; total: missing"  # type: ignore[union-attr]
     other = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), ValueError("no"))
     assert other is not None
     assert other.event is Event.FAILED
@@ -242,7 +242,7 @@ def test_invalid_payload_is_dead_only_with_on_invalid(attempts: int, requeues: i
     "signal", [brooq.CancelJob(), brooq.PreserveAttempt(), brooq.RetryLater(timedelta(0))], ids=repr
 )
 def test_signal_takes_precedence_over_invalid_payload(signal: brooq.Signal) -> None:
-    error = brooq.InvalidPayload("number: missing")
+    error = brooq.PayloadMismatch("number: missing")
     error.__cause__ = signal
 
     outcome = retry.decide(1, 0, options(on_invalid="dead"), error)

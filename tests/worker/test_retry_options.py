@@ -48,7 +48,7 @@ def test_retry_on(run: Run) -> None:
         SystemExit(): "dead",
         ExceptionGroup("tasks", [ValueError(), OSError()]): "failed",
         ExceptionGroup("tasks", [ValueError()]): "dead",
-        brooq.InvalidPayload("n: missing"): "failed",
+        brooq.PayloadMismatch("n: missing"): "failed",
         brooq.RetryLater("1s"): "failed",
         brooq.PreserveAttempt(): "failed",
         brooq.Snooze("1s"): "pending",
@@ -175,10 +175,10 @@ def test_last_attempt_ignores_expired_leases(engine: Engine, session: Session, m
 
 def test_payload_is_cleared_when_done(make_harness: MakeHarness, session: Session) -> None:
     harness = make_harness()
-    harness.ordinary("plain", lambda _: 1, keep_payload=False, keep_result=True)
-    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("next")), keep_payload=False)
-    harness.transactional("atomic", lambda *_: None, keep_payload=False)
-    harness.ordinary("kept", lambda _: None)
+    harness.ordinary("plain", lambda _: 1, keep_payload=False, keep_result=True, as_handler=True)
+    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("next")), keep_payload=False, as_handler=True)
+    harness.transactional("atomic", lambda *_: None, keep_payload=False, as_handler=True)
+    harness.ordinary("kept", lambda _: None, as_handler=True)
     topics = ("plain", "chain", "atomic", "kept")
     *ids, kept = harness.add(*(brooq.Job(topic, "secret", headers={"a": "b"}) for topic in topics))
 

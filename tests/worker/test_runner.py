@@ -442,7 +442,7 @@ def test_each_job_gets_a_copy_of_the_context(engine: Engine, make_queue: MakeQue
 
     variable.set("host")
     queue = make_queue(engine, workers=1)
-    register(queue, "t", kind, handle)
+    register(queue, "t", kind, handle, as_handler=True)
     queue.start()
 
     eventually(all_settled(engine))

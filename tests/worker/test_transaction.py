@@ -39,7 +39,7 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
             action(session)
 
         harness.transactional(f"case.{n}", handle)
-    harness.transactional("unrelated", lambda claim, session: write_effect(session, claim.payload))
+    harness.transactional("unrelated", lambda claim, session: write_effect(session, claim.payload), as_handler=True)
     harness.add(*(job for n in numbers.values() for job in (brooq.Job(f"case.{n}"), brooq.Job("unrelated", 500 + n))))
     harness.start()
     # About 140 sequential jobs, which can take a minute on a busy machine.
@@ -157,7 +157,7 @@ def test_fence_is_last_statement_before_commit(make_harness: MakeHarness) -> Non
 
 def test_freed_slot_is_filled_without_polling(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, poll_interval="10m")
-    harness.transactional("t", lambda claim, session: write_effect(session, claim.payload))
+    harness.transactional("t", lambda claim, session: write_effect(session, claim.payload), as_handler=True)
     harness.add(*(brooq.Job("t", n) for n in range(20)))
 
     harness.start()
@@ -178,7 +178,7 @@ def test_added_jobs_are_committed_only_on_success(make_harness: MakeHarness, lev
         if claim.payload == "bad":
             raise ValueError("no")
 
-    harness.transactional("t", handle)
+    harness.transactional("t", handle, as_handler=True)
     ids = harness.add(brooq.Job("t", "bad"), brooq.Job("t", "first"), brooq.Job("t", "second"))
     harness.start()
 

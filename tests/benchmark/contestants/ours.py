@@ -67,7 +67,7 @@ class Ours(JobTableContestant):
     def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
         engine = create_engine(task.url)
         engine.connect().close()
-        queue = brooq.Queue(engine, registry=CollectorRegistry())
+        queue = brooq.Queue(engine, metrics_registry=CollectorRegistry())
         parent.wait_for_start()
         started = time.perf_counter()
         for number in range(task.count):
@@ -112,7 +112,7 @@ class Ours(JobTableContestant):
 
 def make_queue(task: RunWorker, progress: Progress, *, sync: bool = False) -> brooq.Queue:
     mark = progress.stamp if task.timed else progress.mark
-    queue = brooq.Queue(create_engine(task.url), _config(task, sync=sync), registry=CollectorRegistry())
+    queue = brooq.Queue(create_engine(task.url), _config(task, sync=sync), metrics_registry=CollectorRegistry())
     options = brooq.HandlerOptions(backoff_base=BACKOFF) if task.fail_every else None
     last = step_topic(task.steps)
     queue.register(last, (_sync_handler if sync else _async_handler)(task, mark), options)

@@ -36,7 +36,7 @@ def make_worker(engine: Engine) -> Iterator[MakeWorker]:
     def make_worker(
         topic: str, handler: Any, options: brooq.HandlerOptions | None = None, **settings: Any
     ) -> brooq.Queue:
-        queue = brooq.Queue(engine, fast_config(**settings), registry=CollectorRegistry())
+        queue = brooq.Queue(engine, fast_config(**settings), metrics_registry=CollectorRegistry())
         queue.register(topic, handler, options)
         queues.append(queue)
         return queue

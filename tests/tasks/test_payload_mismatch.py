@@ -1,4 +1,4 @@
-"""Handlers with a typed payload, run by a worker."""
+"""A worker converts payloads to the arguments of tasks, and reports those that do not match."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import pydantic
@@ -20,14 +20,11 @@ from sqlalchemy.orm import Session
 from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Claim, HandlerOptions, InvalidPayload, Job
+from sqlalchemy_brooq import HandlerOptions, Job, PayloadMismatch
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import eventually, job_row
-
-if TYPE_CHECKING:
-    from tests.typing.accepted import Order as Unresolved
 
 SECRET = "4111-1111-1111-1111"  # noqa: S105
 
@@ -56,9 +53,9 @@ class Invoice(pydantic.BaseModel):
 
 
 MODELS = [Order, Address, Parcel, Invoice]
-PAYLOAD = {"number": 5, "items": [{"price": 1.5}]}
-INVALID_PAYLOAD = {"number": 5, "items": [{"price": 1}, {"price": 2}, {"price": SECRET}]}
-LAST_ERROR = "InvalidPayload: items[2].price: Input should be a valid number"
+PAYLOAD = {"order": {"number": 5, "items": [{"price": 1.5}]}}
+INVALID_PAYLOAD = {"order": {"number": 5, "items": [{"price": 1}, {"price": 2}, {"price": SECRET}]}}
+LAST_ERROR = "PayloadMismatch: order.items[2].price: Input should be a valid number"
 
 
 class Recorder:
@@ -68,9 +65,9 @@ class Recorder:
         self.payloads: list[Any] = []
         self.raw: list[Any] = []
 
-    def __call__(self, claim: brooq.Claim, payload: Any) -> None:
+    def __call__(self, payload: Any) -> None:
         self.payloads.append(payload)
-        self.raw.append(claim.payload)
+        self.raw.append(brooq.current_claim().payload)
 
 
 @pytest.fixture
@@ -81,51 +78,34 @@ def recorder() -> Recorder:
 def non_transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
     if harness.kind == "sync":
 
-        def handle(claim: brooq.Claim, order: Order) -> None:
-            recorder(claim, order)
+        def handle(order: Order) -> None:
+            recorder(order)
 
-        harness.queue.register("t", handle, HandlerOptions(**options))
+        harness.queue.task("t", **options)(handle)
     else:
 
-        async def ahandle(claim: brooq.Claim, order: Order) -> None:
+        async def ahandle(order: Order) -> None:
             await asyncio.sleep(0)
-            recorder(claim, order)
+            recorder(order)
 
-        harness.queue.register("t", ahandle, HandlerOptions(**options))
+        harness.queue.task("t", **options)(ahandle)
 
 
 def transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
     if harness.kind == "sync":
 
-        def handle(claim: brooq.Claim, order: Order, session: Session) -> None:
+        def handle(session: Session, order: Order) -> None:
             write_effect(session, order.number)
-            recorder(claim, order)
+            recorder(order)
 
-        harness.queue.register("t", handle, HandlerOptions(transactional=True, **options))
+        harness.queue.task("t", transactional=True, **options)(handle)
     else:
 
-        async def ahandle(claim: brooq.Claim, order: Order, session: AsyncSession) -> None:
+        async def ahandle(session: AsyncSession, order: Order) -> None:
             await session.run_sync(write_effect, order.number)
-            recorder(claim, order)
+            recorder(order)
 
-        harness.queue.register("t", ahandle, HandlerOptions(transactional=True, **options))
-
-
-def transactional_last(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
-    if harness.kind == "sync":
-
-        def handle(claim: brooq.Claim, session: Session, order: Order) -> None:
-            write_effect(session, order.number)
-            recorder(claim, order)
-
-        harness.queue.register("t", handle, HandlerOptions(transactional=True, **options))
-    else:
-
-        async def ahandle(claim: brooq.Claim, session: AsyncSession, order: Order) -> None:
-            await session.run_sync(write_effect, order.number)
-            recorder(claim, order)
-
-        harness.queue.register("t", ahandle, HandlerOptions(transactional=True, **options))
+        harness.queue.task("t", transactional=True, **options)(ahandle)
 
 
 def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
@@ -133,7 +113,7 @@ def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> 
 
 
 Kind = Callable[..., None]
-KINDS = [non_transactional, transactional, transactional_last, interruptible]
+KINDS = [non_transactional, transactional, interruptible]
 kinds = pytest.mark.parametrize("kind", KINDS)
 
 
@@ -144,16 +124,17 @@ def _no_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @kinds
-def test_handler_receives_typed_payload(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
+def test_task_receives_typed_argument(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
     harness = make_harness()
     kind(harness, recorder)
-    (job_id,) = harness.add(Job("t", {**PAYLOAD, "unknown": True}))
+    payload = {"order": {**PAYLOAD["order"], "unknown": True}}
+    (job_id,) = harness.add(Job("t", payload))
     harness.start()
 
     harness.wait_for_state(job_id, "done")
     assert recorder.payloads == [Order(5, [Line(1.5)])]
-    assert recorder.raw == [{**PAYLOAD, "unknown": True}]
-    assert harness.notes() == ([5] if kind in (transactional, transactional_last) else [])
+    assert recorder.raw == [payload]
+    assert harness.notes() == ([5] if kind is transactional else [])
 
 
 @kinds
@@ -207,9 +188,9 @@ def test_typed_payload_in_application_event_loop(engine: Engine, make_queue: Mak
     async def main() -> None:
         queue = make_queue(engine)
 
-        @queue.handler("t", on_invalid="dead")
-        async def handle(claim: brooq.Claim, order: Order) -> None:
-            recorder(claim, order)
+        @queue.task("t", on_invalid="dead")
+        async def handle(order: Order) -> None:
+            recorder(order)
 
         async with queue:
             while not all_settled(engine)():
@@ -222,19 +203,19 @@ def test_typed_payload_in_application_event_loop(engine: Engine, make_queue: Mak
 
 @pytest.mark.parametrize("model", MODELS)
 def test_each_model_kind_is_validated(engine: Engine, make_queue: MakeQueue, recorder: Recorder, model: Any) -> None:
-    good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", {"number": SECRET, "items": []}))
+    good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", {"order": {"number": SECRET, "items": []}}))
     queue = make_queue(engine)
 
-    def handle(claim: brooq.Claim, payload: Any) -> None:
-        recorder(claim, payload)
+    def handle(order: Any) -> None:
+        recorder(order)
 
-    handle.__annotations__["payload"] = model
-    queue.register("t", handle, HandlerOptions(on_invalid="dead"))
+    handle.__annotations__["order"] = model
+    queue.task("t", on_invalid="dead")(handle)
     queue.start()
     eventually(all_settled(engine))
 
     assert job_row(engine, good)["state"] == "done"
-    assert job_row(engine, bad)["last_error"].startswith("InvalidPayload: number: ")
+    assert job_row(engine, bad)["last_error"].startswith("PayloadMismatch: order.number: ")
     assert SECRET not in job_row(engine, bad)["last_error"]
     (payload,) = recorder.payloads
     assert type(payload) is (dict if model is Address else model)
@@ -246,10 +227,10 @@ def test_handler_can_raise_invalid_payload(engine: Engine, make_queue: MakeQueue
     queue = make_queue(engine, max_attempts=2, backoff_base="1ms")
 
     def handle(claim: brooq.Claim) -> None:
-        raise InvalidPayload("total: negative")
+        raise PayloadMismatch("total: negative")
 
     def cancel(claim: brooq.Claim) -> None:
-        raise InvalidPayload("total: negative") from brooq.CancelJob()
+        raise PayloadMismatch("total: negative") from brooq.CancelJob()
 
     queue.register("retried", handle)
     queue.register("dead", handle, HandlerOptions(on_invalid="dead"))
@@ -259,19 +240,19 @@ def test_handler_can_raise_invalid_payload(engine: Engine, make_queue: MakeQueue
 
     found = [job_row(engine, job_id) for job_id in (retried, dead, canceled)]
     assert [(row["state"], row["attempts"]) for row in found] == [("dead", 2), ("dead", 1), ("canceled", 1)]
-    assert {row["last_error"] for row in found} == {"InvalidPayload: total: negative"}
+    assert {row["last_error"] for row in found} == {"PayloadMismatch: total: negative"}
 
 
-def test_newer_handler_runs_failed_job(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, Job("t", {"number": 5}))
+def test_newer_task_runs_failed_job(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, Job("t", {"order": {"number": 5}}))
     old, new = make_queue(engine, max_attempts=1000), make_queue(engine, max_attempts=1000)
 
-    def need_items(claim: brooq.Claim, order: Order) -> None: ...
+    def need_items(order: Order) -> None: ...
 
-    def need_none(claim: brooq.Claim, address: Address) -> None: ...
+    def need_none(order: Address) -> None: ...
 
-    old.register("t", need_items)
-    new.register("t", need_none)
+    old.task("t")(need_items)
+    new.task("t")(need_none)
     old.start()
     eventually(lambda: job_row(engine, job_id)["state"] == "failed")
     old.close()
@@ -283,58 +264,27 @@ def test_newer_handler_runs_failed_job(engine: Engine, make_queue: MakeQueue) ->
 # -- kinds of callables
 
 
-def test_unresolved_session_annotation_is_accepted(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-
-    def handle(claim: brooq.Claim, session: Unresolved) -> None:
-        write_effect(session, 5)  # type: ignore[arg-type]
-
-    async def ahandle(claim: brooq.Claim, session: Unresolved) -> None:
-        await session.run_sync(write_effect, 5)  # type: ignore[attr-defined]
-
-    function = handle if harness.kind == "sync" else ahandle
-    harness.queue.register("t", function, HandlerOptions(transactional=True))
-    (job_id,) = harness.add(Job("t"))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert harness.notes() == [5]
-
-
-def test_optional_parameter_keeps_default(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
-    add_jobs(engine, Job("t"))
-    queue = make_queue(engine)
-
-    def handle(claim: brooq.Claim, client: Unresolved = "default", times: int = 1, *, dry: bool = False) -> None:  # type: ignore[assignment]
-        recorder(claim, client)
-
-    queue.register("t", handle)
-    queue.start()
-
-    eventually(lambda: recorder.payloads == ["default"])
-
-
 class Shop:
     def __init__(self, recorder: Recorder) -> None:
         self.recorder = recorder
 
-    def method(self, claim: brooq.Claim, order: Annotated[Order, "of the shop"]) -> None:
-        self.recorder(claim, order)
+    def method(self, order: Annotated[Order, "of the shop"]) -> None:
+        self.recorder(order)
 
-    def __call__(self, claim: brooq.Claim, order: Order | Line) -> None:
-        self.recorder(claim, order)
+    def __call__(self, order: Order | Line) -> None:
+        self.recorder(order)
 
 
 def logged(function: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(function)
-    def call(*arguments: Any) -> None:
-        function(*arguments)
+    def call(**arguments: Any) -> None:
+        function(**arguments)
 
     return call
 
 
-def with_prefix(recorder: Recorder, claim: brooq.Claim, order: Order) -> None:
-    recorder(claim, order)
+def with_prefix(recorder: Recorder, order: Order) -> None:
+    recorder(order)
 
 
 CALLABLES: dict[str, Callable[[Recorder], Callable[..., None]]] = {
@@ -351,7 +301,7 @@ def test_annotations_of_any_callable_are_resolved(
 ) -> None:
     add_jobs(engine, Job("t", PAYLOAD))
     queue = make_queue(engine)
-    queue.register("t", make(recorder))
+    queue.task("t")(make(recorder))
     queue.start()
 
     eventually(all_settled(engine))
@@ -361,7 +311,7 @@ def test_annotations_of_any_callable_are_resolved(
 def test_reconfigure_keeps_typed_payload(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
     add_jobs(engine, Job("t", PAYLOAD))
     queue = make_queue(engine)
-    queue.register("t", Shop(recorder).method)
+    queue.task("t")(Shop(recorder).method)
     queue.reconfigure(max_attempts=7)
     queue.start()
 
@@ -372,7 +322,7 @@ def test_reconfigure_keeps_typed_payload(engine: Engine, make_queue: MakeQueue, 
 @pytest.fixture
 def custom_deserializer(engine: Engine) -> Iterator[None]:
     dialect: Any = engine.dialect
-    dialect._json_deserializer = lambda document: {"number": 5, "items": [], "given": document}
+    dialect._json_deserializer = lambda document: {"order": {"number": 5, "items": [], "given": document}}
     yield
     dialect._json_deserializer = None
 
@@ -382,7 +332,7 @@ def test_payload_uses_engine_deserializer(engine: Engine, make_queue: MakeQueue,
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
     queue = make_queue(engine)
-    queue.register("t", Shop(recorder).method)
+    queue.task("t")(Shop(recorder).method)
     queue.start()
 
     eventually(all_settled(engine))
@@ -403,14 +353,14 @@ class Shape(pydantic.BaseModel):
 def test_tuple_of_wrong_length_is_invalid_payload(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
-    @queue.handler("t", on_invalid="dead")
-    def handle(claim: Claim, shape: Shape) -> None: ...
+    @queue.task("t", on_invalid="dead")
+    def handle(shape: Shape) -> None: ...
 
     payloads: list[object] = [{"size": [1]}, {"size": [1, 2, 3]}, {"points": [[1]]}, {"labels": {"1": []}}, []]
     for payload in payloads:
-        queue.enqueue(Job("t", payload))
+        queue.enqueue(Job("t", {"shape": payload}))
     with queue:
         eventually(all_settled(engine))
 
     outcomes = {(row.state, row.attempts, row.last_error.split(":")[0]) for row in committed_jobs(engine)}
-    assert outcomes == {("dead", 1, "InvalidPayload")}
+    assert outcomes == {("dead", 1, "PayloadMismatch")}

@@ -8,13 +8,14 @@ from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-from wsgiref.types import WSGIApplication
+from typing import Any, Final
 
 from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.db.connection import wait_for_database
+from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.lifecycle import QueueState
 from sqlalchemy_brooq.states import LogEvent
 from sqlalchemy_brooq.telemetry import server
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
@@ -25,9 +26,6 @@ from sqlalchemy_brooq.worker.autostop import RunOptions, StopReason
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, ThreadFuture, running_loop
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT, Health, StopReport, Worker
-
-if TYPE_CHECKING:
-    from sqlalchemy_brooq.queue import Queue
 
 HEALTH_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks for hung handlers in all slots, and for databases that have become available."""
@@ -46,12 +44,12 @@ class QueueGroup:
         queues: At least one queue, each with its name. The first one provides the settings of the health server.
     """
 
-    def __init__(self, queues: Mapping[Queue, str]) -> None:
+    def __init__(self, queues: Mapping[QueueState, str]) -> None:
         self.queues = queues
-        self.topics = frozenset(topic for queue in queues for topic in queue.topics)
+        self.topics = frozenset(topic for queue in queues for topic in queue.registry.handlers)
         self.slots = sum(queue.config.workers for queue in queues)
-        self.workers: dict[Queue, Worker] = {}
-        self._drained: set[Queue] = set()
+        self.workers: dict[QueueState, Worker] = {}
+        self._drained: set[QueueState] = set()
         self._stopping = threading.Event()
         first, *others = queues
         self.config, self.metrics = first.config, first.metrics
@@ -62,7 +60,7 @@ class QueueGroup:
 
     def health_report(self) -> dict[str, Any]:
         """Return the JSON body of ``/healthz``."""
-        reports = {name: _health_report(queue.health()) for queue, name in self.queues.items()}
+        reports = {name: describe_health(queue.health()) for queue, name in self.queues.items()}
         if self._has_several:
             for queue in self.queues.keys() - self.workers.keys():
                 reports[self.queues[queue]].update(database=False, reason="waiting for the database")
@@ -71,7 +69,7 @@ class QueueGroup:
 
     def run(self, options: RunOptions, ready: Callable[[], None] | None, signals: StopSignals) -> StopReport:
         """Run the queues as `Queue.run` describes, or until all of them have drained. Call this only once."""
-        require_native_threads()
+        require_native_threads(LifecycleError)
         loop, hung = HandlerLoop(running_loop()), 0
         with signals:
             try:
@@ -84,7 +82,7 @@ class QueueGroup:
                         on_drained = partial(self._on_drained, queue, options, signals)
                         name = self.queues[queue] if self._has_several else None
                         own_options = replace(options, queue_name=name, on_drained=on_drained)
-                        self.workers[queue] = queue.start_worker(loop.loop, own_options, checked=True)
+                        self.workers[queue] = queue.start(loop.loop, own_options, checked=True)
                     if ready is not None:
                         ready()
                         ready = None
@@ -96,7 +94,7 @@ class QueueGroup:
                 loop.close(JOIN_TIMEOUT)
         return StopReport(sum(each.abandoned for each in reports), sum(each.unwritten for each in reports), hung)
 
-    def _check(self, queue: Queue, options: RunOptions) -> None:
+    def _check(self, queue: QueueState, options: RunOptions) -> None:
         """Wait until the database of *queue* passes the startup check."""
 
         def should_retry(error: Exception) -> bool:
@@ -124,7 +122,7 @@ class QueueGroup:
                 return health.slots
         return 0
 
-    def _on_drained(self, queue: Queue, options: RunOptions, signals: StopSignals, reason: StopReason) -> None:
+    def _on_drained(self, queue: QueueState, options: RunOptions, signals: StopSignals, reason: StopReason) -> None:
         self._drained.add(queue)
         # A burst waits for a database that is down. Recycling must not, because no queue takes jobs meanwhile.
         if all(other in self._drained or (reason == "recycled" and _is_down(other)) for other in self.queues):
@@ -153,7 +151,7 @@ def _wait_for_checks(checks: Collection[Future[None]], signals: StopSignals) -> 
                 return
 
 
-def _pop_passed(checks: dict[Queue, ThreadFuture[None]]) -> list[Queue]:
+def _pop_passed(checks: dict[QueueState, ThreadFuture[None]]) -> list[QueueState]:
     """Remove and return the queues whose check has ended, or raise the error of one that has failed."""
     ended = [queue for queue, check in checks.items() if check.done()]
     for queue in ended:
@@ -161,20 +159,11 @@ def _pop_passed(checks: dict[Queue, ThreadFuture[None]]) -> list[Queue]:
     return ended
 
 
-def _is_down(queue: Queue) -> bool:
+def _is_down(queue: QueueState) -> bool:
     return (health := queue.health()) is None or not (health.healthy or health.busy)
 
 
-def service_app(queue: Queue) -> WSGIApplication:
-    """Return a WSGI application that serves ``/healthz`` and ``/metrics`` for *queue*, which can be mounted anywhere.
-
-    Args:
-        queue: A `Queue`, started or not. If it has an ``api_token``, all other paths require that token.
-    """
-    return server.HealthApp(lambda: _health_report(queue.health()), queue.metrics, queue.config.api_token)
-
-
-def _health_report(health: Health | None) -> dict[str, Any]:
+def describe_health(health: Health | None) -> dict[str, Any]:
     """Return the JSON body of ``/healthz``."""
     if health is None:
         return {"healthy": False, "reason": "no worker runs in this process"}

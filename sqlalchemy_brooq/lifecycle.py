@@ -1,0 +1,237 @@
+"""The state behind a `Queue`, and the steps that change it: binding, starting, stopping and closing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Engine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+
+from sqlalchemy_brooq.admin.checks import check_startup
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db.connection import short_transaction
+from sqlalchemy_brooq.db.engines import Database, is_factory_of, sync_engine
+from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
+from sqlalchemy_brooq.handlers import Registry
+from sqlalchemy_brooq.models import use_tables
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.tracing import untraced
+from sqlalchemy_brooq.util.forks import register_after_fork
+from sqlalchemy_brooq.util.platforms import require_native_threads
+from sqlalchemy_brooq.worker.autostop import RunOptions
+from sqlalchemy_brooq.worker.eventloop import running_loop
+from sqlalchemy_brooq.worker.executor import in_handler_of
+from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+
+
+class QueueState:
+    """The settings, handlers, database and worker of a `Queue`. Other modules get it with `queue_state`.
+
+    Args:
+        config: The settings.
+        metrics_registry: The registry for the metrics.
+        session_factory: The default for each call of `bind`.
+        worker_engine: The default for each call of `bind`.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        metrics_registry: CollectorRegistry | None,
+        session_factory: Callable[[], Any] | None = None,
+        worker_engine: Engine | None = None,
+    ) -> None:
+        self.config = config
+        self.metrics = _create_metrics(metrics_registry)
+        self.registry = Registry()
+        self.worker: Worker | None = None
+        self.is_closed = False
+        self.last_report = StopReport(0, 0)
+        """The report of the last worker that was stopped."""
+        self._database: Database | None = None
+        self._session_factory = session_factory
+        self._worker_engine = worker_engine
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._unsubscribe: Callable[[], object] = lambda: None
+        register_after_fork(self._reset_after_fork)
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether the queue has an engine."""
+        return self._database is not None
+
+    @property
+    def database(self) -> Database:
+        """The engines and sessions of the queue. Raises `LifecycleError` if it is not bound."""
+        if self._database is None:
+            raise LifecycleError("the queue has no database: call queue.bind(engine) first")
+        return self._database
+
+    def worker_engine(self) -> Engine:
+        """Return the psycopg engine that the worker connects with."""
+        return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
+
+    def needs_async_engine(self) -> bool:
+        """Return whether the handlers or the session factory require an ``AsyncEngine``."""
+        return is_factory_of(self._session_factory, AsyncSession) or any(
+            handler.is_async and handler.options.transactional for handler in self.registry.handlers.values()
+        )
+
+    def bind(
+        self,
+        engine: Engine | AsyncEngine,
+        config: Config | None,
+        session_factory: Callable[[], Any] | None,
+        metrics_registry: CollectorRegistry | None,
+        worker_engine: Engine | None,
+    ) -> None:
+        """Use the database of *engine*, as `Queue.bind` describes."""
+        session_factory, worker_engine = session_factory or self._session_factory, worker_engine or self._worker_engine
+        database = Database(engine, session_factory, worker_engine, self.registry.session_classes)
+        with self._lock:
+            if self.worker is not None:
+                raise LifecycleError("cannot bind a running queue: call stop() first")
+            self.registry.bind(config or self.config, has_async_engine=isinstance(engine, AsyncEngine))
+            if self._database is not None:
+                self._database.close()
+            self._database, self.config, self.is_closed = database, config or self.config, False
+            if metrics_registry is not None:
+                self.metrics = _create_metrics(metrics_registry)
+
+    def reconfigure(self, settings: dict[str, Any]) -> None:
+        """Change *settings*, as `Queue.reconfigure` describes."""
+        with self._lock:
+            if self._was_started():
+                raise LifecycleError("reconfigure() must be called before start()")
+            config = replace(self.config, **settings)
+            self.registry.reconfigure(config)
+            self.config = config
+
+    @contextlib.contextmanager
+    def registering(self, what: str) -> Iterator[Registry]:
+        """Yield the registry for adding *what*, or raise `RegistrationError` if the queue was started."""
+        with self._lock:
+            if self._was_started():
+                raise RegistrationError(f"{what} must be registered before start()")
+            yield self.registry
+
+    def start(
+        self, loop: asyncio.AbstractEventLoop | None, options: RunOptions | None = None, *, checked: bool = False
+    ) -> Worker:
+        """Start the worker, with async handlers in *loop*. Unless the caller has *checked* the database, do that."""
+        with self._lock:
+            if self.is_closed:
+                raise LifecycleError("the queue is closed; create a new one")
+            if self.worker is not None:
+                raise LifecycleError("the queue is already running")
+            require_native_threads(LifecycleError)
+            use_tables(self.database.engine.dialect)
+            self.database.check_pool()
+            self.database.check_sessions(has_transactional=self.registry.has_transactional)
+            if not checked:
+                with (
+                    untraced(),
+                    self.database.explain_connect_errors(),
+                    short_transaction(self.worker_engine()) as connection,
+                ):
+                    check_startup(connection)
+            worker = Worker(
+                self.database,
+                self.config,
+                self.registry.handlers,
+                self.metrics,
+                loop=loop,
+                callbacks=self.registry.callbacks,
+                options=options,
+                schedules=self.registry.schedules,
+            )
+            worker.start()
+            self.worker, self._loop = worker, loop
+            self.metrics.workers.inc(self.config.workers)
+            self.metrics.init_topics(frozenset(self.registry.handlers))
+            self._unsubscribe = notify.subscribe(self._on_commit)
+            return worker
+
+    def health(self) -> Health | None:
+        """Return the health of the worker; ``None`` if no worker is running."""
+        worker = self.worker
+        return worker.health() if worker is not None else None
+
+    def stop(self) -> StopReport | None:
+        """Stop the worker, as `Queue.stop` describes."""
+        self._check_deadlock()
+        with self._lock:
+            return self._stop()
+
+    def close(self) -> None:
+        """Stop the worker and close the queue's own connections."""
+        self._check_deadlock()
+        with self._lock:
+            self.is_closed = True
+            try:
+                self._stop()
+            finally:
+                if self._database is not None:
+                    self._database.close()
+
+    def _was_started(self) -> bool:
+        return self.worker is not None or self.is_closed
+
+    def _reset_after_fork(self) -> None:
+        """Reset the queue in a forked child process: the worker and its connections belong to the parent."""
+        self._lock = threading.Lock()
+        worker, self.worker, self._loop = self.worker, None, None
+        if worker is not None:
+            worker.detach_after_fork()
+        if self._database is not None:
+            self._database.detach_after_fork()
+
+    def _check_deadlock(self) -> None:
+        if self._loop is not None and running_loop() is self._loop:
+            raise LifecycleError("stop() would block the handlers' event loop; use `await queue.astop()`")
+        worker = self.worker
+        if worker is not None and in_handler_of(worker.name):
+            raise LifecycleError("stop() in a handler would deadlock; stop the queue from another thread")
+
+    def _stop(self) -> StopReport | None:
+        worker = self.worker
+        if worker is None:
+            return None
+        self._unsubscribe()
+        try:
+            self.last_report = worker.stop()
+            return self.last_report
+        finally:
+            # Only now, because health() must keep working while the handlers drain.
+            self.worker = self._loop = None
+            self.metrics.workers.dec(self.config.workers)
+            self.database.close()  # idle connections; the engine stays usable
+
+    def _on_commit(self, changes: notify.JobChanges, schema: str | None) -> None:
+        """Wake the worker when a transaction in this process has enqueued or canceled jobs."""
+        worker = self.worker
+        if worker is None or schema != translated_schema(sync_engine(self.database.engine)):
+            return
+        if not self.registry.handlers.keys().isdisjoint(changes.topics):
+            worker.check_for_jobs(changes.topics)
+        if changes.has_blocked:
+            worker.check_blocked()
+        if worker.name in changes.holders:
+            worker.check_leases()
+
+
+def _create_metrics(registry: CollectorRegistry | None) -> Metrics:
+    metrics = Metrics(registry)
+    metrics.count_enqueued(notify.subscribe)
+    return metrics

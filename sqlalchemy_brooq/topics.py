@@ -1,0 +1,20 @@
+"""A task can be passed wherever a topic is expected. This lets the modules below `tasks` recognize one."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+
+class HasTopic:
+    """The base class of `Task` and `JobFactory`. Wherever a topic is expected, such an object stands for its topic."""
+
+    topic: str
+    """The topic of the jobs."""
+
+
+TopicLike: TypeAlias = str | HasTopic
+
+
+def topic_of(topic: TopicLike) -> str:
+    """Return *topic*, or the topic of a task."""
+    return topic.topic if isinstance(topic, HasTopic) else topic
