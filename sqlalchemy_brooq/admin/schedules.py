@@ -17,7 +17,7 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.insert import insert_transient
-from sqlalchemy_brooq.producer.ticks import prepare_job, unfinished_jobs
+from sqlalchemy_brooq.producer.periodic import prepare_job, unfinished_jobs
 from sqlalchemy_brooq.schedules import restart
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util import short_repr

@@ -15,7 +15,7 @@ from sqlalchemy import Connection, Executable
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.sql import schedules as sql
-from sqlalchemy_brooq.producer import ticks
+from sqlalchemy_brooq.producer import periodic
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.session import get_connection
 from sqlalchemy_brooq.schedules import Declaration
@@ -46,11 +46,11 @@ def _declare(connection: Connection, declarations: Mapping[str, Declaration]) ->
     """Write *declarations*, and return the names of those that had no row."""
     if not declarations:
         return []
-    given = ticks.declaration_parameters(list(declarations.values()))
+    given = periodic.declaration_parameters(list(declarations.values()))
     connection.execute(sql.renew_declared(), {**given, "names": list(declarations)})
     return list(connection.scalars(sql.insert_declared(), given))
 
 
 def _fire(connection: Connection, lock: Executable, names: list[str], ahead: timedelta) -> None:
     rows = connection.execute(lock, {"names": names}).all()
-    ticks.fire(connection, list(ticks.plan_ticks(connection, rows, ahead=ahead)), JobChanges())
+    periodic.fire(connection, list(periodic.plan_ticks(connection, rows, ahead=ahead)), JobChanges())

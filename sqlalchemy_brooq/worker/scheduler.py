@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.db.sql import schedules as sql
-from sqlalchemy_brooq.producer import notify, ticks
+from sqlalchemy_brooq.producer import notify, periodic
 from sqlalchemy_brooq.schedules import DECLARATION_TTL, Declaration
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, ServiceConnection
 
@@ -65,7 +65,7 @@ class Scheduler(Service):
         return 0.0
 
     def _declare(self) -> None:
-        given = ticks.declaration_parameters(self._declarations)
+        given = periodic.declaration_parameters(self._declarations)
         renewed = self._connection.fetch_all(sql.renew_declared(), given | self._names)
         if len(renewed) < len(self._declarations):
             with self._connection.transaction() as connection:
@@ -86,8 +86,8 @@ class Scheduler(Service):
             rows = connection.execute(sql.lock_due(BATCH_SIZE), self._names).all()
             deadline = time.monotonic() + MAX_PLANNING_TIME
             plans = []
-            for plan in ticks.plan_ticks(connection, rows, limit=MAX_TICKS):
+            for plan in periodic.plan_ticks(connection, rows, limit=MAX_TICKS):
                 plans.append(plan)
                 if time.monotonic() > deadline:
                     break
-            ticks.fire(connection, plans, changes)
+            periodic.fire(connection, plans, changes)
