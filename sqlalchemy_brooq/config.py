@@ -16,7 +16,18 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypedDict, TypeVar, dataclass_transform
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    Self,
+    TypedDict,
+    TypeVar,
+    dataclass_transform,
+)
 
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr, suggest
@@ -193,6 +204,8 @@ class Setting(Generic[_Stored, _Given]):
     _: KW_ONLY
     help: str
     derived: Derived | None = None
+    limits: Literal["topic", "key"] | None = None
+    """For an option that limits claims: whether it applies to the whole topic, or to each ``concurrency_key``."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = name
@@ -437,21 +450,26 @@ class _HandlerOnlyOptions(_Settings):
         STRING, "allow", _one_of("allow", "skip"), help="Whether a tick fires while the previous job is unfinished."
     )
     local_concurrency: _OptionalInt = Setting(
-        INTEGER, None, _at_least(1), help="How many slots the topic may occupy in each process."
+        INTEGER, None, _at_least(1), help="How many slots the topic may occupy in each process.", limits="topic"
     )
     global_concurrency: _OptionalInt = Setting(
-        INTEGER, None, _at_least(1), help="How many jobs of the topic may run across all workers."
+        INTEGER, None, _at_least(1), help="How many jobs of the topic may run across all workers.", limits="topic"
     )
     key_concurrency: _OptionalInt = Setting(
-        INTEGER, None, _at_least(1), help="How many jobs of the topic may run per concurrency_key."
+        INTEGER, None, _at_least(1), help="How many jobs of the topic may run per concurrency_key.", limits="key"
     )
-    fifo: _Bool = Setting(BOOLEAN, False, help="Whether the jobs of each concurrency_key run one at a time, in order.")
-    rate_limit: _OptionalStr = Setting(RATE, help="How fast all workers together may claim, such as 100/s or 5/10s.")
+    fifo: _Bool = Setting(
+        BOOLEAN, False, help="Whether the jobs of each concurrency_key run one at a time, in order.", limits="key"
+    )
+    rate_limit: _OptionalStr = Setting(
+        RATE, help="How fast all workers together may claim, such as 100/s or 5/10s.", limits="topic"
+    )
     rate_burst: _OptionalInt = Setting(
         INTEGER,
         None,
         _at_least(1),
         help="How many unused claims are saved up; by default, a tenth of a second's worth.",
+        limits="topic",
     )
 
 
@@ -494,6 +512,10 @@ class HandlerOptions(_HandlerOnlyOptions):
 
 
 OPTIONS: Final = _declared(HandlerOptions)
+LIMITS: Final = tuple(name for name, option in OPTIONS.items() if option.limits)
+"""The options that limit claims. Workers publish them, so that operators can see why a job is waiting."""
+KEY_LIMITS: Final = tuple(name for name in LIMITS if OPTIONS[name].limits == "key")
+RATE_LIMITS: Final = tuple(name for name in LIMITS if OPTIONS[name].kind is RATE)
 
 
 class ResolvedOptions(_HandlerOnlyOptions, Config):

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
-from functools import partial, update_wrapper, wraps
-from inspect import iscoroutinefunction, unwrap
+from functools import partial
+from inspect import iscoroutinefunction
 from typing import Any, ClassVar, Final, TypeVar, cast
 from uuid import UUID
 
@@ -30,7 +30,7 @@ from sqlalchemy_brooq import payload as payloads
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
 from sqlalchemy_brooq.util import short_repr
-from sqlalchemy_brooq.util.compat import add_table
+from sqlalchemy_brooq.util.compat import compile_table, move_table
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
 
@@ -78,7 +78,6 @@ _TIMED_CHILD_MESSAGE: Final = (
 _MAX_SCHEMA_BYTES: Final = 63
 _MAX_HEADER_CHARS: Final = 8192
 
-_Init = TypeVar("_Init", bound=Callable[..., None])
 _Hook = TypeVar("_Hook", bound=Callable[["Job"], object])
 _enqueue_hooks: Final[list[Callable[[Job], object]]] = []
 _hooks_enabled: Final = ContextVar("brooq_enqueue_hooks", default=True)
@@ -137,7 +136,7 @@ def _compile_table(table: Table, compiler: SQLCompiler, **options: Any) -> str:
     # SQLAlchemy calls this for everything but the target of an INSERT, so the producer calls `use_tables` itself.
     if not isinstance(compiler, StrSQLCompiler):
         use_tables(compiler.dialect)
-    return str(compiler.visit_table(table, **options))  # type: ignore[no-untyped-call]
+    return compile_table(compiler, table, **options)
 
 
 class TableDDL(DDL):
@@ -179,11 +178,6 @@ def _state_in(states: frozenset[JobState]) -> str:
     return f"state IN ({literals})"
 
 
-def _forward_only_given_arguments(init: _Init) -> _Init:
-    """Wrap *init* in ``(*args, **kwargs)``. The ORM's instrumentation would pass on every default, which is slow."""
-    return cast("_Init", wraps(init)(lambda self, *args, **kwargs: init(self, *args, **kwargs)))  # noqa: PLW0108
-
-
 class Job(Base):
     """A job: a row of the ``job`` table.
 
@@ -223,7 +217,7 @@ class Job(Base):
     __allow_unmapped__ = True  # for the attributes below the columns
     __table_args__ = (
         CheckConstraint(_state_in(frozenset(JobState)), name="job_state"),
-        CheckConstraint(f"priority BETWEEN {PRIORITIES[0]} AND {PRIORITIES[-1]}", name="job_priority"),
+        CheckConstraint(f"priority >= {PRIORITIES[0]} AND priority <= {PRIORITIES[-1]}", name="job_priority"),
         CheckConstraint(
             "state <> 'processing' OR (locked_by IS NOT NULL AND locked_until IS NOT NULL AND claimed_at IS NOT NULL)",
             name="job_lease",
@@ -270,7 +264,6 @@ class Job(Base):
     created: bool | None = None
     """False if a job with this topic and key already existed, True if not; ``None`` before the job is written."""
 
-    @_forward_only_given_arguments
     def __init__(
         self,
         topic: str,
@@ -295,7 +288,8 @@ class Job(Base):
         values["topic"] = validate_topic(topic)
         values["payload"] = {} if payload is payloads.EMPTY else payloads.copy_payload(payload)
         values["priority"] = validate_priority(priority)
-        values["idempotency_key"] = _validate_key(idempotency_key)
+        if idempotency_key is not None:
+            values["idempotency_key"] = _validate_key(idempotency_key)
         if parents or available_at is not None or delay is not None:
             values["available_at"] = _validate_start(available_at, delay, parents)
         if expires is not None:
@@ -375,9 +369,6 @@ JOB: Final = cast(Table, Job.__table__)
 MAPPER: Final[Mapper[Job]] = sa.inspect(Job)
 BIND_ARGUMENTS: Final[dict[str, Any]] = {"mapper": MAPPER, "clause": sa.update(JOB)}
 """The arguments for ``Session.get_bind()``. The UPDATE makes a session with read replicas choose the primary."""
-# _forward_only_given_arguments has done its work once the class is instrumented.
-MAPPER.class_manager.original_init = _init = unwrap(cast(Any, MAPPER.class_manager.original_init))
-update_wrapper(Job.__init__, _init)  # for help() and inspect.signature()
 
 _READY: Final = _state_in(CLAIMABLE)
 # Every job meets the priority condition. Single-topic queries omit it, so the planner cannot choose `job_ready` for
@@ -406,6 +397,22 @@ Index("job_debounce", Job.topic, Job.debounce_key, unique=True, postgresql_where
 _BLOCKED: Final = "waits_for IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')"
 Index("job_waiting", Job.waits_for, Job.id, postgresql_where=text(_BLOCKED))
 Index("job_awaited", Job.id, postgresql_where=text(f"awaited AND {_state_in(TERMINAL)}"))
+
+# What the other modules know about the columns. A new column is an option unless it is listed as something else.
+BASIC_COLUMNS: Final = ("id", "topic", "priority", "payload", "meta")
+"""The columns that every way of inserting a job can write, including COPY."""
+_PLAIN_COLUMNS: Final = frozenset({*BASIC_COLUMNS, "available_at", "expires_at"})
+_NOT_PLAIN_COLUMNS: Final = tuple(column.name for column in JOB.c if column.name not in _PLAIN_COLUMNS)
+OPTION_COLUMNS: Final = tuple(
+    name for name in _NOT_PLAIN_COLUMNS if name not in {*PROTECTED_COLUMNS, "created_at", "updated_at"}
+)
+"""The columns that store an optional argument of `Job`. They are inserted, shown and masked without further code."""
+KEY_COLUMNS: Final = tuple(name for name in OPTION_COLUMNS if name.endswith("_key"))
+"""The options that are keys: short strings, which a task can build from its arguments."""
+CONFLICT_COLUMNS: Final = tuple(
+    name for name in OPTION_COLUMNS if any(index.unique and name in index.columns for index in JOB.indexes)
+)
+"""The options that have a unique index. A replay does not copy them, and a periodic task cannot have them."""
 
 # The supporting tables have no foreign keys, which would slow down settling and deleting every job.
 LIMIT: Final = _MovableTable(
@@ -502,10 +509,7 @@ def set_schema(name: str) -> None:
             " query jobs or start a worker"
         )
     for table in tables:
-        metadata.remove(table)
-        table.schema = str.__str__(name)  # drivers treat a StrEnum differently
-        table.fullname = table.key
-        add_table(metadata, table)
+        move_table(table, str.__str__(name))  # drivers treat a StrEnum differently
 
 
 def on_enqueue(hook: _Hook) -> _Hook:
@@ -599,10 +603,21 @@ def parents_of(job: Job) -> Mapping[Job | UUID, bool]:
     return parents if isinstance(parents, AfterParents) else {}
 
 
+def is_plain(job: Job) -> bool:
+    """Return whether the row of the new *job* can be inserted without regard to other jobs and transactions.
+
+    A plain job has no parents, and no value in any column that is not known to be harmless.
+    """
+    values = job.__dict__
+    return not parents_of(job) and all(values.get(name) is None for name in _NOT_PLAIN_COLUMNS)
+
+
 def conflict_key(job: Job) -> str | None:
     """Return the key on which writing the new *job* may have to wait for another transaction."""
-    key: str | None = job.__dict__.get("idempotency_key") or job.__dict__.get("debounce_key")
-    return key
+    for name in CONFLICT_COLUMNS:
+        if key := job.__dict__.get(name):
+            return str(key)
+    return None
 
 
 def _validate_start(available_at: Any, delay: Any, parents: AfterParents | None) -> datetime | NowPlus | AfterParents:
@@ -725,7 +740,7 @@ _validate_on_assignment("priority", validate_priority)
 _validate_on_assignment("payload", payloads.copy_payload)
 _validate_on_assignment("available_at", _validate_timestamp)
 _validate_on_assignment("expires_at", lambda value: None if value is None else _validate_timestamp(value, "expires_at"))
-for _column in ("idempotency_key", "concurrency_key", "debounce_key"):
+for _column in KEY_COLUMNS:
     _validate_on_assignment(_column, partial(_validate_key, name=_column))
 for _column in PROTECTED_COLUMNS:
     event.listen(getattr(Job, _column), "set", _keep_stored_value, retval=True, active_history=True, propagate=True)

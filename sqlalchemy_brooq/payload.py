@@ -27,7 +27,6 @@ from typing import Annotated, Any, Final, NamedTuple, NewType, Union, get_args, 
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import InvalidPayload, PayloadError
-from sqlalchemy_brooq.util.compat import dump_json
 from sqlalchemy_brooq.util.values import (
     JSON_SCALARS,
     REDACTED_KEY,
@@ -70,6 +69,7 @@ Serializer = Callable[[Any], str | bytes]
 Loader = Callable[[Any], Any]
 Dumper = Callable[[Any], Any]
 
+_to_json: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _raw_decode: Final = json.JSONDecoder().raw_decode  # json.loads() would also search for surrounding whitespace
 
 
@@ -127,7 +127,7 @@ def _convert_and_encode(payload: Any, serializer: Serializer | None, what: str, 
     except TypeError as error:
         if any(map(_is_convertible, _iter_leaves(payload, what))):
             return _convert_and_encode(_convert(payload, what, dump_model), serializer, what, dump_model)
-        path = ".".join(_find_unserializable(payload, serializer or dump_json))
+        path = ".".join(_find_unserializable(payload, serializer or _to_json))
         culprit = f"the value at {path!r}" if path else "it"
         raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
 
@@ -147,7 +147,7 @@ def _is_flat(payload: Any) -> bool:
 def _encode(payload: Any, serializer: Serializer | None, what: str) -> str:
     """Serialize and check *payload*. An unsupported type raises ``TypeError``, anything else `PayloadError`."""
     try:
-        text = _check_serializer_output(serializer(payload)) if serializer else dump_json(payload)
+        text = _check_serializer_output(serializer(payload)) if serializer else _to_json(payload)
     except TypeError:
         raise
     except RecursionError as error:
@@ -206,7 +206,7 @@ def _check_jsonb(text: str, what: str) -> str:
         if _NUL_ESCAPE.search(text):
             raise PayloadError(rf"{what} contains a NUL character (\u0000), which jsonb cannot store")
         if _SURROGATE_ESCAPE.search(text):
-            text = dump_json(json.loads(text))  # joins the valid pairs, so that only lone surrogates fail below
+            text = _to_json(json.loads(text))  # joins the valid pairs, so that only lone surrogates fail below
     try:
         size = len(text) if text.isascii() else len(text.encode())
     except UnicodeEncodeError as error:

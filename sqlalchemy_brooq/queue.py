@@ -16,7 +16,6 @@ from uuid import UUID
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util import greenlet_spawn
 
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
@@ -33,6 +32,7 @@ from sqlalchemy_brooq.states import Enqueued, JobEvent
 from sqlalchemy_brooq.tasks import P, R, Task, TaskDecorator, TaskKeywords, TransactionalTaskDecorator, tick_keywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.tracing import untraced
+from sqlalchemy_brooq.util.compat import greenlet_spawn
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.log import late_logger
@@ -195,16 +195,16 @@ class Queue:
 
         Args:
             topic: By default the function's name in lower case, without leading underscores.
-            options: The options of `HandlerOptions`, and defaults for these keywords of `Job`: ``priority``, ``delay``,
-                ``max_delay``, ``expires``, ``idempotency_key``, ``concurrency_key`` and ``debounce_key``. A key is a
-                format string over the arguments, such as ``"{account_id}"``.
+            options: The options of `HandlerOptions`, and defaults for the keywords of `Job`, except ``available_at``,
+                ``headers``, ``depends_on`` and ``after``. A key is a format string over the arguments, such as
+                ``"{account_id}"``.
 
         Raises:
             InvalidJob: The topic is invalid.
             ConfigError: An option or a default is invalid.
             RegistrationError: The topic already has a handler, the queue was started, or the function has ``*args`` or
-                a parameter whose type cannot be loaded from JSON. A periodic task has required arguments, an
-                ``idempotency_key`` or a ``debounce_key``.
+                a parameter whose type cannot be loaded from JSON. A periodic task has required arguments, or a key
+                that merges duplicates, such as ``idempotency_key``.
         """
         if callable(topic):
             return self.task(**options)(topic)

@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import handlers
 from sqlalchemy_brooq.claim import Claim, load_payload
-from sqlalchemy_brooq.config import OPTIONS, CallKeywords, HandlerOptions, find_unknown
+from sqlalchemy_brooq.config import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions, find_unknown
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, InvalidPayload, RegistrationError, mark_misuse
-from sqlalchemy_brooq.models import Job, validate_topic, without_enqueue_hooks
+from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.payload import ArgumentCodec
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
@@ -54,7 +54,6 @@ class TaskKeywords(CallKeywords, JobDefaults, total=False):
     """The keyword arguments of `Queue.task`, except for ``transactional``."""
 
 
-_KEYS: Final = ("idempotency_key", "concurrency_key", "debounce_key")
 _CHECKED_LATER: Final = ("debounce_key", "max_delay", "depends_on", "after")
 """The keywords whose validity depends on others, which a further call of ``using()`` may change."""
 _FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__defaults__", "__kwdefaults__")
@@ -128,7 +127,7 @@ class Task(JobFactory[P], Generic[P, R]):
             parameters = Parameters(function, transactional=self.options.transactional)
         except TypeError as error:
             raise RegistrationError(f"invalid task {topic!r}: {error}") from error.__cause__
-        templates = {name: KeyTemplate(name, defaults[name], parameters) for name in _KEYS if defaults.get(name)}
+        templates = {name: KeyTemplate(name, defaults[name], parameters) for name in KEY_COLUMNS if defaults.get(name)}
         super().__init__(topic, parameters, defaults | templates)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -158,7 +157,7 @@ def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
     if required := ", ".join(sorted(task.parameters.required)):
         raise RegistrationError(f"periodic task {task.topic!r} gets no arguments: give {required} a default")
     for name, value in keywords.items():
-        if name in ("idempotency_key", "debounce_key") or isinstance(value, datetime):
+        if name in CONFLICT_COLUMNS or isinstance(value, datetime):
             raise RegistrationError(f"periodic task {task.topic!r}: this {name} would drop ticks; remove it")
         if isinstance(value, KeyTemplate):
             keywords[name] = value.render({})
@@ -190,8 +189,8 @@ def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[s
         _validate(defaults)
     except InvalidJob as error:
         raise ConfigError([str(error)]) from None
-    if defaults.get("concurrency_key") and not (options.key_concurrency or options.fifo):
-        raise ConfigError(["concurrency_key: has no effect without key_concurrency=N or fifo=True"])
+    if defaults.get("concurrency_key") and not any(getattr(options, name) for name in KEY_LIMITS):
+        raise ConfigError([f"concurrency_key: has no effect without {' or '.join(KEY_LIMITS)}"])
     return options, defaults
 
 

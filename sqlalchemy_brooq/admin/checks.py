@@ -25,7 +25,14 @@ from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import PrivateConnection, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate, standard_errors
-from sqlalchemy_brooq.db.schema import Difference, check_schema, schema_state, table_differences, translated_schema
+from sqlalchemy_brooq.db.schema import (
+    Difference,
+    check_schema,
+    normalize_definition,
+    schema_state,
+    table_differences,
+    translated_schema,
+)
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.claim import settle_and_claim
@@ -301,13 +308,13 @@ def _check_indexes(connection: Connection) -> Iterator[Finding]:
 
 
 def _index_finding(connection: Connection, difference: Difference) -> Finding:
-    table, _, name, expected, actual = difference
+    table, kind, name, expected, actual = difference
     index = f"INDEX CONCURRENTLY {_qualify(connection, name)}"
     invalid = f"the index {name} is invalid, probably because its build was interrupted"
     if expected is None:
         is_invalid = actual and actual.endswith(catalog_sql.INVALID_SUFFIX)
         return _problem(invalid, f"DROP {index}") if is_invalid else _note(str(difference))
-    if actual == expected + catalog_sql.INVALID_SUFFIX:
+    if normalize_definition(kind, actual) == normalize_definition(kind, expected + catalog_sql.INVALID_SUFFIX):
         return _problem(invalid, f"REINDEX {index}")
     unique, _, definition = expected.partition("USING ")
     create = f"CREATE {unique}INDEX CONCURRENTLY {name} ON {_qualify(connection, table)} USING {definition}"

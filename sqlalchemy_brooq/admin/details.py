@@ -19,11 +19,12 @@ from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, indent_json
+from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
-from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS
+from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, JobState
@@ -136,6 +137,11 @@ class JobDetails(JobView):
     step_count: int
     parents: Relatives
     children: Relatives
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The options with which the job was enqueued, by a label such as ``concurrency key``."""
+        return {name.replace("_", " "): getattr(self, name) for name in SHOWN_OPTIONS}
 
 
 def get_details(
@@ -274,8 +280,9 @@ def _find_limit(worker: Any, topic: str, running: Sequence[Any], ahead: UUID | N
     for name, count in counts.items():
         if name in limits and count >= limits[name]:
             return Reason(name, f"held by {name}={limits[name]} ({count:,} running)")
-    if "rate_limit" in limits and worker.busy < worker.slots:
-        return Reason("rate_limit", f"held by rate_limit={limits['rate_limit']}")
+    for name in RATE_LIMITS:
+        if name in limits and worker.busy < worker.slots:
+            return Reason(name, f"held by {name}={limits[name]}")
     return None
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import ConfigError
+from sqlalchemy_brooq.models import OPTION_COLUMNS
 
 _View = TypeVar("_View", bound=Any)
 
@@ -31,7 +32,7 @@ _MAX_INDENTED_DEPTH: Final = 10
 _INDENT: Final = "    "
 _UNSUPPORTED_MASK: Final = re.compile(r"[*,]|\[\d*\]|^\$\.|\.\d+(\.|$)|(^|\.)(\s|\.|$)|\s(\.|$)")
 """Wildcards, lists, JSONPath, array indexes, and names that are empty or surrounded by spaces."""
-_TEXT_FIELDS: Final = ("last_error", "idempotency_key", "concurrency_key", "debounce_key")
+_TEXT_FIELDS: Final = ("last_error", *OPTION_COLUMNS)
 """The columns other than JSON documents that can hold application data."""
 _ERROR_MASKS: Final = frozenset({("last_error",), ("errors", "error"), ("errors", "traceback")})
 """The fields that repeat the message of an exception."""

@@ -252,8 +252,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
         "schedule": job.schedule,
         "tick": job.scheduled_at,
-        "concurrency key": job.concurrency_key,
-        "debounce key": job.debounce_key,
+        **job.options,
         "headers": _join_lines(f"{name}: {value}" for name, value in job.headers.items()),
         **job.private,
         **({"payload": "(cleared, because keep_payload is off)"} if job.payload_cleared else {}),
@@ -419,7 +418,7 @@ def resume_command(topic: str, url: str | None, schema: str | None) -> None:
 @duration_option("--delay", help="Do not start the job before this time has passed.")
 @click.option("--priority", type=int, default=0, metavar="N", help="From -2 to 2; higher runs first.")
 @click.option("--idempotency-key", metavar="KEY", help="If the topic has a job with this key, print its ID instead.")
-@click.option("--concurrency-key", metavar="KEY", help="Key for the topic's key_concurrency or fifo option.")
+@click.option("--concurrency-key", metavar="KEY", help="Key for the topic's per-key limits.")
 @database_options
 def enqueue_command(topic: str, payload: str, url: str | None, schema: str | None, **options: Any) -> None:
     """Add a job to TOPIC and print its ID.

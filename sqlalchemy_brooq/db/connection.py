@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, Executable, NullPool, PoolProxiedConnection, QueuePool, event, func, select
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
@@ -22,7 +22,7 @@ from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate, standard_errors
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import limit_statements
-from sqlalchemy_brooq.util.compat import invalidate_pool, socket_of
+from sqlalchemy_brooq.util.compat import has_application_listener, invalidate_pool, socket_of, wrap_connection
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
 
@@ -266,7 +266,7 @@ class PrivateConnection:
         if self._closed:
             raise RuntimeError("the connection is closed")
         pooled = self._check_out()
-        connection = Connection(self._engine, connection=pooled)
+        connection = wrap_connection(self._engine, pooled)
         with self._state_lock:
             self._connection, self._driver = connection, pooled.driver_connection
             self._socket = SocketHandle(self._driver)
@@ -284,7 +284,7 @@ class PrivateConnection:
         self._owns_session = session.pid == self._driver.info.backend_pid
         self._session_timeout, self._max_milliseconds = None, session.statement_timeout or MAX_INTEGER
         # A begin listener may use SET LOCAL, which needs a transaction.
-        has_setup = self._pooler_mode or bool(self._engine.dispatch.begin)
+        has_setup = self._pooler_mode or has_application_listener(self._engine, "begin")
         self._needs_transactions = has_setup or session.isolation != READ_COMMITTED.lower()
         self._restore_autocommit(connection)
         return connection
@@ -295,7 +295,7 @@ class PrivateConnection:
             connection.execution_options(isolation_level="AUTOCOMMIT")
 
     def _check_out(self) -> PoolProxiedConnection:
-        with self.logins.recording(), _wrap_errors(self._engine.dialect.loaded_dbapi), limit_connect():
+        with self.logins.recording(), standard_errors(self._engine.dialect), limit_connect():
             return self._pool.connect()
 
     def _set_generic_plans(self, connection: Connection) -> None:
@@ -391,7 +391,7 @@ def end_with_client(connection: Connection) -> None:
     setting = f"SET LOCAL client_connection_check_interval = {CLIENT_CHECK_INTERVAL}"
     dbapi = connection.dialect.loaded_dbapi
     # The driver's cursor is faster, and may be used in an event listener.
-    with _wrap_errors(dbapi), contextlib.closing(connection.connection.cursor()) as cursor:
+    with standard_errors(connection.dialect), contextlib.closing(connection.connection.cursor()) as cursor:
         if CHECKS_CLIENT in connection.info:
             cursor.execute(setting)
             return
@@ -403,15 +403,6 @@ def end_with_client(connection: Connection) -> None:
             cursor.execute("ROLLBACK TO SAVEPOINT brooq_client_check")
             connection.info[CHECKS_CLIENT] = False
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
-
-
-@contextlib.contextmanager
-def _wrap_errors(dbapi: Any) -> Iterator[None]:
-    """Wrap the driver's errors as an engine would."""
-    try:
-        yield
-    except dbapi.Error as error:
-        raise cast(DBAPIError, DBAPIError.instance(None, None, error, dbapi.Error)) from error
 
 
 def _may_be_dead(pooled: PoolProxiedConnection) -> bool:
@@ -507,7 +498,7 @@ def single_statement(connection: Connection) -> Iterator[Connection]:
     """
     driver: Any = connection.connection.dbapi_connection
     # A begin listener may use SET LOCAL. asyncpg prepares and executes in two steps, which a pooler could separate.
-    needs_transaction = connection.engine.dispatch.begin or connection.dialect.driver == "asyncpg"
+    needs_transaction = has_application_listener(connection.engine, "begin") or connection.dialect.driver == "asyncpg"
     switch = not (is_autocommit(connection) or needs_transaction)
     try:
         if switch:

@@ -15,10 +15,12 @@ import math
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Engine, StaticPool, create_engine, event
+from sqlalchemy import Dialect, Engine, StaticPool, create_engine, event
+from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.exc import DisconnectionError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
@@ -37,8 +39,8 @@ _CLIENT_ARGUMENT: Final = re.compile(
 """Matches the connection arguments that only configure the driver's own behavior."""
 _RENAMED_ARGUMENTS: Final = {"database": "dbname", "dsn": "conninfo", "ssl": "sslmode"}
 _IGNORED_EXECUTION_OPTIONS: Final = frozenset({"isolation_level", "stream_results", "yield_per"})
-_BUILTIN_LISTENER_MODULES: Final = ("sqlalchemy.engine.create", "sqlalchemy.engine.default", "sqlalchemy.util")
 _EVENTS_WITH_RESULT: Final = frozenset({"before_execute", "before_cursor_execute"})
+_probed_dialect: Final[ContextVar[Dialect | None]] = ContextVar("brooq_probed_dialect", default=None)
 
 
 class Database:
@@ -162,8 +164,8 @@ class Database:
             session = (self.async_sessions() or self.sessions(sync_engine(self.engine)))()
         except Exception:  # noqa: BLE001 - the factory may need a context that only middleware provides
             return
-        listeners = getattr(session, "sync_session", session).dispatch.before_commit
-        if any(str(getattr(listener, "__module__", "")).startswith("zope.sqlalchemy") for listener in listeners):
+        listeners = compat.get_listeners(getattr(session, "sync_session", session), "before_commit")
+        if any(compat.is_defined_in(listener, "zope.sqlalchemy") for listener in listeners):
             raise LifecycleError(
                 "the queue's sessions are registered with zope.sqlalchemy, so the worker cannot commit them:"
                 " pass a session_factory that is not, such as a separate sessionmaker(engine)"
@@ -262,16 +264,13 @@ def create_psycopg_engine(engine: Engine | AsyncEngine, *, pooler_mode: bool = F
             raises this later, when it is called.
     """
     source = sync_engine(engine)
-    # The test helpers replace the pool temporarily.
-    arguments = compat.connect_arguments(getattr(source.pool, "original", source.pool))
-    if arguments is None:
-        raise _unsupported("creator, async_creator or pool argument")
-    _translate(arguments[1])  # fail before connecting
+    args, source_options = _find_connect_arguments(source)
+    _translate(source_options)  # fail before connecting
 
     def connect(record: ConnectionPoolEntry) -> Any:
         _, own = derived.dialect.create_connect_args(derived.url)
         defaults = {"context": own.get("context"), "connect_timeout": CONNECT_TIMEOUT}
-        options = defaults | _connect_options(source, record, list(arguments[0]), dict(arguments[1]))
+        options = defaults | _connect_options(source, record, list(args), dict(source_options))
         if pooler_mode:
             options["prepare_threshold"] = None
         return derived.dialect.connect(**options)
@@ -287,18 +286,49 @@ def create_psycopg_engine(engine: Engine | AsyncEngine, *, pooler_mode: bool = F
     derived.update_execution_options(**{k: v for k, v in inherited if k not in _IGNORED_EXECUTION_OPTIONS})
     class_level = compat.event_listeners(derived)
     for name, listener in compat.event_listeners(source):
-        is_builtin = (getattr(listener, "__module__", None) or "").startswith(_BUILTIN_LISTENER_MODULES)
-        if not is_builtin and (name, listener) not in class_level:
+        if (name, listener) not in class_level:
             modifiers = {"retval": True} if name in _EVENTS_WITH_RESULT else {}
             event.listen(derived, name, partial(_call_listener, name, listener), **modifiers)
     return derived
+
+
+class _Intercepted(Exception):  # noqa: N818
+    """Ends an attempt to connect. It keeps the driver's arguments out of its message, which the pool logs."""
+
+    def __init__(self, args: list[Any], options: dict[str, Any]) -> None:
+        super().__init__("sqlalchemy-brooq only needed the connection arguments")
+        self.arguments = args, options
+
+
+# On the class, because changing the listeners of an engine would break the threads that are calling them. It runs
+# before the application's listeners, which `_connect_options` calls for each connection.
+@event.listens_for(PGDialect, "do_connect", insert=True)
+def _intercept_connect(dialect: Dialect, _record: object, args: list[Any], options: dict[str, Any]) -> None:
+    if _probed_dialect.get() is dialect:
+        raise _Intercepted(args, options)
+
+
+def _find_connect_arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]]:
+    """Return the driver's arguments from the URL and ``connect_args``, by intercepting a connect of a copied pool."""
+    pool = getattr(engine.pool, "original", engine.pool).recreate()  # the test helpers replace the pool temporarily
+    token = _probed_dialect.set(engine.dialect)
+    cause = None
+    try:
+        pool.connect().invalidate()  # only a custom creator gets as far as connecting
+    except _Intercepted as intercepted:
+        return intercepted.arguments
+    except Exception as error:  # noqa: BLE001 - from a custom creator
+        cause = error
+    finally:
+        _probed_dialect.reset(token)
+    raise _unsupported("creator, async_creator or pool argument") from cause
 
 
 def _connect_options(
     source: Engine, record: ConnectionPoolEntry, args: list[Any], options: dict[str, Any]
 ) -> dict[str, Any]:
     """Return psycopg's arguments for one connection. Listeners and password functions may issue short-lived tokens."""
-    for listener in source.dialect.dispatch.do_connect:
+    for listener in compat.get_listeners(source.dialect, "do_connect"):
         if (connection := _call_listener("do_connect", listener, source.dialect, record, args, options)) is not None:
             connection.close()
             raise _unsupported("do_connect listener, which opens the connection itself")

@@ -18,6 +18,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH
+from sqlalchemy_brooq.util.compat import wrap_error
 
 _T = TypeVar("_T")
 
@@ -66,11 +67,10 @@ def standard_errors(dialect: Dialect) -> Iterator[None]:
     except (DBAPIError, BrooqError):
         raise
     except Exception as error:
-        base = dialect.loaded_dbapi.Error
         # SQLAlchemy raises a listener's exception from the original one.
         for original in (error.__cause__, error):
-            if isinstance(original, base):
-                raise DBAPIError.instance(None, None, original, base, dialect=dialect) from original
+            if isinstance(original, dialect.loaded_dbapi.Error):
+                raise wrap_error(original, dialect) from original
         raise
 
 

@@ -13,8 +13,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Column, Connection, DefaultClause, Engine, Table, func, select
+from sqlalchemy import CheckConstraint, Column, Connection, DefaultClause, Engine, Index, Table, func, select
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.schema import CreateIndex
 
 from sqlalchemy_brooq.db.sql.catalog import definitions, table_comments
 from sqlalchemy_brooq.errors import SchemaMismatch
@@ -35,48 +36,9 @@ Part = tuple[str, str]
 
 _COMPATIBILITY_MARK: Final = re.compile(r"(brooq\d{4}) \(compatible with (brooq\d{4})\)")
 
-# As printed by PostgreSQL 14 to 18; a test compares them with a migrated database. Each name starts with its table's.
-_TERMINAL_STATES: Final = "'done'::text, 'dead'::text, 'canceled'::text"
-_TERMINAL: Final = f"(state = ANY (ARRAY[{_TERMINAL_STATES}]))"
-_KEY_HASH: Final = "hashtextextended(concurrency_key, (0)::bigint)"
-_KEYED: Final = f"({_KEY_HASH} IS NOT NULL) AND (state <> ALL (ARRAY['processing'::text, {_TERMINAL_STATES}]))"
-_READY: Final = "(state = ANY (ARRAY['pending'::text, 'failed'::text]))"
-_INDEXES: Final = {
-    "job_ready": f"USING btree (priority DESC, available_at, id) WHERE ({_READY} AND (priority >= '-2'::integer))",
-    "job_ready_topic": f"USING btree (topic, priority DESC, available_at, id) WHERE {_READY}",
-    "job_idempotency": "UNIQUE USING btree (topic, idempotency_key) WHERE (idempotency_key IS NOT NULL)",
-    "job_leased": "USING btree (locked_until) WHERE ((state = 'processing'::text) AND (locked_until IS NOT NULL))",
-    "job_terminal": f"USING btree (updated_at) WHERE {_TERMINAL}",
-    "job_expiring": f"USING btree (expires_at) WHERE ((expires_at IS NOT NULL) AND {_READY})",
-    "job_key_ready": (
-        f"USING btree (topic, priority, {_KEY_HASH}, available_at, id) WHERE ({_KEYED} AND (priority >= '-2'::integer))"
-    ),
-    "job_key_order": f"USING btree (topic, {_KEY_HASH}, created_at, id) WHERE ({_KEYED} AND (priority <= 2))",
-    "job_debounce": (
-        "UNIQUE USING btree (topic, debounce_key)"
-        " WHERE ((debounce_key IS NOT NULL) AND (state = 'pending'::text) AND (claimed_at IS NULL))"
-    ),
-    "job_waiting": (
-        f"USING btree (waits_for, id) WHERE ((waits_for IS NOT NULL) AND (state <> ALL (ARRAY[{_TERMINAL_STATES}])))"
-    ),
-    "job_awaited": f"USING btree (id) WHERE (awaited AND {_TERMINAL})",
-    "brooq_schedule_due": "USING btree (due_at)",
-    "brooq_dependency_parent": "USING btree (parent_id) WHERE (job_id <> parent_id)",
-}
-_CONSTRAINTS: Final = {
-    "job_blocked": (
-        "CHECK (((waits_for IS NULL) OR (available_at >= to_timestamp(('221845392000'::bigint)::double precision))))"
-    ),
-    "job_state": (
-        "CHECK ((state = ANY (ARRAY['pending'::text, 'processing'::text, 'failed'::text, 'done'::text, 'dead'::text,"
-        " 'canceled'::text])))"
-    ),
-    "job_priority": "CHECK (((priority >= '-2'::integer) AND (priority <= 2)))",
-    "job_lease": (
-        "CHECK (((state <> 'processing'::text) OR ((locked_by IS NOT NULL) AND (locked_until IS NOT NULL)"
-        " AND (claimed_at IS NOT NULL))))"
-    ),
-}
+_DIALECT: Final = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call]
+_DECORATION: Final = re.compile(r"::(double precision|\w+)|[()\[\]']")
+"""Matches the casts, brackets and quotes that PostgreSQL adds when it prints an expression."""
 _PROPERTIES: Final = {"logged": "true", "row security": "false", "partitioned": "false"}
 
 
@@ -212,22 +174,40 @@ def table_differences(connection: Connection, schema: str | None = None) -> list
     for table in library_tables():
         rows = connection.execute(definitions(schema or translated_schema(connection), table.name))
         expected, actual = expected_definitions(table), {(kind, name): definition for kind, name, definition in rows}
-        changed = (part for part in sorted({*expected, *actual}) if expected.get(part) != actual.get(part))
-        differences += [Difference(table.name, *part, expected.get(part), actual.get(part)) for part in changed]
+        for kind, name in sorted({*expected, *actual}):
+            difference = Difference(table.name, kind, name, expected.get((kind, name)), actual.get((kind, name)))
+            if normalize_definition(kind, difference.expected) != normalize_definition(kind, difference.actual):
+                differences.append(difference)
     return differences
 
 
 def expected_definitions(table: Table = JOB) -> Mapping[Part, str]:
-    """Return all parts of *table* as PostgreSQL prints them."""
+    """Return all parts of *table* as the model declares them."""
     primary_key = {f"{table.name}_pkey": f"PRIMARY KEY ({', '.join(table.primary_key.columns.keys())})"}
+    # The application may have declared further ones on the model. The names of ours start with the table's.
+    own = {
+        str(part.name): part for part in (*table.indexes, *table.constraints) if str(part.name).startswith(table.name)
+    }
+    checks = {name: f"CHECK ({part.sqltext})" for name, part in own.items() if isinstance(part, CheckConstraint)}
     kinds = {
         "column": {column.name: _column_definition(column) for column in table.columns},
-        "index": {name: sql for name, sql in _INDEXES.items() if name.startswith(table.name)},
-        "constraint": primary_key | {name: sql for name, sql in _CONSTRAINTS.items() if name.startswith(table.name)},
+        "index": {name: _index_definition(part, table) for name, part in own.items() if isinstance(part, Index)},
+        "constraint": primary_key | checks,
         "setting": STORAGE_PARAMETERS if table is JOB else {},
         "property": _PROPERTIES,
     }
     return {(kind, name): definition for kind, parts in kinds.items() for name, definition in parts.items()}
+
+
+def normalize_definition(kind: str, definition: str | None) -> str | None:
+    """Return a form of *definition* that is the same for the model's SQL and for what PostgreSQL prints.
+
+    It has no parentheses, so two conditions that differ only in their grouping count as equal.
+    """
+    if definition is None or kind not in ("index", "constraint"):
+        return definition
+    with_lists = definition.replace("= ANY (ARRAY", "IN ").replace("<> ALL (ARRAY", "NOT IN ")
+    return _DECORATION.sub("", with_lists)
 
 
 def version_location(revision: str) -> str:
@@ -269,7 +249,14 @@ def creation_schema(connection: Connection) -> str:
     return schema
 
 
+def _index_definition(index: Index, table: Table) -> str:
+    statement = str(CreateIndex(index).compile(dialect=_DIALECT))
+    _, _, definition = statement.partition(f" ON {_DIALECT.identifier_preparer.format_table(table)} ")
+    method = "" if definition.startswith("USING ") else "USING btree "
+    return ("UNIQUE " if index.unique else "") + method + definition
+
+
 def _column_definition(column: Column[Any]) -> str:
-    type_ = column.type.compile(postgresql.dialect()).lower()  # type: ignore[no-untyped-call]
+    type_ = column.type.compile(_DIALECT).lower()
     default = f" DEFAULT {column.server_default.arg}" if isinstance(column.server_default, DefaultClause) else ""
     return type_ + ("" if column.nullable else " NOT NULL") + default

@@ -10,13 +10,15 @@ import re
 import sys
 from contextlib import chdir
 from pathlib import Path
+from uuid import uuid4
 
 from alembic.config import Config
 from alembic.script import Script, ScriptDirectory
-from alembic.util import CommandError, coerce_resource_to_filename, rev_id
+from alembic.util import CommandError
 
 from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
 from sqlalchemy_brooq.models import REVISION
+from sqlalchemy_brooq.util.compat import resolve_version_location
 
 
 def find_config() -> Path:
@@ -53,7 +55,7 @@ def add_revision(config_file: Path) -> bool:
             return False
         upgrades, downgrades = _function_bodies(scripts)
         scripts.generate_revision(
-            rev_id(),
+            uuid4().hex[-12:],  # like alembic's own
             f"sqlalchemy-brooq {REVISION}",
             head=scripts.get_heads() or None,  # merges the library's branch, if version_locations lists it
             version_path=_version_path(scripts, [script for script in own if script.is_head]),
@@ -81,7 +83,7 @@ def _version_path(scripts: ScriptDirectory, heads: list[Script]) -> Path:
     if not heads and any(default.glob("[!_]*.py")):
         raise CommandError(f"alembic cannot find the revisions in {default}: fix version_locations or path_separator")
     for location in scripts.version_locations or [str(default)]:
-        path = coerce_resource_to_filename(location)
+        path = resolve_version_location(location)
         real = path.resolve()
         if Path(__file__).resolve().parent in real.parents or {"site-packages", "dist-packages"} & set(real.parts):
             continue

@@ -20,7 +20,7 @@ from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, use_tables
 from sqlalchemy_brooq.producer import extensions, insert, notify
 from sqlalchemy_brooq.states import Enqueued
-from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer
+from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer, shard_router
 from sqlalchemy_brooq.util.log import late_logger
 
 _CONNECTIONS: Final = "_brooq_connections"
@@ -63,7 +63,7 @@ def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
 
 
 def _get_bind(session: Session, job: Job) -> Engine | Connection:
-    is_sharded = session.connection_callable is not None
+    is_sharded = shard_router(session) is not None
     return session.get_bind(MAPPER, instance=job) if is_sharded else session.get_bind(**BIND_ARGUMENTS)
 
 

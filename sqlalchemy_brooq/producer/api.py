@@ -33,6 +33,7 @@ from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.replays import replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.util.compat import has_application_listener
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
@@ -296,7 +297,7 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     dialect, changes = connection.dialect, JobChanges()
     require_postgresql(dialect)
     is_single = _defaults_to_read_committed.get(dialect) and not parents_of(job)
-    autocommit = is_single and not connection.engine.dispatch.begin  # a begin listener may use SET LOCAL
+    autocommit = is_single and not has_application_listener(connection.engine, "begin")  # it may use SET LOCAL
     with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED").begin():
         result = _enqueue_on_connection(connection, job, changes)
         if dialect not in _defaults_to_read_committed:

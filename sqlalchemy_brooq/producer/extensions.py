@@ -13,6 +13,7 @@ from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.util.compat import execute_with_listener
 
+_EMPTY_UPDATE: Final = update(Job).where(false()).values(topic=Job.topic)
 _announcing: Final = ContextVar("brooq_announcing", default=False)
 _transactions: Final[WeakKeyDictionary[Connection, ref[SessionTransaction]]] = WeakKeyDictionary()
 """The latest transaction of a session that has used each connection."""
@@ -30,23 +31,20 @@ def announce_write(target: Session | Connection) -> None:
     because it would cost a round trip and need a privilege.
     """
     session = target if isinstance(target, Session) else _find_session(target)
-    if session is None or not session.dispatch.do_orm_execute:
-        return
-    if _announcing.get():  # one of the listeners is enqueuing
+    if session is None or _announcing.get():  # the latter if one of the listeners is enqueuing
         return
     token = _announcing.set(True)
     try:
         with suppress(_Announced):
-            statement = update(Job).where(false()).values(topic=Job.topic)
             # Without a shard_id, a ShardedSession would ask the application to choose shards.
-            execute_with_listener(session, statement, _stop, bind_arguments={"shard_id": ""})
+            execute_with_listener(session, _EMPTY_UPDATE, _stop, bind_arguments={"shard_id": ""})
     finally:
         _announcing.reset(token)
 
 
 def track_connection(transaction: SessionTransaction, connection: Connection) -> None:
     """Record that *transaction* has begun to use *connection*, so that `announce_write` can find its session."""
-    if transaction.parent is None and transaction.session.dispatch.do_orm_execute:
+    if transaction.parent is None:
         _transactions[connection] = ref(transaction)
 
 

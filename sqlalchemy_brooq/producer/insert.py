@@ -15,7 +15,6 @@ from uuid import UUID
 from sqlalchemy import Column, Connection
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
-from sqlalchemy.util import await_only
 
 from sqlalchemy_brooq.db.connection import is_autocommit
 from sqlalchemy_brooq.db.schema import translated_schema
@@ -24,6 +23,7 @@ from sqlalchemy_brooq.db.sql.catalog import can_read
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import (
+    BASIC_COLUMNS,
     BLOCKED_UNTIL,
     DEFAULT_MAX_DELAY_FACTOR,
     JOB,
@@ -33,6 +33,7 @@ from sqlalchemy_brooq.models import (
     AfterParents,
     Job,
     NowPlus,
+    conflict_key,
     validate_debounce,
     validate_topic,
 )
@@ -40,7 +41,7 @@ from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import graph
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
-from sqlalchemy_brooq.util.compat import json_serializer
+from sqlalchemy_brooq.util.compat import await_, json_serializer
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 MAX_TRIES: Final = 50
@@ -52,8 +53,7 @@ DEFAULT_MAX_AGE: Final = timedelta(seconds=1)
 _COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
-_FIELDS: Final = ("id", "topic", "priority", "payload", "idempotency_key", "meta")
-_EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(_FIELDS)
+_EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(BASIC_COLUMNS)
 CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
 
 
@@ -65,17 +65,11 @@ class InsertParams(NamedTuple):
     topic: str
     priority: int
     payload: str
-    idempotency_key: str | None
     meta: str | None
     extra: Mapping[str, Any]
-    """The values that most jobs lack, such as ``delay``, and other columns that were set on the object."""
+    """The values that most jobs lack, such as ``delay``, and the columns other than `BASIC_COLUMNS`."""
     parents: Mapping[UUID, bool] | None = None
     """The final ids of the job's parents, and whether each is required. `insert_graph` fills them in."""
-
-    @property
-    def unique_key(self) -> str | None:
-        """The key on which the insert may have to wait for another transaction."""
-        return self.idempotency_key or self.extra.get("debounce_key")
 
 
 class InsertResult(NamedTuple):
@@ -130,7 +124,6 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         values.get("topic") or validate_topic(""),
         values.get("priority", 0),
         encode_payload(values.get("payload", {}), serializer),
-        values.get("idempotency_key"),
         None if meta is None else encode_payload(meta, what="the meta"),
         extra,
     )
@@ -190,9 +183,8 @@ def insert_rows(
         return [_insert_or_find(connection, rows, timestamps, load_existing)[rows[0].id]]
     by_id: dict[UUID, InsertParams] = {}
     unique = _assign_fifo_order(connection, [row for row in rows if by_id.setdefault(row.id, row) is row])
-    keyed = sorted((row for row in unique if row.unique_key), key=lambda row: (row.topic, row.unique_key))
     results: dict[UUID, InsertResult] = {}
-    for chunk in _split_statements([*(row for row in unique if not row.unique_key), *keyed]):
+    for chunk in _split_statements(sorted(unique, key=_lock_order)):
         results.update(_insert_or_find(connection, chunk, timestamps, load_existing))
     return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
@@ -254,7 +246,7 @@ def _insert_parents_first(
     groups: list[dict[UUID, InsertParams]] = [{}]
     ordered = [by_id[job_id]._replace(parents=parents[job_id]) for job_id in graph.parents_first(parents)]
     for row in _assign_fifo_order(connection, ordered):
-        if any(parent in groups[-1] and by_id[parent].unique_key for parent in parents[row.id]):
+        if any(parent in groups[-1] and conflict_key(by_id[parent].job) for parent in parents[row.id]):
             groups.append({})
         groups[-1][row.id] = row
     results: dict[UUID, InsertResult] = {}
@@ -280,6 +272,12 @@ def _insert_and_keep(
         if not rows:
             return results
     raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {CONFLICT_HINT}")
+
+
+def _lock_order(row: InsertParams) -> tuple[str, ...]:
+    """Sort the rows that have a conflict key last, by topic and key."""
+    key = row.extra and conflict_key(row.job)
+    return (row.topic, key) if key else ()
 
 
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
@@ -317,7 +315,7 @@ def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertP
     singles = []
     chars = 0
     for row in rows:
-        if row.extra and row.extra.keys() - sql.PARAMETER_TYPES.keys():
+        if row.extra and ("debounce_key" in row.extra or row.extra.keys() - sql.PARAMETER_TYPES.keys()):
             singles.append([row])
             continue
         chars += len(row.payload)
@@ -355,10 +353,9 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
     """Insert *rows*, and return the result of `sql.insert_jobs`."""
     edges = [(row.id, *parent, n) for row in rows if row.parents for n, parent in enumerate(row.parents.items())]
     if len(rows) > 1:
-        arrays = _to_arrays(rows, (name for name in _FIELDS if name != "payload"))
+        arrays = _to_arrays(rows, (name for name in BASIC_COLUMNS if name != "payload"))
         parameters = {name: values for name, values in arrays.items() if any(values)}  # the others get their defaults
-        for name in {name for row in rows for name in row.extra}:
-            parameters[name] = [row.extra.get(name) for row in rows]
+        parameters |= _to_arrays(rows, {name for row in rows for name in row.extra})
         statement = sql.insert_jobs(*sorted(parameters), timestamps=timestamps)
         parameters["payloads"] = f"[{','.join(row.payload for row in rows)}]"
     else:
@@ -377,7 +374,7 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
     """
     max_age = row.extra["max_delay"] or DEFAULT_MAX_AGE
     starved_id = connection.scalar(
-        sql.find_starved_job(), {"topic": row.topic, "debounce_key": row.unique_key, "max_age": max_age}
+        sql.find_starved_job(), {"topic": row.topic, "debounce_key": row.extra["debounce_key"], "max_age": max_age}
     )
     parameters = {**_to_parameters(row), "is_new": not row.job.created}
     job = connection.execute(sql.debounce_job(*sorted(parameters)), parameters).one_or_none()
@@ -400,11 +397,17 @@ def _release_debounce_key(connection: Connection, job_id: UUID) -> bool:
 
 def _to_parameters(row: InsertParams) -> dict[str, Any]:
     """Return the parameters of a single job. Defaults are omitted, since each parameter slows down the statement."""
-    return {**{name: value for name in _FIELDS if (value := getattr(row, name))}, **row.extra}
+    return {**{name: value for name in BASIC_COLUMNS if (value := getattr(row, name))}, **row.extra}
 
 
 def _to_arrays(rows: Sequence[InsertParams], names: Iterable[str]) -> dict[str, Any]:
-    return {name: [getattr(row, name) for row in rows] for name in names}
+    return {name: _to_array(rows, name) for name in names}
+
+
+def _to_array(rows: Sequence[InsertParams], name: str) -> list[Any]:
+    if name in BASIC_COLUMNS:
+        return [getattr(row, name) for row in rows]
+    return [row.extra.get(name) for row in rows]
 
 
 class _IncompleteCopyError(Exception):
@@ -417,8 +420,8 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
     COPY fails if an id exists, since it cannot skip conflicts, and if the table has row-level security. Nothing is
     written then, and the caller falls back to INSERT, which succeeds or raises a regular SQLAlchemy error.
     """
-    plain = {row.job: row for row in rows if not (row.idempotency_key or row.extra)}
-    if len(plain) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
+    basic = {row.job: row for row in rows if not row.extra}
+    if len(basic) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
         return {}
     # A graph is validated before anything is written, and of several rows with one id, the first has to be inserted.
     if any("waits_for" in row.extra for row in rows) or len({row.id.int for row in rows}) < len(rows):
@@ -427,17 +430,17 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
 
     try:
         with savepoint(connection):
-            _copy(connection, list(plain.values()))
+            _copy(connection, list(basic.values()))
     except (psycopg.Error, UnicodeError, _IncompleteCopyError):
         return {}
-    return plain
+    return basic
 
 
 def _copy(connection: Connection, rows: Sequence[InsertParams]) -> None:
     statement = sql.copy_jobs(translated_schema(connection))
     arguments = connection.connection.driver_connection, statement, _format_chunks(rows)
     try:
-        count = await_only(_copy_async(*arguments)) if connection.dialect.is_async else _copy_sync(*arguments)
+        count = await_(_copy_async(*arguments)) if connection.dialect.is_async else _copy_sync(*arguments)
     except BaseException as error:
         if not isinstance(error, Exception):
             # A canceled task or Ctrl-C. The server may still be busy with the COPY, so the connection is unusable.

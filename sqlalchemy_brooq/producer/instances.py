@@ -14,7 +14,7 @@ from sqlalchemy_brooq.db.sql.enqueue import LOOKUP_COLUMNS
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, JOB, LAST_TOPIC, MAPPER, UNRESOLVED, Job, NowPlus, parents_of
 from sqlalchemy_brooq.producer.insert import InsertResult
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly, register_persistent
+from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly, original_values, revalidate_collection
 
 _COLUMNS: Final = frozenset(JOB.c.keys())
 _NON_KEY_COLUMNS: Final = list(_COLUMNS.difference(LOOKUP_COLUMNS))
@@ -96,7 +96,9 @@ def replace_references(session: Session, replacements: Mapping[Job, Job]) -> Non
 
 def snapshot(job: Job) -> dict[str, Any]:
     """Return a copy of the attributes of *job*, for `restore`."""
-    return {name: value for name, value in job.__dict__.items() if name != INSTANCE_STATE}
+    saved = job.__dict__.copy()
+    del saved[INSTANCE_STATE]
+    return saved
 
 
 def restore(job: Job, saved: dict[str, Any]) -> bool:
@@ -112,7 +114,7 @@ def restore(job: Job, saved: dict[str, Any]) -> bool:
     for relationship in instance_state(job).mapper.relationships:
         if relationship.uselist and saved.get(relationship.key) is not None:
             # The rollback has invalidated the collection and removed its rows, so they must be written again.
-            collection_adapter(saved[relationship.key]).invalidated = False
+            revalidate_collection(saved[relationship.key])
             flag_modified(job, relationship.key)
     return identity is not None and identity[0] != saved.get("id")
 
@@ -130,15 +132,13 @@ def flag_references(parent: object, jobs: set[Job]) -> None:
 
 def _make_persistent(session: Session, job: Job) -> None:
     state = instance_state(job)
-    relationship_changes = {name: old for name, old in state.committed_state.items() if name not in _COLUMNS}
+    relationship_changes = {name: old for name, old in original_values(state).items() if name not in _COLUMNS}
     job.__dict__[LAST_TOPIC] = job.__dict__.get("topic", "?")
-    if job in session:
-        register_persistent(session, state, job.id)
-    else:
-        make_transient_to_detached(job)
-        add_quietly(session, job)
+    make_transient(job)  # unlike expunge(), it does not cascade
+    make_transient_to_detached(job)
+    add_quietly(session, job)
     if relationship_changes:  # the flush still has to write these
-        state.committed_state.update(relationship_changes)
+        original_values(state).update(relationship_changes)
         flag_dirty(job)
 
 

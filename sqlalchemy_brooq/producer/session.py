@@ -28,10 +28,10 @@ from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import (
     BIND_ARGUMENTS,
     MAPPER,
-    AfterParents,
     Job,
     NowPlus,
     conflict_key,
+    is_plain,
     parents_of,
     use_tables,
 )
@@ -39,7 +39,13 @@ from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import after_commit, graph, insert, instances, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
-from sqlalchemy_brooq.util.compat import add_quietly, is_flushing, json_serializer
+from sqlalchemy_brooq.util.compat import (
+    add_quietly,
+    has_application_listener,
+    is_flushing,
+    json_serializer,
+    shard_router,
+)
 from sqlalchemy_brooq.util.log import late_logger
 
 IndexedRows: TypeAlias = dict[int, insert.InsertParams]
@@ -80,9 +86,9 @@ class SessionState:
         """Return the pending jobs in the order in which they were added."""
         return [job for job in self.added if _is_pending(session, job)]
 
-    def save(self, session: Session, job: Job) -> None:
-        """Save the attributes of *job*, to restore them if the transaction or savepoint is rolled back."""
-        self._snapshots.setdefault(job, (_current_transaction(session), instances.snapshot(job)))
+    def save(self, transaction: SessionTransaction, job: Job) -> None:
+        """Save the attributes of *job*, to restore them if the *transaction* or savepoint is rolled back."""
+        self._snapshots.setdefault(job, (transaction, instances.snapshot(job)))
 
     def record(self, session: Session, connection: Connection, changes: JobChanges) -> None:
         """Add *changes* to the current transaction or savepoint."""
@@ -173,12 +179,12 @@ def get_connection(target: Session | Connection, job: Job | None = None) -> Conn
     """
     if not isinstance(target, Session):
         return target
-    if job is None or target.connection_callable is None:
+    if job is None or (route := shard_router(target)) is None:
         return target.connection(bind_arguments=BIND_ARGUMENTS)
     # This is how a flush routes an object. ShardedSession neither begins a transaction nor a savepoint for it.
     if not target.in_transaction():
         target.begin()
-    return target.connection(bind_arguments={"bind": target.connection_callable(MAPPER, job)})
+    return target.connection(bind_arguments={"bind": route(MAPPER, job)})
 
 
 def group_by_connection(target: Session | Connection, rows: IndexedRows) -> dict[Connection, IndexedRows]:
@@ -231,7 +237,7 @@ def _find_state(session: Session) -> SessionState | None:
 
 
 def _is_sharded(target: Session | Connection) -> TypeGuard[Session]:
-    return isinstance(target, Session) and target.connection_callable is not None
+    return isinstance(target, Session) and shard_router(target) is not None
 
 
 def _can_autoflush(session: Session) -> bool:
@@ -318,11 +324,12 @@ def _insert_rows(session: Session, connection: Connection, rows: list[insert.Ins
     # Fetch no values that the running commit is about to expire.
     timestamps = not (state.committing and session.expire_on_commit and not session.twophase)
     load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
-    changes = state.changes[_current_transaction(session), connection]
+    transaction = _current_transaction(session)
+    changes = state.changes[transaction, connection]
     inserted = insert.insert_graph(connection, rows, changes, timestamps=timestamps, load_existing=load_existing)
     duplicates = {}
     for row, result in inserted:
-        state.save(session, row.job)
+        state.save(transaction, row.job)
         if result.created:
             instances.mark_inserted(session, row.job, result)
         else:
@@ -375,15 +382,14 @@ def _validate_dirty(session: Session) -> None:
     for job in [instance for instance in session.dirty if isinstance(instance, Job)]:
         for name in ("payload", "meta"):
             value = job.__dict__.get(name)
-            if name in instance_state(job).committed_state and not isinstance(value, ClauseElement | None):
+            if instance_state(job).attrs[name].history.added and not isinstance(value, ClauseElement | None):
                 encode_payload(value, get_serializer(get_connection(session, job)), f"the {name}")
 
 
 def _flush_can_insert(job: Job) -> bool:
-    """Return whether a regular INSERT is enough: the job has no key, no relative time and no row yet."""
-    has_key = conflict_key(job) or job.concurrency_key
-    is_relative = any(isinstance(value, NowPlus | AfterParents) for value in vars(job).values())
-    return not has_key and not is_relative and job.created is None
+    """Return whether the ORM's INSERT is enough: the job is plain, and has no relative time and no row yet."""
+    is_relative = any(isinstance(value, NowPlus) for value in vars(job).values())
+    return is_plain(job) and not is_relative and job.created is None
 
 
 def _is_pending(session: Session, job: Job) -> bool:
@@ -411,7 +417,7 @@ def _on_add(session: Session, instance: object) -> None:
         message = "%r was added while the session is being rolled back, and will be discarded; use queue.enqueue()"
         late_logger(__name__).warning(message, instance)
     state = get_state(session)
-    if len(session.dispatch.before_flush) > 1 and not state.has_flush_listener and not is_flushing(session):
+    if not state.has_flush_listener and has_application_listener(session, "before_flush") and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
         # `session.new`, and can change them or add more. Registering is slow, so it is skipped if there are none.
         event.listen(session, "before_flush", _insert_added)
@@ -422,7 +428,7 @@ def _on_add(session: Session, instance: object) -> None:
     try:
         if _flush_can_insert(instance):
             get_preparer(session)(instance)
-            state.save(session, instance)
+            state.save(_current_transaction(session), instance)
             state.left_to_flush.append(instance)
         elif not object_mapper(instance).relationships and (
             state.deferred or (conflict_key(instance) and _has_other_changes(session))
@@ -463,10 +469,13 @@ def _insert_added(session: Session, *_: object) -> None:
         raise
     if jobs and not state.deferred:
         # A flush with nothing left to do would skip the application's listeners.
-        has_listeners = len(session.dispatch.after_flush) > 1 or len(session.dispatch.after_flush_postexec) > 1
-        if has_listeners and (job := _find_loaded(session, jobs[-1], jobs[-1].id)):
+        if _observes_flush(session) and (job := _find_loaded(session, jobs[-1], jobs[-1].id)):
             flag_dirty(job)
     state.added.clear()
+
+
+def _observes_flush(session: Session) -> bool:
+    return has_application_listener(session, "after_flush") or has_application_listener(session, "after_flush_postexec")
 
 
 def _insert_deferred(session: Session, jobs: Collection[Job]) -> None:

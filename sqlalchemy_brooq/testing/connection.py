@@ -28,7 +28,7 @@ from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.testing import schedules
-from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION
+from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION, wrap_connection
 from sqlalchemy_brooq.util.platforms import new_event_loop
 
 _PSYCOPG_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
@@ -127,7 +127,7 @@ def before_execute(engine: Engine, callback: Callable[[Connection, str, Any], No
     """Call *callback* with the connection, SQL string and statement object before each statement of *engine*."""
 
     def listener(connection: Connection, _cursor: Any, sql: str, _parameters: Any, context: Any, _many: bool) -> None:
-        callback(connection, sql, getattr(context, "invoked_statement", None))
+        callback(connection, sql, None if context is None else context.invoked_statement)
 
     event.listen(engine, "before_cursor_execute", listener)
     try:
@@ -166,7 +166,7 @@ def _initialize_dialect(engine: Engine, connection: Connection) -> None:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_connect_once(AsyncEngine(engine)))
     else:
-        engine.dialect.initialize(Connection(engine, connection=connection.connection))
+        engine.dialect.initialize(wrap_connection(engine, connection.connection))
 
 
 async def _connect_once(engine: AsyncEngine) -> None:

@@ -15,7 +15,6 @@ from uuid import UUID
 from sqlalchemy import Connection, inspect
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only
 
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.errors import LifecycleError
@@ -28,7 +27,7 @@ from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
-from sqlalchemy_brooq.util.compat import in_greenlet
+from sqlalchemy_brooq.util.compat import await_, in_greenlet
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 from sqlalchemy_brooq.util.platforms import new_event_loop
 from sqlalchemy_brooq.worker.eventloop import running_loop
@@ -158,7 +157,7 @@ def worker_factory(target: Session | Connection, queue: Queue, engines: Sequence
         shared, routes = route_engines([connection.engine, engine, *engines], connection)
         # With closing(), the runner creates its event loop only if a handler needs one.
         with routes, closing(asyncio.Runner(loop_factory=new_event_loop)) as runner:
-            yield partial(InlineWorker, queue, shared, await_only if in_greenlet() else runner.run)
+            yield partial(InlineWorker, queue, shared, await_ if in_greenlet() else runner.run)
 
 
 def ensure_enqueued(target: Session | Connection, job: Job | UUID | str) -> UUID:

@@ -23,7 +23,6 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util import greenlet_spawn
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
@@ -37,7 +36,7 @@ from sqlalchemy_brooq.queue import Queue
 from sqlalchemy_brooq.states import CLAIMABLE, JobEvent, JobState, Outcome, OutcomeLabel
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
-from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
+from sqlalchemy_brooq.util.compat import greenlet_spawn, json_deserializer, json_serializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop

@@ -1,24 +1,29 @@
-"""The private names of SQLAlchemy, alembic and Python that we use for lack of a public API.
+"""The parts of SQLAlchemy, alembic and Python that we use although they are not public API.
 
-No other module uses such names. Tests check that they exist in the installed versions.
+Nothing here has a fallback that would hide a change: a name that is gone raises an error. The compatibility page of the
+documentation lists these names, and the few uses that cannot be moved here. Tests keep both in step with the code.
 """
 
 from __future__ import annotations
 
 import atexit
-import inspect
-import json
 import sys
 import traceback
-from _json import encode_basestring, make_encoder
 from _queue import SimpleQueue
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, TypeVar, cast
+from uuid import UUID, SafeUUID
 
-from sqlalchemy import Connection, Dialect, Engine, Executable, MetaData, Pool, Table
+from sqlalchemy import Connection, Dialect, Engine, Executable, Pool, PoolProxiedConnection, Table
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm.collections import collection_adapter
+from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.util import concurrency
+
+_T = TypeVar("_T")
 
 INSTANCE_STATE: Final = "_sa_instance_state"
 """The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
@@ -29,18 +34,25 @@ DRIVER_CONNECTION: Final = "_connection"
 OBJECT_FILTERS: Final = "_object_filters"
 """The attribute of alembic's `AutogenContext` with the filters that exclude objects from a comparison."""
 
+greenlet_spawn: Final = concurrency.greenlet_spawn
+"""Calls a sync function in a greenlet, as ``run_sync`` does, but without a connection or session."""
+
 in_greenlet: Final = concurrency.in_greenlet
-"""Returns whether the caller runs inside ``run_sync``, where ``await_only`` works."""
+"""Returns whether the caller runs inside ``run_sync``, where `await_` works."""
 
 NativeQueue = SimpleQueue
 """The original ``queue.SimpleQueue``. Even with ``thread=False``, gevent replaces it with one that hangs in threads."""
 
-_reject_type: Final = json.JSONEncoder().default
+_await: Final = concurrency.await_ if hasattr(concurrency, "await_") else concurrency.await_only  # renamed in 2.1
+_SQLALCHEMY_LISTENER_MODULES: Final = ("sqlalchemy.engine.create", "sqlalchemy.engine.default", "sqlalchemy.util")
+_UNKNOWN_SAFETY: Final = SafeUUID.unknown
+_set_int: Final = vars(UUID)["int"].__set__
+_set_is_safe: Final = vars(UUID)["is_safe"].__set__
 
 
-def dump_json(value: Any) -> str:
-    """Return compact JSON, without ASCII escapes or NaN. For small values, ``json.dumps()`` takes twice as long."""
-    return "".join(make_encoder({}, _reject_type, encode_basestring, None, ":", ",", False, False, False)(value, 0))
+def await_(awaitable: Awaitable[_T]) -> _T:
+    """Wait for *awaitable* in sync code that runs inside ``run_sync``."""
+    return _await(awaitable)
 
 
 def is_flushing(session: Session) -> bool:
@@ -60,7 +72,7 @@ def execute_with_listener(
 
     ``event.listen`` cannot be used while the session is calling these listeners.
     """
-    session.execute(statement, _add_event=listener, **options)
+    Session.execute(session, statement, _add_event=listener, **options)  # SQLModel's override would warn
 
 
 def fire_after_begin(session: Session, connection: Connection) -> None:
@@ -68,50 +80,72 @@ def fire_after_begin(session: Session, connection: Connection) -> None:
     session.dispatch.after_begin(session, session.get_transaction(), connection)
 
 
-def register_persistent(session: Session, state: InstanceState[Any], primary_key: Any) -> None:
-    """Make a pending object persistent: a faster ``expunge()``, ``make_transient_to_detached()`` and ``add()``."""
-    values = state.dict
-    del session._new[state]  # noqa: SLF001
-    state.key = state.mapper.identity_key_from_primary_key((primary_key,), state.identity_token)
-    state._commit_all(values)  # noqa: SLF001
-    state.expired_attributes.update(state.mapper.column_attrs.keys() - values.keys())
-    session.identity_map.add(state)
-    session.dispatch.detached_to_persistent(session, state)
+def shard_router(session: Session) -> Callable[..., Connection] | None:
+    """Return the function with which a flush finds the connection for a mapper and an object, if *session* has one."""
+    return session.connection_callable
 
 
-def add_table(metadata: MetaData, table: Table) -> None:
-    """Register *table* under its current schema and name, after ``metadata.remove(table)``."""
-    metadata._add_table(table.name, table.schema, table)  # noqa: SLF001
+def original_values(state: InstanceState[Any]) -> dict[str, Any]:
+    """Return the mutable record of the changed attributes' earlier values, from which a flush learns what to write."""
+    return state.committed_state
+
+
+def revalidate_collection(collection: Any) -> None:
+    """Make a relationship's *collection* usable again after a rollback has expired it."""
+    collection_adapter(collection).invalidated = False
+
+
+def move_table(table: Table, schema: str) -> None:
+    """Move *table* to *schema* in its metadata. ``to_metadata()`` would make a copy, which the mapper does not know."""
+    table.metadata.remove(table)
+    table.schema = schema
+    table.fullname = table.key
+    table.metadata._add_table(table.name, schema, table)  # noqa: SLF001
+
+
+def compile_table(compiler: SQLCompiler, table: Table, **options: Any) -> str:
+    """Return the SQL that *compiler* writes for an ordinary table."""
+    return str(compiler.visit_table(table, **options))  # type: ignore[no-untyped-call]
 
 
 def json_serializer(dialect: Dialect) -> Callable[[Any], str] | None:
-    """Return the ``json_serializer`` of the engine with this *dialect*; ``None`` if it has none."""
-    return getattr(dialect, "_json_serializer", None)
+    """Return the ``json_serializer`` of the engine with this PostgreSQL *dialect*; ``None`` if it has none."""
+    return dialect._json_serializer  # noqa: SLF001
 
 
 def json_deserializer(dialect: Dialect) -> Callable[[Any], Any] | None:
-    """Return the ``json_deserializer`` of the engine with this *dialect*; ``None`` if it has none."""
-    return getattr(dialect, "_json_deserializer", None)
+    """Return the ``json_deserializer`` of the engine with this PostgreSQL *dialect*; ``None`` if it has none."""
+    return dialect._json_deserializer  # noqa: SLF001
 
 
-def connect_arguments(pool: Pool) -> tuple[Sequence[Any], Mapping[str, Any]] | None:
-    """Return the driver's arguments from the URL and ``connect_args``; ``None`` if *pool* has a custom creator."""
-    creator = pool._creator  # noqa: SLF001
-    if not inspect.isfunction(creator) or creator.__module__ != "sqlalchemy.engine.create":
-        return None
-    variables = inspect.getclosurevars(creator).nonlocals
-    return variables["cargs" if "cargs" in variables else "cargs_tup"], variables["cparams"]
+def get_listeners(target: Session | Engine | Pool | Dialect, name: str) -> list[Callable[..., Any]]:
+    """Return the listeners that the event *name* of *target* calls, in order."""
+    return list(getattr(target.dispatch, name))
+
+
+def has_application_listener(target: Session | Engine | Pool, name: str) -> bool:
+    """Return whether the event *name* of *target* has a listener that this library did not define."""
+    for listener in getattr(target.dispatch, name):  # noqa: SIM110 - any() is slower, and this runs for each added job
+        if not is_defined_in(listener, "sqlalchemy_brooq."):
+            return True
+    return False
+
+
+def is_defined_in(listener: Callable[..., Any], prefixes: str | tuple[str, ...]) -> bool:
+    """Return whether the name of the module that defines *listener* starts with one of *prefixes*."""
+    return str(getattr(listener, "__module__", "")).startswith(prefixes)
 
 
 def event_listeners(engine: Engine) -> list[tuple[str, Callable[..., Any]]]:
-    """Return the event name and function of each listener of *engine* and its pool."""
+    """Return the event name and function of each listener of *engine* and its pool, except SQLAlchemy's own."""
     # The dispatcher of an engine made by execution_options() cannot list its events, so ask the class.
     targets: list[tuple[Any, Any]] = [(engine, Engine), (engine.pool, Pool)]
     return [
         (name, listener)
         for target, cls in targets
         for name in cls.dispatch._event_names  # noqa: SLF001
-        for listener in getattr(target.dispatch, name)
+        for listener in get_listeners(target, name)
+        if not is_defined_in(listener, _SQLALCHEMY_LISTENER_MODULES)
     ]
 
 
@@ -136,6 +170,16 @@ def listening(connection: Connection, listeners: Mapping[str, Callable[..., Any]
             collections[name].remove(listener)
 
 
+def wrap_connection(engine: Engine, pooled: PoolProxiedConnection) -> Connection:
+    """Return a connection of *engine* that uses *pooled*, which may come from another pool."""
+    return Connection(engine, connection=pooled)
+
+
+def wrap_error(error: Exception, dialect: Dialect) -> DBAPIError:
+    """Return the exception that an engine raises for the driver's *error*."""
+    return cast("DBAPIError", DBAPIError.instance(None, None, error, dialect.loaded_dbapi.Error, dialect=dialect))
+
+
 def invalidate_pool(connection: Connection) -> None:
     """Invalidate *connection* and all others that its pool has opened so far, as SQLAlchemy does on a disconnect."""
     pooled = connection.connection
@@ -145,8 +189,24 @@ def invalidate_pool(connection: Connection) -> None:
 
 def socket_of(driver_connection: Any) -> Any:
     """Return the object that has the ``fileno()`` of a psycopg, psycopg2 or asyncpg connection."""
-    transport = getattr(driver_connection, "_transport", None)
-    return driver_connection if transport is None else transport.get_extra_info("socket")
+    if hasattr(driver_connection, "fileno"):
+        return driver_connection
+    return driver_connection._transport.get_extra_info("socket")  # noqa: SLF001
+
+
+def resolve_version_location(location: str) -> Path:
+    """Return the path of an entry of alembic's ``version_locations``, which may have the form ``package:directory``."""
+    from alembic.util import coerce_resource_to_filename  # workers do not import alembic
+
+    return coerce_resource_to_filename(location)
+
+
+def uuid_from_int(bits: int) -> UUID:
+    """Return ``UUID(int=bits)`` without the slow argument checks, as Python 3.14's ``uuid7()`` does."""
+    result = object.__new__(UUID)
+    _set_int(result, bits)
+    _set_is_safe(result, _UNKNOWN_SAFETY)
+    return result
 
 
 def format_stack(thread_id: int) -> str:

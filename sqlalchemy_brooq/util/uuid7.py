@@ -7,17 +7,15 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Final
-from uuid import UUID, SafeUUID
+from uuid import UUID
 
+from sqlalchemy_brooq.util.compat import uuid_from_int
 from sqlalchemy_brooq.util.forks import register_after_fork
 
 _VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 _RANDOM_MASK: Final = 0x0FFF_0FFF_FFFF_FFFF_FFFF
 """The bits that start out random. The two after the variant are left for the steps to carry into."""
 _NEARLY_FULL: Final = 1 << 61
-_UNKNOWN_SAFETY: Final = SafeUUID.unknown
-_set_int: Final = vars(UUID)["int"].__set__
-_set_is_safe: Final = vars(UUID)["is_safe"].__set__
 
 
 class UUID7Generator:
@@ -43,10 +41,7 @@ class UUID7Generator:
                 bits = self._last = timestamp << 80 | _VERSION_AND_VARIANT | random & _RANDOM_MASK
             else:
                 bits = self._last = self._last + 1 + (random >> 48)
-        result = object.__new__(UUID)  # skips the slow argument checks, as Python 3.14's uuid7() does
-        _set_int(result, bits)
-        _set_is_safe(result, _UNKNOWN_SAFETY)
-        return result
+        return uuid_from_int(bits)
 
     def renew_lock(self) -> None:
         """Replace the lock in a forked child process, since another thread may have held it at the fork."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config import LIMITS, Config
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.util.log import log
@@ -22,7 +22,6 @@ MAX_TTL: Final = timedelta(seconds=45)
 """Bounds of the time for which a silent worker stays listed. Between them, it is the lease."""
 RENEWALS_PER_TTL: Final = 3
 LOCK_TIMEOUT: Final = "10ms"
-_LIMITS: Final = ("local_concurrency", "global_concurrency", "key_concurrency", "fifo", "rate_limit", "rate_burst")
 
 
 class Registration(Service):
@@ -72,4 +71,4 @@ class Registration(Service):
 
 
 def _limits_of(handler: Handler) -> dict[str, Any]:
-    return {name: value for name in _LIMITS if (value := getattr(handler.options, name))}
+    return {name: value for name in LIMITS if (value := getattr(handler.options, name))}

@@ -32,10 +32,11 @@ from sqlalchemy_brooq.errors import (
     find_exception,
     mark_misuse,
 )
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, Job, parents_of
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, is_plain
 from sqlalchemy_brooq.producer import insert
 from sqlalchemy_brooq.states import SUCCESS, Event, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback
+from sqlalchemy_brooq.util.compat import has_application_listener, shard_router
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, outcome_of
@@ -176,7 +177,7 @@ class Runner:
         observes_commit = attempt.handler.middleware or tracing.active
         if observes_commit or time.monotonic() < self._batch_after or not self._can_bypass_session:
             return False
-        if len(jobs) > _MAX_BATCHED_JOBS or any(map(_needs_transaction, jobs)):
+        if len(jobs) > _MAX_BATCHED_JOBS or not all(map(is_plain, jobs)) or any(map(object_session, jobs)):
             return False
         try:
             rows = [insert.prepare(job, self._serializer) for job in chained_jobs(attempt.claim)]
@@ -192,11 +193,13 @@ class Runner:
     @cached_property
     def _can_bypass_session(self) -> bool:
         """Whether the dispatcher inserts a job as a session would. Listeners may set a role or a tenant."""
-        if (engine := self._batch_engine) is None or engine.dispatch.begin or engine.pool.dispatch.checkout:
+        if (engine := self._batch_engine) is None:
+            return False
+        if has_application_listener(engine, "begin") or has_application_listener(engine.pool, "checkout"):
             return False
         with self._async_sessions().sync_session if self._async_sessions else self._sessions() as session:
-            has_setup = session.in_transaction() or len(session.dispatch.after_begin) > 2  # noqa: PLR2004 - ours
-            return not (has_setup or session.connection_callable) and session.get_bind(**BIND_ARGUMENTS) is engine
+            has_setup = session.in_transaction() or has_application_listener(session, "after_begin")
+            return not (has_setup or shard_router(session)) and session.get_bind(**BIND_ARGUMENTS) is engine
 
     def _commit_alone(self, context: Context, attempt: Attempt) -> None:
         def commit() -> None:
@@ -313,12 +316,6 @@ def _is_unavailable(error: BaseException) -> bool:
     """Return whether the pool or the database is unavailable. SQLAlchemy does not wrap all errors of asyncpg."""
     is_outage = (sqlstate(error) or "").startswith(OUTAGE_CLASSES)
     return is_outage or isinstance(error, OperationalError | PoolTimeoutError | OSError)
-
-
-def _needs_transaction(job: Job) -> bool:
-    """Return whether inserting *job* depends on other jobs or transactions."""
-    has_key = any(map(vars(job).get, ("idempotency_key", "debounce_key", "concurrency_key")))
-    return bool(has_key or parents_of(job) or object_session(job))
 
 
 @contextlib.contextmanager

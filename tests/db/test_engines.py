@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.db.engines import create_psycopg_engine
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.testing import rolled_back
 from sqlalchemy_brooq.web import Role, create_app
@@ -144,9 +146,38 @@ def test_dashboard_can_be_created_in_rolled_back_test(database_url: URL, make_qu
         assert client.get("/jobs").status_code == 200
 
 
+@pytest.mark.parametrize("driver", ["psycopg2", "psycopg_async"])
+def test_each_connection_gets_a_new_token(database_url: URL, driver: str) -> None:
+    source = make_engine(database_url, driver)
+    tokens = itertools.count()
+    listen(source, "do_connect", lambda *args: args[3].update(application_name=f"token {next(tokens)}"))
+    derived = create_psycopg_engine(source)
+
+    with derived.connect() as first, derived.connect() as second:
+        names = [each.scalar(text("SHOW application_name")) for each in (first, second)]
+    derived.dispose()
+
+    assert names == ["token 0", "token 1"]
+
+
+def test_creator_that_uses_another_engine_is_not_mistaken_for_it(database_url: URL) -> None:
+    other = make_engine(database_url, "psycopg2")
+
+    def creator() -> Any:
+        pooled = other.raw_connection()
+        pooled.detach()
+        return pooled.dbapi_connection
+
+    with pytest.raises(brooq.LifecycleError, match="creator"):
+        create_psycopg_engine(make_engine(database_url, "psycopg2", creator=creator))
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 @pytest.mark.parametrize("name", ["do_connect", "connect"])
-def test_start_and_close_do_not_disturb_running_listener(database_url: URL, make_queue: MakeQueue, name: str) -> None:
-    source = make_engine(database_url, "psycopg")
+def test_start_and_close_do_not_disturb_running_listener(
+    database_url: URL, make_queue: MakeQueue, driver: str, name: str
+) -> None:
+    source = make_engine(database_url, driver)
     entered, proceed = threading.Event(), threading.Event()
 
     def block(*_: object) -> None:

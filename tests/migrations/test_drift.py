@@ -68,7 +68,8 @@ def test_missing_definition_is_reported(engine: Engine, change: str, part: Part)
         (
             "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'job_leased'::regclass",
             ("index", "job_leased"),
-            f"{expected_definitions()['index', 'job_leased']} (not valid)",
+            "USING btree (locked_until) WHERE ((state = 'processing'::text) AND (locked_until IS NOT NULL))"
+            " (not valid)",
         ),
         (
             "ALTER TABLE job DROP CONSTRAINT job_priority, ADD CONSTRAINT job_priority CHECK (priority < 9) NOT VALID",

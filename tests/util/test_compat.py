@@ -1,12 +1,14 @@
-"""The private names of SQLAlchemy and alembic that we rely on exist, and are used in only one module."""
+"""The names of other packages that are not public API exist, are documented, and are used in only one module."""
 
 from __future__ import annotations
 
 import ast
 import asyncio
+import pickle
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+from uuid import uuid4
 
 import pytest
 from alembic.autogenerate.api import AutogenContext
@@ -24,20 +26,49 @@ from tests.support.processes import ROOT
 PACKAGE: Final = ROOT / "sqlalchemy_brooq"
 PUBLIC_NAMES: Final = frozenset({"_asdict", "_exit", "_fields", "_getframe", "_mapping", "_replace"})
 """Public despite the underscore: attributes of named tuples, ``os``, ``sys`` and SQLAlchemy rows."""
+INTERNAL_ATTRIBUTES: Final = frozenset(
+    {"dispatch", "for_modify", "class_manager", "original_init", "committed_state", "expired_attributes"}
+    | {"connection_callable", "visit_table", "getclosurevars", "__closure__", "__set__"}
+)
+"""Internal, although their names do not say so."""
+INTERNAL_TO_ASSIGN: Final = frozenset({"fullname", "invalidated"})
+PUBLIC_IN_UTIL: Final = frozenset({"CommandError", "DispatchPriority", "PriorityDispatchResult"})
+"""The documented part of ``alembic.util``."""
 
 
-def private_names(tree: ast.AST) -> Iterator[str]:
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.startswith("__")
+
+
+def internal_names(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         match node:
-            case ast.Attribute(attr=name) if name.startswith("_") and not name.startswith("__"):
+            case ast.Attribute(attr=name, ctx=ast.Store()) if name in INTERNAL_TO_ASSIGN:
                 yield name
-            case ast.Call(func=ast.Name(id="getattr" | "hasattr"), args=[_, ast.Constant(value=str(name)), *_]):
-                if name.startswith("_") and not name.startswith("__"):
-                    yield name
-            case ast.keyword(arg=str(name)) | ast.ImportFrom(module=str(name)) if name.startswith(
-                "_"
-            ) and not name.startswith("__"):
+            case ast.Attribute(value=ast.Name(id="DBAPIError"), attr="instance"):
+                yield "DBAPIError.instance"
+            case ast.Call(func=ast.Name(id="Connection")):
+                yield "Connection()"
+            case (
+                ast.Attribute(attr=name)
+                | ast.keyword(arg=str(name))
+                | ast.Call(func=ast.Name(id="getattr" | "hasattr" | "setattr"), args=[_, ast.Constant(str(name)), *_])
+            ) if is_private(name) or name in INTERNAL_ATTRIBUTES:
                 yield name
+            case ast.ImportFrom(module=str(module), names=names):
+                yield from filter(None, (internal_import(f"{module}.{alias.name}") for alias in names))
+            case ast.Import(names=names):
+                yield from filter(None, (internal_import(alias.name) for alias in names))
+
+
+def internal_import(path: str) -> str | None:
+    match path.split("."):
+        case ["sqlalchemy", "util", *_]:
+            return "sqlalchemy.util"
+        case ["alembic", "util", name] if name not in PUBLIC_IN_UTIL:
+            return name
+        case parts:
+            return next(filter(is_private, parts), None)
 
 
 def own_names(tree: ast.AST) -> Iterator[str]:
@@ -51,27 +82,59 @@ def own_names(tree: ast.AST) -> Iterator[str]:
                 yield name
 
 
-@pytest.mark.slow
-def test_private_names_are_confined_to_compat() -> None:
-    trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
-    known = PUBLIC_NAMES.union(*map(own_names, trees.values()))
+@pytest.mark.parametrize(
+    "source",
+    [
+        "session._new",
+        "getattr(dialect, '_json_serializer', None)",
+        "len(session.dispatch.after_begin)",
+        "from sqlalchemy.util import await_only",
+        "from sqlalchemy import util",
+        "from sqlalchemy.orm.session import _sessions",
+        "import _json",
+        "table.fullname = name",
+    ],
+)
+def test_internal_name_is_recognized(source: str) -> None:
+    assert list(internal_names(ast.parse(source)))
 
-    foreign = {(path.name, name) for path, tree in trees.items() for name in private_names(tree) if name not in known}
 
-    used = {"_add_table", "_flushing", "_warn", "_json_serializer", "_json_deserializer", "_run_exitfuncs"}
-    used |= {"_creator", "_event_names", "_invalidate", "_transport", "_new", "_commit_all", "_json", "_has_events"}
-    used |= {"_add_event", "_current_frames"}
-    assert foreign == {("compat.py", name) for name in used}
+def test_internal_names_are_confined_to_compat() -> None:
+    trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py") if path != Path(compat.__file__)}
+    known = PUBLIC_NAMES | {name for tree in trees.values() for name in own_names(tree) if is_private(name)}
+
+    foreign = {(path.name, name) for path, tree in trees.items() for name in internal_names(tree) if name not in known}
+
+    assert foreign == set()
 
 
-def test_private_names_are_documented() -> None:
+def test_internal_names_are_documented() -> None:
     tree = ast.parse(Path(compat.__file__).read_text())
     strings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-    names = {*private_names(tree), *(text for text in strings if text.startswith("_"))}
+    names = {*internal_names(tree), *filter(is_private, strings)}
 
     rows = read_table(ROOT / "docs/reference/compatibility.md", "name")
 
     assert sorted(name for row in rows for name in row[0].split(", ")) == sorted(f"`{name}`" for name in names)
+
+
+def test_only_listeners_of_the_application_count() -> None:
+    def ours(*_: object) -> None:
+        pass
+
+    ours.__module__ = Job.__module__
+    session = Session()
+
+    event.listen(session, "after_begin", ours)
+    assert not compat.has_application_listener(session, "after_begin")
+    event.listen(session, "after_begin", lambda *_: None)
+    assert compat.has_application_listener(session, "after_begin")
+
+
+def test_uuid_from_int() -> None:
+    expected = uuid4()
+
+    assert pickle.dumps(compat.uuid_from_int(expected.int)) == pickle.dumps(expected)
 
 
 def test_is_flushing(session: Session) -> None:
@@ -123,6 +186,7 @@ def test_driver_connection_attribute(async_engine_url: URL) -> None:
         engine = create_async_engine(async_engine_url)
         async with engine.connect() as connection:
             pooled = await connection.get_raw_connection()
+            assert compat.socket_of(pooled.driver_connection).fileno() > 0
             found = getattr(pooled.dbapi_connection, compat.DRIVER_CONNECTION), pooled.driver_connection
         await engine.dispose()
         return found

@@ -34,7 +34,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
-from sqlalchemy_brooq.models import DEBOUNCING, JOB
+from sqlalchemy_brooq.models import BASIC_COLUMNS, DEBOUNCING, JOB, KEY_COLUMNS, OPTION_COLUMNS
 from sqlalchemy_brooq.states import CHANNEL, Event
 
 #: The parameters of an insert. ``payload`` and ``meta`` are JSON text. All but the first three are optional.
@@ -45,19 +45,18 @@ PARAMETER_TYPES: Final[dict[str, Any]] = {
     "priority": sa.SmallInteger(),
     "available_at": TIMESTAMP,
     "delay": sa.Interval(),
-    "idempotency_key": Text(),
     "meta": Text(),
     "expires_at": TIMESTAMP,
     "expires_in": sa.Interval(),
-    "concurrency_key": Text(),
     "created_at": TIMESTAMP,
     "waits_for": Uuid(),
+    **{name: JOB.c[name].type for name in OPTION_COLUMNS},
 }
 _PACKED_ARRAYS: Final = {
     "id": UUID_ARRAY,
     "topic": TOPIC_ARRAY,
     "priority": INTEGER_ARRAY,
-    **dict.fromkeys(("idempotency_key", "meta", "concurrency_key"), TEXT_ARRAY),
+    **dict.fromkeys(("meta", *KEY_COLUMNS), TEXT_ARRAY),
 }
 DURATION_PARAMETERS: Final = {"available_at": "delay", "expires_at": "expires_in"}
 """The parameter that sets each of these columns relative to the start of the statement."""
@@ -157,7 +156,7 @@ def copy_jobs(schema: str | None) -> str:
     # With the "named" style, percent signs in the schema name are not doubled.
     preparer = postgresql.dialect(paramstyle="named").identifier_preparer  # type: ignore[no-untyped-call]
     table = f"{preparer.quote_schema(schema)}.{JOB.name}" if schema else JOB.name
-    return f"COPY {table} (id, topic, priority, payload, meta) FROM STDIN"
+    return f"COPY {table} ({', '.join(BASIC_COLUMNS)}) FROM STDIN"
 
 
 @cache

@@ -31,7 +31,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
+from sqlalchemy_brooq.models import CONFLICT_COLUMNS, DEPENDENCY, JOB, OPTION_COLUMNS, STEP
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, PAYLOAD_CLEARED, REPLAY_KEY_PREFIX, TERMINAL, JobState
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
@@ -54,7 +54,10 @@ TOO_LARGE: Final = '"(too large to show here)"'
 IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(None)
 """Matches jobs that cannot be replayed, because their payload was removed."""
 
-_COPIED_COLUMNS: Final = ("topic", "priority", "payload", "concurrency_key")
+SHOWN_OPTIONS: Final = tuple(name for name in OPTION_COLUMNS if name not in PRIVATE_FIELDS.values())
+"""The columns that the details of a job add for its options."""
+
+_COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in CONFLICT_COLUMNS))
 _COPIED_META: Final = ("headers", "scheduled_at")
 _REPLAY: Final = JOB.alias("replay")
 _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
@@ -113,7 +116,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
     documents = {"errors": JOB.c.errors, "progress": JOB.c.progress, "headers": JOB.c.meta["headers"]}
     return (
         _select_jobs(private, max_bytes=max_bytes)
-        .add_columns(*JOB.c["concurrency_key", "debounce_key", "waits_for"], IS_CLEARED.label("payload_cleared"))
+        .add_columns(*JOB.c[*SHOWN_OPTIONS, "waits_for"], IS_CLEARED.label("payload_cleared"))
         .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"), result_dropped())
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
