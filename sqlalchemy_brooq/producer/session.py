@@ -467,10 +467,9 @@ def _insert_added(session: Session, *_: object) -> None:
     except (InvalidJob, JobNotFound):
         state.committing = False  # the transaction continues
         raise
-    if jobs and not state.deferred:
-        # A flush with nothing left to do would skip the application's listeners.
-        if _observes_flush(session) and (job := _find_loaded(session, jobs[-1], jobs[-1].id)):
-            flag_dirty(job)
+    is_done = jobs and not state.deferred
+    if is_done and _observes_flush(session) and (job := _find_loaded(session, jobs[-1], jobs[-1].id)):
+        flag_dirty(job)  # a flush with nothing left to do would skip the application's listeners
     state.added.clear()
 
 

@@ -13,6 +13,8 @@ from sqlalchemy_brooq.db.schema import Part, expected_definitions
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import drift, run_sql
 
+IS_LEASED = "((state = 'processing'::text) AND (locked_until IS NOT NULL))"
+
 
 def get_drift(engine: Engine, schema: str | None = None) -> list[str]:
     with engine.connect() as connection:
@@ -61,6 +63,11 @@ def test_missing_definition_is_reported(engine: Engine, change: str, part: Part)
             "USING btree (updated_at) WHERE (state = 'done'::text)",
         ),
         (
+            "DROP INDEX job_awaited; CREATE INDEX job_awaited ON job (id) WHERE awaited AND state NOT IN ('done', 'a')",
+            ("index", "job_awaited"),
+            "USING btree (id) WHERE (awaited AND (state <> ALL (ARRAY['done'::text, 'a'::text])))",
+        ),
+        (
             "DROP INDEX job_idempotency; CREATE INDEX job_idempotency ON job (topic)",
             ("index", "job_idempotency"),
             "USING btree (topic)",
@@ -68,8 +75,7 @@ def test_missing_definition_is_reported(engine: Engine, change: str, part: Part)
         (
             "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'job_leased'::regclass",
             ("index", "job_leased"),
-            "USING btree (locked_until) WHERE ((state = 'processing'::text) AND (locked_until IS NOT NULL))"
-            " (not valid)",
+            f"USING btree (locked_until) WHERE {IS_LEASED} (not valid)",
         ),
         (
             "ALTER TABLE job DROP CONSTRAINT job_priority, ADD CONSTRAINT job_priority CHECK (priority < 9) NOT VALID",
