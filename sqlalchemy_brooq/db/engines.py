@@ -164,7 +164,8 @@ class Database:
             session = (self.async_sessions() or self.sessions(sync_engine(self.engine)))()
         except Exception:  # noqa: BLE001 - the factory may need a context that only middleware provides
             return
-        listeners = compat.get_listeners(getattr(session, "sync_session", session), "before_commit")
+        sync_session: Any = getattr(session, "sync_session", session)
+        listeners = compat.get_listeners(sync_session, "before_commit")
         if any(compat.is_defined_in(listener, "zope.sqlalchemy") for listener in listeners):
             raise LifecycleError(
                 "the queue's sessions are registered with zope.sqlalchemy, so the worker cannot commit them:"

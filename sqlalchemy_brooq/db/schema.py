@@ -13,7 +13,18 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import CheckConstraint, Column, Connection, DefaultClause, Engine, Index, Table, func, select
+from sqlalchemy import (
+    CheckConstraint,
+    Column,
+    Connection,
+    Constraint,
+    DefaultClause,
+    Engine,
+    Index,
+    Table,
+    func,
+    select,
+)
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex
 
@@ -185,9 +196,8 @@ def expected_definitions(table: Table = JOB) -> Mapping[Part, str]:
     """Return all parts of *table* as the model declares them."""
     primary_key = {f"{table.name}_pkey": f"PRIMARY KEY ({', '.join(table.primary_key.columns.keys())})"}
     # The application may have declared further ones on the model. The names of ours start with the table's.
-    own = {
-        str(part.name): part for part in (*table.indexes, *table.constraints) if str(part.name).startswith(table.name)
-    }
+    declared: list[Index | Constraint] = [*table.indexes, *table.constraints]
+    own = {str(part.name): part for part in declared if str(part.name).startswith(table.name)}
     checks = {name: f"CHECK ({part.sqltext})" for name, part in own.items() if isinstance(part, CheckConstraint)}
     kinds = {
         "column": {column.name: _column_definition(column) for column in table.columns},

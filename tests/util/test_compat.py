@@ -111,7 +111,8 @@ def test_internal_names_are_confined_to_compat() -> None:
 def test_internal_names_are_documented() -> None:
     tree = ast.parse(Path(compat.__file__).read_text())
     strings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-    names = {*internal_names(tree), *filter(is_private, strings)} - set(filter(is_private, own_names(tree)))
+    own = {name for name in own_names(tree) if is_private(name)}
+    names = {*internal_names(tree), *(text for text in strings if is_private(text))} - own
 
     rows = read_table(ROOT / "docs/reference/compatibility.md", "name")
 
