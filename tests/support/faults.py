@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from sqlalchemy_brooq.tasks import TopicLike
 from sqlalchemy_brooq.testing.connection import before_execute
 from sqlalchemy_brooq.testing.faults import Fault, activate
 from sqlalchemy_brooq.testing.worker import InlineWorker
+from sqlalchemy_brooq.topics import TopicLike
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
