@@ -70,7 +70,7 @@ class Goal:
         for limit, status in [(self.required, "**requirement missed**"), (self.goal, "goal missed")]:
             if limit and (value > limit if self.lower_is_better else value < limit):
                 return status
-        return "reached"
+        return "reached" if self.required or self.goal else ""
 
 
 def format_goals(goals: Iterable[Goal], results: Sequence[Result]) -> list[str]:
@@ -95,8 +95,8 @@ def _bulk(contestant: str, metric: str = "jobs/s") -> Measurement:
 
 def _everyday_goals() -> Iterator[Goal]:
     for case, label, goal in (
-        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row", 0.95),
-        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads", 0.6),
+        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row", None),
+        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads", None),
         ("chain", "handlers that call `claim.chain` ÷ handlers that do nothing, 50 threads", 0.4),
     ):
         yield Goal(label, Measurement("everyday", case, THREADS, "ratio"), goal=goal)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, func, select, text
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -89,7 +88,7 @@ def _drain_rate(engine: Engine, handler: Callable[..., Any], count: int, workers
     with Session(engine) as session, session.begin():
         session.execute(text("TRUNCATE job"))
         brooq.enqueue_many(session, map(_job, range(count)))
-    queue = brooq.Queue(engine, brooq.Config(workers=workers), registry=CollectorRegistry())
+    queue = brooq.Queue(engine, brooq.Config(workers=workers, prefetch=0))
     queue.register(TOPIC, handler, brooq.HandlerOptions(**options))
     with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection, queue:
         started = time.perf_counter()

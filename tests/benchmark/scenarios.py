@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from statistics import median
 from typing import Any, Final
@@ -19,11 +19,9 @@ from tests.benchmark.command import resident_mb, run_worker
 from tests.benchmark.contestants import JobKind, Kind
 from tests.benchmark.server import Database
 from tests.benchmark.tasks import JOBS_PER_BATCH, TOPIC, EnqueueBulk, EnqueueSingle, EntryPoint, Progress, RunWorker
-from tests.benchmark.trial import MIN_WORKER_CONNECTIONS, Metrics, Trial, temporary_progress, warm_up
+from tests.benchmark.trial import MIN_WORKER_CONNECTIONS, WORK_STATEMENT, Metrics, Trial, temporary_progress, warm_up
 
 SCENARIOS: Final[dict[str, Scenario]] = {}
-WORK_STATEMENT: Final = re.compile(r"\A(?!BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET\b|SELECT set_config\()")
-"""Matches all statements except transaction control and settings."""
 
 Measure = Callable[..., Metrics]
 
@@ -303,10 +301,7 @@ def backlog(trial: Trial, other_rows: JobKind | None = None) -> Metrics:
 )
 def snapshot(trial: Trial, held: bool) -> Metrics:
     count = trial.scaled(300_000)
-    with trial.database(insert=count) as database, database.connect() as other:
-        if held:
-            other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-            other.execute("SELECT 1")
+    with trial.database(insert=count) as database, database.hold_snapshot() if held else nullcontext():
         return trial.drain(database, count, slots=200)
 
 

@@ -16,7 +16,14 @@ from sqlalchemy import URL, make_url
 from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from tests.benchmark.contestants import Contestant, JobKind
 
-SERVER_SETTINGS: Final = {"shared_buffers": "1GB", "max_connections": "200"}
+SERVER_SETTINGS: Final = {
+    "shared_buffers": "1GB",
+    "max_connections": "300",
+    # Statements are only tracked in the databases that ask for it.
+    "shared_preload_libraries": "pg_stat_statements",
+    "pg_stat_statements.track": "none",
+    "compute_query_id": "off",
+}
 """Settings of the embedded server. All others keep their defaults."""
 REPORTED_SETTINGS: Final = (
     "server_version",
@@ -28,10 +35,8 @@ REPORTED_SETTINGS: Final = (
     "max_wal_size",
 )
 
-# The log indents the continuation lines of a statement with a tab.
-_LOGGED_STATEMENT: Final = re.compile(r"LOG:  (?:statement|execute [^:]*): (.*(?:\n\t.*)*)")
-_STATEMENT_CALLS: Final = """
-    SELECT query, calls FROM pg_stat_statements JOIN pg_database ON oid = dbid
+_STATEMENTS: Final = """
+    SELECT query, calls, shared_blks_hit + shared_blks_read FROM pg_stat_statements JOIN pg_database ON oid = dbid
     WHERE datname = current_database() AND toplevel AND query NOT LIKE '%pg_stat_%'"""
 
 Connection = psycopg.Connection[tuple[Any, ...]]
@@ -44,10 +49,9 @@ def conninfo(url: str | URL) -> str:
 class Database:
     """The database of one measurement."""
 
-    def __init__(self, url: URL, connection: Connection, embedded: EmbeddedPostgres | None) -> None:
+    def __init__(self, url: URL, connection: Connection) -> None:
         self.url: Final = url.render_as_string(hide_password=False)
         self.connection: Final = connection
-        self._embedded = embedded
 
     def execute(self, statement: str) -> None:
         self.connection.execute(statement)
@@ -58,6 +62,14 @@ class Database:
 
     def connect(self) -> Connection:
         return psycopg.connect(conninfo(self.url), autocommit=True)
+
+    @contextmanager
+    def hold_snapshot(self) -> Iterator[None]:
+        """Keep a transaction open, as ``pg_dump`` does, so that no dead row can be removed."""
+        with self.connect() as connection:
+            connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            connection.execute("SELECT 1")
+            yield
 
     def set(self, name: str, value: str) -> None:
         """Change a server setting for new connections."""
@@ -79,22 +91,23 @@ class Database:
         )
 
     def enable_statement_count(self) -> None:
-        """Count the statements of new connections, using the embedded server's log or ``pg_stat_statements``."""
-        if self._embedded is None:
-            with suppress(psycopg.Error):
-                self.connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
-        else:
-            self.set("log_statement", "all")
+        """Track the statements of new connections, if the server has ``pg_stat_statements``."""
+        with suppress(psycopg.Error):
+            self.connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+            self.set("compute_query_id", "on")
+            self.set("pg_stat_statements.track", "top")
 
     def statement_count(self, pattern: re.Pattern[str]) -> float:
         """Return the number of matching statements sent by other clients, or NaN if the server cannot count them."""
-        if self._embedded is not None:
-            logged = _LOGGED_STATEMENT.findall(self._embedded.log.read_text(errors="replace"))
-            return sum(1 for query in logged if pattern.search(query))
         try:
-            return sum(
-                int(calls) for query, calls in self.connection.execute(_STATEMENT_CALLS) if pattern.search(query)
-            )
+            return sum(int(calls) for query, calls, _ in self.connection.execute(_STATEMENTS) if pattern.search(query))
+        except psycopg.Error:
+            return math.nan
+
+    def buffer_count(self) -> float:
+        """Return the number of buffers that those statements have read, or NaN if the server cannot count them."""
+        try:
+            return sum(int(buffers) for _, _, buffers in self.connection.execute(_STATEMENTS))
         except psycopg.Error:
             return math.nan
 
@@ -111,13 +124,11 @@ class Server:
         self._stack = ExitStack()
         self._templates: dict[str, str] = {}
         self._prefix = f"brooq_bench_{token_hex(3)}"
-        self._embedded: EmbeddedPostgres | None = None
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             if self._external_url is None:
-                self._embedded = stack.enter_context(EmbeddedPostgres(settings=SERVER_SETTINGS))
-                self._url = self._embedded.url()
+                self._url = stack.enter_context(EmbeddedPostgres(settings=SERVER_SETTINGS)).url()
             else:
                 self._url = make_url(self._external_url).set(drivername="postgresql+psycopg")
             self._admin = stack.enter_context(psycopg.connect(conninfo(self._url), autocommit=True))
@@ -140,7 +151,7 @@ class Server:
         url = self._url.set(database=name)
         try:
             with psycopg.connect(conninfo(url), autocommit=True) as connection:
-                yield Database(url, connection, self._embedded)
+                yield Database(url, connection)
         finally:
             self._drop(name)
 

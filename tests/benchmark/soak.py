@@ -97,7 +97,7 @@ def create_queue() -> brooq.Queue:
 
 def run(database: Database, seconds: float, rate: int, ttl: str) -> Generator[Sample, None, None]:
     """Enqueue and run *rate* jobs per second for *seconds*, keeping finished jobs for *ttl*, and yield samples."""
-    settings = {"QUEUE_WORKERS": str(WORKERS), "QUEUE_RETENTION_TTL": ttl}
+    settings = {"QUEUE_WORKERS": str(WORKERS), "QUEUE_PREFETCH": "0", "QUEUE_RETENTION_TTL": ttl}
     sample_count = max(round(seconds / SAMPLE_INTERVAL), MIN_SAMPLES)
     committed_at: list[float] = []
     stopping = threading.Event()

@@ -38,6 +38,7 @@ class RunWorker:
         fail_every: Every n-th job fails on its first attempt; 0 disables this.
         steps: The length of the chain that each job starts.
         processes: The number of processes, for a contestant that starts its own.
+        queues: The number of workers in the process, for a contestant with a queue factory.
     """
 
     url: str
@@ -49,6 +50,7 @@ class RunWorker:
     fail_every: int = 0
     steps: int = 1
     processes: int = 1
+    queues: int = 1
 
 
 @dataclass(frozen=True)

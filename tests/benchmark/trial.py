@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from statistics import median, quantiles
+from statistics import quantiles
 from typing import Any, Final
 
 from tests.benchmark.child import Child, run_task, spawn
@@ -26,6 +25,8 @@ WAIT_TIMEOUT: Final = 30.0
 WARMUP_SECONDS: Final = 1.0
 MIN_WORKER_CONNECTIONS: Final = 2
 CLAIM_STATEMENT: Final = re.compile(r"\bclaimed AS\s")
+WORK_STATEMENT: Final = re.compile(r"\A(?!BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET\b|SELECT set_config\()")
+"""Matches all statements except transaction control and settings."""
 
 Metrics = dict[str, float]
 PollCallback = Callable[[Progress, Child], None]
@@ -105,10 +106,11 @@ class Trial:
         steps: int = 1,
         processes: int = 1,
         batched: bool = False,
+        queues: int = 1,
     ) -> Metrics:
         """Measure the latency from the producer's commit to the start of the (last) handler.
 
-        With several worker *processes*, also count their claim statements, which slows them down a little.
+        With several worker *processes*, each of which runs *queues* workers, also count their statements.
         If *batched*, each of the *count* transactions enqueues `JOBS_PER_BATCH` jobs.
         """
         size = JOBS_PER_BATCH if batched else 1
@@ -119,29 +121,40 @@ class Trial:
         ):
             if processes > 1:
                 database.enable_statement_count()
-            worker_task = RunWorker(database.url, started.path, count * size, slots, timed=True, steps=steps)
+            worker_task = RunWorker(
+                database.url, started.path, count * size, slots, timed=True, steps=steps, queues=queues
+            )
             producer_task = EnqueueSingle(
                 database.url, count, "batch" if batched else "enqueue", interval, committed.path
             )
             with spawn(self.contestant, worker_task, processes) as (worker, *others):
                 for other in others:
                     other.start()
-                warm_up(worker, database, 1 + len(others) * MIN_WORKER_CONNECTIONS)
+                warm_up(worker, database, 1 + (processes * queues - 1) * MIN_WORKER_CONNECTIONS)
                 with spawn(self.contestant, producer_task) as (producer,):
-                    claims_before = database.statement_count(CLAIM_STATEMENT) if others else math.nan
+                    claims_before, statements_before = _count_statements(database)
                     producer.start()
                     seconds = json.loads(producer.read_line())["seconds"]
                     _wait_until(started.all_started, worker, "all jobs to start")
-                    claims = database.statement_count(CLAIM_STATEMENT) - claims_before if others else math.nan
+                    claims, statements = _count_statements(database)
             commits = committed.timestamps()
             latencies = [(start - commits[n // size]) * 1000 for n, start in enumerate(started.timestamps())]
         return {
-            "p50 ms": median(latencies),
-            "p99 ms": quantiles(latencies, n=100, method="inclusive")[-1],
+            **percentiles(latencies),
             "max ms": max(latencies),
             "enqueued/s": len(latencies) / seconds,
-            "claims/job": claims / len(latencies),
+            "claims/job": (claims - claims_before) / len(latencies),
+            "statements/job": (statements - statements_before) / len(latencies),
         }
+
+
+def percentiles(latencies: Sequence[float]) -> Metrics:
+    cuts = quantiles(latencies, n=100, method="inclusive")
+    return {f"p{percent} ms": cuts[percent - 1] for percent in (50, 95, 99)}
+
+
+def _count_statements(database: Database) -> tuple[float, float]:
+    return database.statement_count(CLAIM_STATEMENT), database.statement_count(WORK_STATEMENT)
 
 
 @contextmanager

@@ -17,7 +17,6 @@ from dataclasses import asdict
 from importlib.metadata import version
 from typing import Final, Literal, cast, get_args
 
-from prometheus_client import CollectorRegistry
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
@@ -67,7 +66,7 @@ class Ours(JobTableContestant):
     def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
         engine = create_engine(task.url)
         engine.connect().close()
-        queue = brooq.Queue(engine, registry=CollectorRegistry())
+        queue = brooq.Queue(engine)
         parent.wait_for_start()
         started = time.perf_counter()
         for number in range(task.count):
@@ -112,7 +111,7 @@ class Ours(JobTableContestant):
 
 def make_queue(task: RunWorker, progress: Progress, *, sync: bool = False) -> brooq.Queue:
     mark = progress.stamp if task.timed else progress.mark
-    queue = brooq.Queue(create_engine(task.url), _config(task, sync=sync), registry=CollectorRegistry())
+    queue = brooq.Queue(create_engine(task.url), _config(task, sync=sync))
     options = brooq.HandlerOptions(backoff_base=BACKOFF) if task.fail_every else None
     last = step_topic(task.steps)
     queue.register(last, (_sync_handler if sync else _async_handler)(task, mark), options)
@@ -136,7 +135,7 @@ def _config(task: RunWorker, *, sync: bool) -> brooq.Config:
     if task.slots is None:
         return brooq.Config()
     if task.seconds or not sync:
-        return brooq.Config(workers=task.slots)
+        return brooq.Config(workers=task.slots, prefetch=0)
     return brooq.Config(workers=min(task.slots, THREADS), prefetch=max(task.slots - THREADS, 0))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final, Self
@@ -75,9 +76,11 @@ class _CustomQueue(Ours):
         self._factory = factory
 
     def run_worker(self, task: RunWorker, progress: Progress, parent: Parent) -> None:
-        queue = self._factory(task, progress)
+        queues = [self._factory(task, progress) for _ in range(task.queues)]
         parent.wait_for_start()
-        with queue:
+        with ExitStack() as stack:
+            for queue in queues:
+                stack.enter_context(queue)
             parent.finished.wait()
 
 

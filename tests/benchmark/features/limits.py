@@ -22,7 +22,7 @@ RATE: Final = 100
 
 
 def plain_queue(worker: RunWorker, progress: Progress, **limits: Any) -> brooq.Queue:
-    queue = brooq.Queue(create_engine(worker.url), brooq.Config(workers=worker.slots or SLOTS))
+    queue = brooq.Queue(create_engine(worker.url), brooq.Config(workers=worker.slots or SLOTS, prefetch=0))
 
     async def handle(claim: brooq.Claim) -> None:
         progress.mark(claim.payload)

@@ -16,7 +16,7 @@ SLOTS: Final = 1_000
 
 
 def task_queue(worker: RunWorker, progress: Progress) -> brooq.Queue:
-    queue = brooq.Queue(create_engine(worker.url), brooq.Config(workers=SLOTS))
+    queue = brooq.Queue(create_engine(worker.url), brooq.Config(workers=SLOTS, prefetch=0))
 
     @queue.task(TOPIC)
     async def empty(n: int, order_id: UUID) -> None:
