@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import click
 
-from tests.benchmark import charts, goals, soak
+from tests.benchmark import charts, comparison, goals, soak, steady
 from tests.benchmark.contestants import load_contestant
 from tests.benchmark.environments import InstallError
 from tests.benchmark.page import PAGE_PATH, RESULTS_PATH, SOAK_PATH, render_page
@@ -90,7 +90,7 @@ def measure(
 )
 @_scale_option
 @click.option("--repeat", type=click.IntRange(1), help="Number of repetitions (default: 1 or 3, by scenario).")
-@click.option("--minutes", default=11.0, show_default=True, help="Skip repetitions that would end after this time.")
+@click.option("--minutes", default=17.0, show_default=True, help="Skip repetitions that would end after this time.")
 @click.option("--json", "output", type=_FILE, default=RESULTS_PATH, help="Write the results to this file.")
 def publish(
     url: str | None, only: tuple[str, ...], scale: float | None, repeat: int | None, minutes: float, output: Path
@@ -121,6 +121,30 @@ def run_soak(url: str | None, minutes: float, rate: int, ttl: str, output: Path)
                 _save(document, output)
                 click.echo(", ".join(f"{value} {name}" for name, value in sample._asdict().items()), err=True)
     click.echo("\n".join(soak.format_summary(samples)))
+
+
+@main.command("steady")
+@_url_option
+@click.option("--minutes", type=click.FloatRange(0, min_open=True), default=2, show_default=True, help="Duration.")
+@click.option("--dead-minutes", type=click.FloatRange(0), default=0, help="First add the dead rows of this long a run.")
+@click.option("--rate", type=click.IntRange(1), default=800, show_default=True, help="Jobs per second.")
+@click.option("--tasks", type=click.IntRange(1), default=1, show_default=True, help="Registered tasks; one is busy.")
+@click.option("--interval", type=click.FloatRange(1), default=10, show_default=True, help="Seconds between reports.")
+def run_steady(url: str | None, minutes: float, dead_minutes: float, rate: int, tasks: int, interval: float) -> None:
+    """Check that a worker keeps up with a steady rate under a held snapshot. Exits with code 1 if it misses a goal."""
+    periods: list[steady.Period] = []
+    with Server(url) as server, server.database(load_contestant("ours:command")) as database, database.hold_snapshot():
+        if count := round(dead_minutes * 60 * rate):
+            started = time.monotonic()
+            steady.add_dead_rows(database, count, rate)
+            click.echo(f"Added the dead rows of {count:,} jobs in {time.monotonic() - started:.0f} s.")
+        with suppress(KeyboardInterrupt), closing(steady.run(database, minutes * 60, interval, rate, tasks)) as run:
+            for period in run:
+                periods.append(period)
+                click.echo(f"{sum(period.seconds for period in periods):5.0f} s: {period}")
+    figures = list(steady.summarize(periods, rate)) if periods else []
+    click.echo("\n".join(map(str, figures)))
+    raise SystemExit(int(not all(figure.meets_goal for figure in figures)))
 
 
 @main.command()
@@ -197,6 +221,8 @@ def _print_report(document: Mapping[str, Any]) -> None:
 def _describe_run(specs: Iterable[str], server: Server) -> dict[str, str]:
     versions: dict[str, str] = {}
     for contestant in map(load_contestant, dict.fromkeys(specs)):
+        if contestant.kind == "application":
+            versions["Redis"] = comparison.redis_version()
         try:
             versions |= contestant.versions()
         except InstallError as error:

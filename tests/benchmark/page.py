@@ -9,6 +9,8 @@ from statistics import median
 from typing import Any, Final, NamedTuple
 
 from tests.benchmark import goals, soak
+from tests.benchmark.applications import CONCURRENCY
+from tests.benchmark.contestants.applications import APPLICATIONS
 from tests.benchmark.contestants.peers import PEERS
 from tests.benchmark.report import (
     by_repetition,
@@ -39,6 +41,14 @@ class Column(NamedTuple):
         return f"{median(values):,.{self.digits}f}" if values else ""
 
 
+APPLICATION_COLUMNS: Final = {
+    "defaults: jobs/s": Column("application", "default settings"),
+    "defaults: CPU per job, ms": Column("application", "default settings", "CPU ms/job", 1),
+    f"{CONCURRENCY} at a time: jobs/s": Column("application", f"{CONCURRENCY} at a time"),
+    f"{CONCURRENCY} at a time: CPU per job, ms": Column("application", f"{CONCURRENCY} at a time", "CPU ms/job", 1),
+    "pickup p50, ms": Column("application", "default settings", "p50 ms", 1),
+    "pickup p95, ms": Column("application", "default settings", "p95 ms", 1),
+}
 OVERVIEW_COLUMNS: Final = {
     "drain, tuned, jobs/s": Column("queues", "1 process"),
     "drain, defaults, jobs/s": Column("defaults", "1 process"),
@@ -60,6 +70,8 @@ def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[s
     """Return *text* with its generated sections updated. Results may be missing."""
     results = load_results(document)
     sections: dict[str, Iterable[str]] = {
+        "application": _comparison_table(APPLICATION_COLUMNS, results),
+        "applications": _applications_table(document["about"]),
         "overview": _comparison_table(OVERVIEW_COLUMNS, results),
         "about": [_format_about(document["about"])],
         "peers": _peers_table(document["about"]),
@@ -78,8 +90,17 @@ def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[s
 
 def _format_about(about: Mapping[str, str]) -> str:
     peers = {peer.packages[0] for peer in PEERS.values()}
+    peers |= {application.package for application in APPLICATIONS.values() if application.requirements}
     facts = [f"{key} {value}" for key, value in about.items() if key not in peers and not key.startswith("used by ")]
     return f"Environment: {'; '.join(facts)}."
+
+
+def _applications_table(about: Mapping[str, str]) -> Iterator[str]:
+    yield f"| queue | version | defaults | {CONCURRENCY} at a time | guarantee |"
+    yield "|---|---|---|---|---|"
+    for spec in APPLICATIONS.values():
+        version = about.get(spec.package, "-")
+        yield format_row([spec.label, version, spec.defaults, f"`{spec.concurrent_options}`", spec.guarantee])
 
 
 def _peers_table(about: Mapping[str, str]) -> Iterator[str]:
@@ -92,6 +113,9 @@ def _peers_table(about: Mapping[str, str]) -> Iterator[str]:
 
 def _comparison_table(columns: Mapping[str, Column], results: Sequence[Result]) -> Iterator[str]:
     selected = [result for column in columns.values() for result in results if result.scenario == column.scenario]
+    if not selected:
+        yield "Not measured."
+        return
     yield format_row(["queue", *columns])
     yield "|---|" + "--:|" * len(columns)
     for contestant in dict.fromkeys(result.contestant for result in selected):

@@ -14,6 +14,7 @@ from itertools import product
 from typing import Final
 
 from tests.benchmark.contestants import load_contestant
+from tests.benchmark.contestants.applications import APPLICATIONS
 from tests.benchmark.scenarios import SCENARIOS, Case
 from tests.benchmark.server import Server
 from tests.benchmark.trial import Metrics, Trial
@@ -89,6 +90,7 @@ def run_plans(plans: Sequence[Plan], server: Server, deadline: float = math.inf)
 PUBLISHED_PLANS: Final = {
     plan.scenario: plan
     for plan in (
+        Plan("application", [f"applications:{name}" for name in APPLICATIONS], 3),
         Plan("queues", (*OURS, "bare", *PEERS), 3, ["1 process"]),
         Plan("everyday", ("ours:threads",), 3),
         # The adapters of chancy and oban always set a concurrency.

@@ -13,7 +13,8 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.benchmark import orm
+from tests.benchmark import comparison, orm
+from tests.benchmark.applications import CONCURRENCY, TASKS
 from tests.benchmark.child import Child, spawn
 from tests.benchmark.command import resident_mb, run_worker
 from tests.benchmark.contestants import JobKind, Kind
@@ -64,6 +65,16 @@ def scenario(title: str, **fields: Any) -> Callable[[Measure], Measure]:
         return function
 
     return register
+
+
+@scenario(
+    f"An application with {TASKS} tasks, each job with one ORM transaction",
+    kinds={"application"},
+    metrics={"jobs/s": 0, "CPU ms/job": 2, "in servers": 2, "p50 ms": 1, "p95 ms": 1},
+    cases=[Case("default settings", concurrent=False), Case(f"{CONCURRENCY} at a time", concurrent=True)],
+)
+def application(trial: Trial, concurrent: bool) -> Metrics:
+    return comparison.measure(trial, concurrent=concurrent)
 
 
 @scenario(

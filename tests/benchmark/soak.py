@@ -106,7 +106,7 @@ def run(database: Database, seconds: float, rate: int, ttl: str) -> Generator[Sa
         run_worker(f"{__name__}:create_queue", database, **settings, **{STARTS_VARIABLE: starts.name}) as worker,
         ThreadPoolExecutor(1) as executor,
     ):
-        producer = executor.submit(_produce, database.url, rate, committed_at, stopping)
+        producer = executor.submit(produce, database.url, rate, JOBS_PER_TRANSACTION, committed_at, stopping)
         started = previous_time = time.monotonic()
         previous_commits, previous_steal = 0, _steal_seconds()
         try:
@@ -174,12 +174,13 @@ def _steal_seconds() -> float:
     return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
 
 
-def _produce(url: str, rate: int, committed_at: list[float], stopping: threading.Event) -> None:
+def produce(url: str, rate: int, size: int, committed_at: list[float], stopping: threading.Event) -> None:
+    """Enqueue *rate* jobs per second in transactions of *size*, and append the time of each commit."""
     engine = create_engine(url)
     started = time.monotonic()
     try:
-        while not stopping.wait(started + len(committed_at) * JOBS_PER_TRANSACTION / rate - time.monotonic()):
-            jobs = [brooq.Job(TOPIC, {"n": len(committed_at)}) for _ in range(JOBS_PER_TRANSACTION)]
+        while not stopping.wait(started + len(committed_at) * size / rate - time.monotonic()):
+            jobs = [brooq.Job(TOPIC, {"n": len(committed_at)}) for _ in range(size)]
             with Session(engine) as session:
                 brooq.enqueue_many(session, jobs)
                 committed_at.append(time.monotonic())  # provisional: a job can start before commit() returns

@@ -13,6 +13,7 @@ from sqlalchemy import URL
 from tests.benchmark.__main__ import main
 from tests.benchmark.runner import Result
 from tests.benchmark.soak import Sample, format_summary
+from tests.benchmark.steady import Period, summarize
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +51,28 @@ def test_publishing_one_scenario_keeps_the_others(server_url: URL, tmp_path: Pat
     assert [(result["case"], result["error"]) for result in others] == [
         (case, None) for case in ("add", "transactional", "chain")
     ]
+
+
+def test_application_is_measured_by_the_rows_of_its_jobs(server_url: URL, tmp_path: Path) -> None:
+    output = tmp_path / "results.json"
+    arguments = [
+        *("--quick", "--scale=0.002", f"--json={output}", f"--url={server_url.render_as_string(hide_password=False)}"),
+        *("--only=application", "--case=default", "--contestant=applications:brooq"),
+    ]
+
+    CliRunner().invoke(main, arguments, catch_exceptions=False)
+
+    (result,) = json.loads(output.read_text())["results"]
+    assert result["error"] is None
+    assert result["figures"].keys() >= {"jobs/s", "p50 ms", "p95 ms"}
+
+
+def test_steady_run_misses_its_goal_while_a_late_job_waits() -> None:
+    period = Period(40, 32_000, 32_000, pickup_ms=[5, 6], late_delays=[0.5], late_waiting=31)
+
+    missed = [figure.value for figure in summarize([period], rate=800) if not figure.meets_goal]
+
+    assert missed == [31]
 
 
 def test_soak_summary_tells_growth_from_a_plateau() -> None:

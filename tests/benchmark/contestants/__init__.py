@@ -14,8 +14,9 @@ from typing import ClassVar, Literal, NamedTuple, Protocol, cast
 
 from tests.benchmark.tasks import EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
-Kind = Literal["async", "threads", "loop", "command", "peer", "producer"]
-"""This library (``async``, ``threads``, ``command``), bare SQL (``loop``), a ``peer``, or an enqueue-only peer."""
+Kind = Literal["async", "threads", "loop", "command", "peer", "producer", "application"]
+"""This library (``async``, ``threads``, ``command``), bare SQL (``loop``), a ``peer``, an enqueue-only peer, or any
+queue that runs the ``application``."""
 
 
 class Rates(NamedTuple):

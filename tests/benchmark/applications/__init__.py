@@ -1,0 +1,17 @@
+"""One application, written for each of several queues as their documentation recommends.
+
+The module of a queue is what its worker command imports. It runs in that queue's environment, is configured by
+environment variables, and has the functions ``create_tables()`` and ``enqueue(numbers)``. The latter enqueues each job
+on its own, before it takes the next number.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+TASKS: Final = 200
+CONCURRENCY: Final = 16
+
+DATABASE_VARIABLE: Final = "BROOQ_BENCH_URL"
+REDIS_VARIABLE: Final = "BROOQ_BENCH_REDIS_URL"
+VARIANT_VARIABLE: Final = "BROOQ_BENCH_VARIANT"

@@ -1,0 +1,196 @@
+"""The queues that run the application in `tests.benchmark.applications`, such as ``applications:celery``."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from importlib.metadata import version
+from types import ModuleType
+from typing import Final, cast
+
+from tests.benchmark import applications
+from tests.benchmark.applications import CONCURRENCY, DATABASE_VARIABLE, VARIANT_VARIABLE
+from tests.benchmark.contestants import Contestant, JobKind, Kind, Parent
+from tests.benchmark.environments import Environment
+from tests.benchmark.tasks import CreateTables, EnqueueSingle, Progress
+
+ORM: Final = ("SQLAlchemy[asyncio]==2.1.10", "psycopg[binary,pool]==3.3.11")
+
+
+@dataclass(frozen=True)
+class ApplicationSpec:
+    """How to install and run the application on one queue."""
+
+    label: str
+    package: str
+    module: str
+    command: str
+    """The arguments of ``python -m`` that start a worker. It logs only warnings."""
+    concurrent_options: str
+    """The options that make it run `CONCURRENCY` jobs at a time."""
+    defaults: str
+    """What it runs at a time without those options, for the documentation."""
+    guarantee: str
+    requirements: tuple[str, ...] = ()
+    variant: str = ""
+    uses_redis: bool = False
+    jobs: int = 3_000
+    """The size of a backlog that takes a few seconds."""
+
+
+_BROOQ: Final = "sqlalchemy_brooq run {module}:queue --listen off --log-level warning"
+_EXACTLY_ONCE: Final = "The job's writes and its outcome are one commit, so they happen exactly once."
+_AT_LEAST_ONCE: Final = "At least once: a crash after the job's commit repeats it."
+
+APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
+    "brooq": ApplicationSpec(
+        "brooq, transactional",
+        "sqlalchemy-brooq",
+        "with_brooq",
+        _BROOQ,
+        f"--workers {CONCURRENCY}",
+        "1 process with 2 threads",
+        _EXACTLY_ONCE,
+    ),
+    "brooq-plain": ApplicationSpec(
+        "brooq, own session",
+        "sqlalchemy-brooq",
+        "with_brooq",
+        _BROOQ,
+        f"--workers {CONCURRENCY}",
+        "1 process with 2 threads",
+        _AT_LEAST_ONCE,
+        variant="plain",
+    ),
+    "brooq-processes": ApplicationSpec(
+        "brooq, transactional, `--processes 2`",
+        "sqlalchemy-brooq",
+        "with_brooq",
+        f"{_BROOQ} --processes 2",
+        f"--workers {CONCURRENCY // 2}",
+        "2 processes (not a default) with 2 threads each",
+        _EXACTLY_ONCE,
+    ),
+    "pgqueuer": ApplicationSpec(
+        "PgQueuer",
+        "pgqueuer",
+        "with_pgqueuer",
+        "pgqueuer run {module}:create_worker --log-level WARNING",
+        f"--max-concurrent-tasks {CONCURRENCY} --batch-size {CONCURRENCY // 2}",  # the largest batch that it allows
+        "1 async process without a limit; jobs wait for the engine's pool",
+        _AT_LEAST_ONCE,
+        ("pgqueuer[asyncpg]==1.6.0", "asyncpg==0.32.0"),
+        jobs=2_000,
+    ),
+    "procrastinate": ApplicationSpec(
+        "Procrastinate",
+        "procrastinate",
+        "with_procrastinate",
+        "procrastinate --app {module}.app --log-level warning worker",
+        f"--concurrency {CONCURRENCY}",
+        "1 async process, 1 job at a time",
+        "After a crash, a job stays `doing` until your own periodic task retries it.",
+        ("procrastinate==3.10.0",),
+        jobs=800,
+    ),
+    "celery": ApplicationSpec(
+        "Celery, Redis",
+        "celery",
+        "with_celery",
+        "celery --app {module} worker",
+        f"--concurrency {CONCURRENCY}",
+        "prefork, 1 process per core",
+        "A job is acknowledged before it runs, so a crash loses it. No result is stored.",
+        ("celery[redis]==5.7.0",),
+        uses_redis=True,
+        jobs=2_000,
+    ),
+    "dramatiq": ApplicationSpec(
+        "Dramatiq, Redis",
+        "dramatiq",
+        "with_dramatiq",
+        "dramatiq {module}",
+        f"--processes 2 --threads {CONCURRENCY // 2}",
+        "1 process per core, with 8 threads each",
+        "At least once, as long as Redis keeps the job. No result is stored.",
+        ("dramatiq[redis]==2.2.1",),
+        uses_redis=True,
+    ),
+}
+
+
+class Application:
+    """A contestant whose workers are started by the queue's own command."""
+
+    spec = ""
+    kind: Kind = "application"
+
+    def __init__(self, application: ApplicationSpec) -> None:
+        self.name = application.label
+        self.tables = f"application {application.module}"
+        self.application = application
+        self._module = f"{applications.__name__}.{application.module}"
+        self._environment = None
+        if application.requirements:
+            self._environment = Environment(f"{application.package}-orm", (*application.requirements, *ORM))
+
+    @property
+    def python(self) -> str:
+        return self._environment.python() if self._environment else sys.executable
+
+    def versions(self) -> Mapping[str, str]:
+        package = self.application.package
+        if self._environment is None:
+            return {package: version(package)}
+        self._environment.python()
+        return {package: self._environment.versions()[package]}
+
+    def worker_command(self, *, concurrent: bool) -> list[str]:
+        options = self.application.concurrent_options.split() if concurrent else []
+        return [self.python, "-m", *self.application.command.format(module=self._module).split(), *options]
+
+    def variables(self, url: str) -> dict[str, str]:
+        return {DATABASE_VARIABLE: url, VARIANT_VARIABLE: self.application.variant}
+
+    def set_up(self, url: str) -> None:
+        from tests.benchmark.child import run_task
+
+        run_task(cast(Contestant, self), CreateTables(url))
+
+    def fill(self, url: str, _kind: JobKind, count: int) -> None:
+        from tests.benchmark.child import run_task
+
+        run_task(cast(Contestant, self), EnqueueSingle(url, count))
+
+    def create_tables(self, url: str) -> None:
+        module = self._import(url)
+        module.workload.create_tables()
+        module.create_tables()
+
+    def enqueue_single(self, task: EnqueueSingle, progress: Progress | None, parent: Parent) -> dict[str, float]:
+        def numbers() -> Iterator[int]:
+            started = time.monotonic()
+            for number in range(task.count):
+                time.sleep(max(0.0, started + number * task.interval - time.monotonic()))
+                yield number
+                if progress is not None:
+                    progress.stamp(number)
+
+        module = self._import(task.url)
+        parent.wait_for_start()
+        module.enqueue(numbers())
+        return {}
+
+    def _import(self, url: str) -> ModuleType:
+        os.environ.update(self.variables(url))
+        return import_module(self._module)
+
+
+def create(variant: str) -> Contestant:
+    if variant not in APPLICATIONS:
+        raise ValueError(f"variant must be one of {', '.join(APPLICATIONS)}, got {variant!r}")
+    return cast(Contestant, Application(APPLICATIONS[variant]))
