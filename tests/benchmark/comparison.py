@@ -26,6 +26,8 @@ from tests.benchmark.tasks import EnqueueSingle
 from tests.benchmark.trial import DRAIN_TIMEOUT, WAIT_TIMEOUT, Metrics, Trial, percentiles, temporary_progress
 
 POLL_INTERVAL: Final = 0.025
+WARMUP_SHARE: Final = 0.1
+"""The part of a backlog that is not timed, because processes and connections are still starting."""
 IDLE_SECONDS: Final = 1.0
 """Between the end of the backlog and the first job whose pickup is measured."""
 PICKUP_JOBS: Final = 60
@@ -62,7 +64,7 @@ class Service:
 
 
 def measure(trial: Trial, *, concurrent: bool) -> Metrics:
-    """Drain a backlog, from the first row to the last. With default settings, then measure the idle worker's pickup."""
+    """Time the drain of a backlog. With default settings, then measure the idle worker's pickup."""
     contestant = cast(Application, trial.contestant)
     uses_redis = contestant.application.uses_redis
     count = trial.scaled(contestant.application.jobs, minimum=200)
@@ -76,7 +78,7 @@ def measure(trial: Trial, *, concurrent: bool) -> Metrics:
         stack.callback(worker.close)
 
         observer = database.connection.info.backend_pid
-        first = _wait_for_rows(database, worker, 1)
+        first = _wait_for_rows(database, worker, round(count * WARMUP_SHARE))
         started, before = time.monotonic(), _cpu_seconds([worker.pid, *servers], observer)
         _wait_for_rows(database, worker, count)
         seconds, after = time.monotonic() - started, _cpu_seconds([worker.pid, *servers], observer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable
@@ -11,7 +12,8 @@ from typing import Any
 from uuid import UUID
 
 import asyncpg
-from pgqueuer import PgQueuer
+import uvloop
+from pgqueuer import PgQueuer, run
 from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
@@ -61,3 +63,11 @@ async def _connect() -> AsyncIterator[Any]:
         yield AsyncpgDriver(connection)
     finally:
         await connection.close()
+
+
+if __name__ == "__main__":
+    # The same as `pgq run`, which fails in version 1.6.0 with typer 0.29 while it sets up logging.
+    parser = argparse.ArgumentParser(argument_default=argparse.SUPPRESS)
+    parser.add_argument("--max-concurrent-tasks", type=int)
+    parser.add_argument("--batch-size", type=int)
+    uvloop.run(run(create_worker, **vars(parser.parse_args())))

@@ -29,7 +29,7 @@ class ApplicationSpec:
     package: str
     module: str
     command: str
-    """The arguments of ``python -m`` that start a worker. It logs only warnings."""
+    """The arguments of ``python -m`` that start a worker, which does not log a line per job."""
     concurrent_options: str
     """The options that make it run `CONCURRENCY` jobs at a time."""
     defaults: str
@@ -79,7 +79,7 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "PgQueuer",
         "pgqueuer",
         "with_pgqueuer",
-        "pgqueuer run {module}:create_worker --log-level WARNING",
+        "{module}",
         f"--max-concurrent-tasks {CONCURRENCY} --batch-size {CONCURRENCY // 2}",  # the largest batch that it allows
         "1 async process without a limit; jobs wait for the engine's pool",
         _AT_LEAST_ONCE,
