@@ -51,12 +51,12 @@ def _queue(worker: RunWorker, progress: Progress, config: brooq.Config | None = 
     queue = brooq.Queue(create_engine(worker.url), config or brooq.Config())
     mark = progress.stamp if worker.timed else progress.mark
 
-    @queue.task(TOPIC, **options)
     def work(n: int) -> None:
         mark(n)
         if worker.seconds:
             time.sleep(worker.seconds)
 
+    queue.task(TOPIC, **options)(work)
     return queue
 
 
