@@ -111,6 +111,14 @@ def _check_integer(value: object) -> int:
     return int(value)
 
 
+def _check_integer_or_auto(value: object) -> object:
+    if value == "auto":
+        return value
+    if not isinstance(value, int):
+        raise ValueError(f"must be an integer or 'auto', got {short_repr(value)}")  # noqa: TRY004
+    return _check_integer(value)
+
+
 def _check_exceptions(value: object) -> object:
     classes = value if isinstance(value, tuple) else (value,)
     if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
@@ -179,6 +187,7 @@ def _default_retention_period(values: Mapping[str, Any]) -> timedelta:
 
 
 INTEGER: Final = Kind("integer", _check_integer, lambda text: int(text) if re.fullmatch(r"[+-]?[0-9]+", text) else text)
+INTEGER_OR_AUTO: Final = Kind("integer or auto", _check_integer_or_auto, INTEGER.parse)
 DURATION: Final = Kind("duration", parse_bounded_duration, display=format_duration)
 BOOLEAN: Final = Kind("boolean", _check_boolean, lambda text: _BOOLEANS.get(text.lower(), text))
 STRING: Final = Kind("string", _check_string)
@@ -255,6 +264,7 @@ class Setting(Generic[_Stored, _Given]):
 
 
 _Int = Setting[int, int]
+_Prefetch = Setting[int | Literal["auto"], int | Literal["auto"]]
 _Bool = Setting[bool, bool]
 _Str = Setting[str, str]
 _Duration = Setting[timedelta, DurationLike]
@@ -305,8 +315,11 @@ class Config(_Settings):
     _derived: frozenset[str] = field(default=frozenset(), compare=False)  # must be the first field: see _load
 
     workers: _Int = Setting(INTEGER, 2, _at_least(1), help="How many handlers run at the same time in this process.")
-    prefetch: _Int = Setting(
-        INTEGER, 0, _at_least(0), help="How many jobs this process claims in advance, before a slot is free."
+    prefetch: _Prefetch = Setting(
+        INTEGER_OR_AUTO,
+        "auto",
+        Rule("at least 0, or 'auto'", lambda value: value == "auto" or value >= 0),
+        help="How many jobs this process claims before a slot is free; with auto, only as many as it can start soon.",
     )
     poll_interval: _Duration = Setting(
         DURATION, "1s", _POSITIVE, help="How often an idle worker polls for jobs, plus a random jitter of up to half."

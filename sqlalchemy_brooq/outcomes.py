@@ -42,6 +42,8 @@ class Outcome:
     clear_payload: bool = False
     result_dropped: bool = False
     """Whether the handler returned a value that could not be stored."""
+    returned: bool = False
+    """Whether the job was prefetched, and is requeued because it did not start in time."""
 
     def simplified(self) -> Outcome | None:
         """Return this outcome without the least important data that the database may reject, if it has any."""

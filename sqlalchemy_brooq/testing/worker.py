@@ -43,11 +43,12 @@ from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
-from sqlalchemy_brooq.worker.limits import LimitedTopic
-from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
+from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
+from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
+from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.store import ClaimRequest, DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 CRASHED: Final = "crashed"
@@ -113,8 +114,7 @@ class InlineWorker:
         handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
         self._reporter = _RecordingReporter(queue, shared)
         wakeups = DispatcherWakeups()  # no thread waits for these signals
-        self.tracker = AttemptTracker(name, self._reporter, wakeups, Wakeup(), limited={})
-        self._planner = _SingleJobPlanner(handlers)
+        self.tracker = AttemptTracker(name, self._reporter, wakeups, Wakeup(), LimitedTopics())
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
         self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
@@ -133,6 +133,7 @@ class InlineWorker:
             expects_deployments=False,
         )
         self._executor = _InlineExecutor(self.tracker, runner)
+        self._planner = _SingleJobPlanner(handlers, self._executor)
         group = DispatcherGroup(
             handlers, self._planner, self.tracker, self._executor, runner, wakeups, lease.total_seconds()
         )
@@ -199,10 +200,10 @@ class InlineWorker:
     def _run_next(self) -> bool:
         """Claim a job and run it. Return whether there was one."""
         self._resolve()
-        for _ in range(len(self._planner.turns)):
-            if not (self._executor.claimed or len(self.tracker.outcomes)):
-                self._planner.wants_job = True
-                self._dispatcher.run_once()
+        if not (self._executor.claimed or len(self.tracker.outcomes)):
+            self._planner.request_job()
+        while self._planner.is_looking:
+            self._dispatcher.run_once()
         if self._executor.claimed:
             self._run_attempt(self._executor.claimed.popleft())
         elif len(self.tracker.outcomes):
@@ -331,29 +332,49 @@ class _InlineTopic(LimitedTopic):
 class _SingleJobPlanner(ClaimPlanner):
     """Requests a single job at a time, on demand."""
 
-    def __init__(self, handlers: Mapping[str, Handler]) -> None:
+    def __init__(self, handlers: Mapping[str, Handler], executor: Executor) -> None:
+        super().__init__((), LimitedTopics(), executor, poll_interval=0.0)
         topics = [_InlineTopic(name, handler.options) for name, handler in handlers.items()]
-        others = [topic.name for topic in topics if not topic.needs_lock]
-        self._topic_order = RoundRobin(others) if others else None
-        self.turns = deque([*(topic for topic in topics if topic.needs_lock), None])
-        """The topics that are claimed separately, and ``None`` for all others."""
-        super().__init__(self._topic_order, 1, lambda: 1, poll_interval=0.0)
-        self.wants_job = False
+        self._unlocked = [topic.name for topic in topics if not topic.needs_lock]
+        self._order = RoundRobin()
+        self._turns = deque(
+            [None, *reversed([topic for topic in topics if topic.needs_lock])]
+        )  # None stands for all others
+        self._remaining_turns = 0
+        self._has_searched = False
+
+    def request_job(self) -> None:
+        """Look for one job. The dispatcher has to run for as long as `is_looking`."""
+        self._remaining_turns = len(self._turns)
+        self._has_searched = False
+
+    @property
+    def is_looking(self) -> bool:
+        """Whether no job was claimed since `request_job`, and not all topics were tried."""
+        return self._remaining_turns > 0
+
+    def poll(self, store: JobStore, _now: float) -> None:
+        """Search once for each requested job."""
+        if self.is_looking and not self._has_searched:
+            self._has_searched = True
+            self._order.update(store.search(self._unlocked).backlogs, complete=True)
 
     def take(self, _now: float) -> ClaimRequest | None:
-        """Return the request for a job, once for each time that `wants_job` was set."""
-        wants_job, self.wants_job = self.wants_job, False
-        if not wants_job:
+        """Return the request for the topic whose turn it is."""
+        if not self.is_looking:
             return None
-        self.turns.rotate()
-        if (topic := self.turns[0]) is not None:
+        if (topic := self._turns[0]) is not None:
             return RoundRobin([topic.name]).request(1)._replace(limited=topic)
-        return self._topic_order.request(1) if self._topic_order is not None else None
+        return self._order.request(1)
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _started: float, _finished: float) -> None:
-        """Note which topic was served, for the order of the next claims."""
-        if self._topic_order is not None and request.limited is None:
-            self._topic_order.record(request, claims or ())
+        """End the turn, unless the request has left out topics that may have a job."""
+        if request.limited is None:
+            self._order.record(request, claims or ())
+            if not claims and self._order.backlogs():
+                return
+        self._turns.rotate(-1)
+        self._remaining_turns = 0 if claims else self._remaining_turns - 1
 
 
 def _make_session(factory: Callable[[], _AnySession]) -> _AnySession:

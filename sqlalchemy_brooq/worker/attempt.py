@@ -13,7 +13,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -32,7 +32,7 @@ from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.limits import LimitedTopic
+from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.middleware import Middleware
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
@@ -86,6 +86,7 @@ class Attempt:
     lease_end: float
     """A lower bound: by the database's clock the lease expires slightly later."""
     stage: Stage = Stage.WAITING
+    submitted_at: float = 0.0
     start_by: float = math.inf
     """When the job expires. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
@@ -326,7 +327,7 @@ class AttemptTracker:
         reporter: Is notified when an attempt finishes.
         dispatchers: Are woken when an outcome is ready to be written.
         resolver: Is woken when the outcome of an awaited job was committed.
-        limited: The topics with limits, by name. When an attempt of one finishes, it is worth another claim.
+        limited: The topics with limits. When an attempt of one finishes, it is worth another claim.
     """
 
     def __init__(
@@ -335,7 +336,7 @@ class AttemptTracker:
         reporter: EventReporter,
         dispatchers: DispatcherWakeups,
         resolver: Wakeup,
-        limited: Mapping[str, LimitedTopic],
+        limited: LimitedTopics,
     ) -> None:
         self.worker = worker
         self.reporter = reporter
@@ -367,9 +368,7 @@ class AttemptTracker:
             for attempt in attempts:
                 attempt.stage = Stage.FINISHED
                 self._attempts.pop(attempt, None)
-        if self._limited:
-            for topic in self._limited.keys() & {attempt.handler.topic for attempt in attempts}:
-                self._limited[topic].request_claim()
+        self._limited.release(attempt.handler.topic for attempt in attempts)
 
     def wake_resolver(self) -> None:
         """Have the resolver look for blocked jobs whose parents have ended."""
@@ -388,10 +387,10 @@ class AttemptTracker:
             outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
 
-    def release(self, attempt: Attempt) -> None:
+    def release(self, attempt: Attempt, outcome: Outcome = retry.RELEASED) -> None:
         """Requeue an attempt whose handler has not started, unless it is already concluded."""
         if attempt.conclude():
-            self.settle(attempt, retry.RELEASED)
+            self.settle(attempt, outcome)
 
     def on_lease_lost(self, attempt: Attempt) -> None:
         """Interrupt the handler and drop the attempt without writing an outcome."""

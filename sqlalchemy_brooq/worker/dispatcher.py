@@ -21,13 +21,14 @@ from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
 from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.planner import FAST_POLL_INTERVAL, POLL_JITTER, ClaimPlanner
+from sqlalchemy_brooq.worker.planner import FAST_POLL_INTERVAL, ClaimPlanner
+from sqlalchemy_brooq.worker.roundrobin import ClaimRequest
 from sqlalchemy_brooq.worker.runner import Runner
+from sqlalchemy_brooq.worker.search import POLL_JITTER
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import (
     LOCKED_RETRY_DELAY,
     BatchRejected,
-    ClaimRequest,
     DispatchResult,
     JobStore,
     Settlement,
@@ -78,18 +79,20 @@ class Dispatcher(Service):
         if self._orphans.is_due(now):
             self._release_orphans(now)
         wakeups = self._group.wakeups
-        if not wakeups.enter(self._number, len(self._tracker.outcomes), has_backlog=self._planner.has_backlog()):
+        if not wakeups.enter(self._number, len(self._tracker.outcomes), has_backlog=self._planner.has_backlog(now)):
             if now > self._active_at + IDLE_TIMEOUT:
                 self._disconnect()
             return min(self._planner.poll_interval, IDLE_TIMEOUT)  # the other dispatcher handles everything
         self._active_at = now
         try:
+            if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
+                self._planner.poll(self._store, now)
+                now = time.monotonic()
             batch = self._tracker.outcomes.take(now)
             # An orphan search waits for claims in progress, so start no new one while it is due.
             request = None if self._orphans.is_due(now) else self._planner.take(now)
             if batch or request:
                 self._dispatch(batch, request, now)
-            self._planner.poll(self._store, now)
         finally:
             wakeups.leave(self._number)
         self._tracker.reporter.flush()
@@ -151,6 +154,8 @@ class Dispatcher(Service):
         finally:
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
+        if returned := {attempt.claim.topic for attempt in written if attempt.outcome is retry.RETURNED}:
+            self._store.notify(returned)
         return result.claims
 
     def _split_off_chains(self, batch: list[Attempt], error: Exception) -> None:

@@ -58,7 +58,7 @@ class EventReporter:
             settled = [(claim, outcome) for claim, outcome in settled if outcome.event is not done]
         for claim, outcome in settled:
             if outcome.event is Event.REQUEUED:
-                self._metrics.requeued.labels(claim.topic, "shutdown" if outcome.delay is None else "snoozed").inc()
+                self._metrics.requeued.labels(claim.topic, _requeue_reason(outcome)).inc()
             elif outcome.event is not done:
                 self._metrics.settled.labels(claim.topic, outcome.label).inc()
             _log_event(outcome.event, claim, claim.attempt, outcome.error, claim_state(claim).duration)
@@ -154,6 +154,12 @@ class EventReporter:
             self._metrics.requeued.labels(job.topic, reason).inc()
             _log_event(Event.REQUEUED, job, job.attempts)
         return Counter(job.topic for job in jobs)
+
+
+def _requeue_reason(outcome: Outcome) -> str:
+    if outcome.returned:
+        return "prefetched"
+    return "shutdown" if outcome.delay is None else "snoozed"
 
 
 def claim_fields(claim: Claim) -> dict[str, object]:

@@ -20,6 +20,8 @@ from sqlalchemy_brooq.util.platforms import resident_memory
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
+from sqlalchemy_brooq.worker.prefetch import Prefetch
+from sqlalchemy_brooq.worker.roundrobin import Backlog
 from sqlalchemy_brooq.worker.runner import Runner
 
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
@@ -41,7 +43,7 @@ class Executor:
         runner: Runs a single attempt.
         loop: The event loop for async handlers.
         slots: Maximum number of concurrent handlers.
-        prefetch: Maximum number of attempts waiting for a slot.
+        prefetch: Decides how many attempts may wait for a slot. By default, none may.
         max_memory: Resident memory of the process, in bytes, above which no further attempt starts.
     """
 
@@ -51,15 +53,15 @@ class Executor:
         runner: Runner,
         loop: HandlerLoop,
         slots: int,
-        prefetch: int = 0,
+        prefetch: Prefetch | None = None,
         max_memory: int | None = None,
     ) -> None:
         self._tracker = tracker
         self._reporter = tracker.reporter
         self._runner = runner
         self._loop = loop
-        self._slots = slots
-        self._capacity = slots + prefetch
+        self.slots = slots
+        self._prefetch = prefetch or Prefetch()
         self._max_memory = max_memory
         self._threads = DaemonThreadPool("handler")
         # Each attempt gets a copy of the context in which the queue was started.
@@ -90,11 +92,14 @@ class Executor:
         """Whether async handlers can still run."""
         return not self._loop_failed and self._loop.alive
 
-    def free(self, *, prefetch: bool = True) -> int:
-        """Return how many more attempts can be submitted. Without *prefetch*, count only those that start at once."""
-        capacity = self._capacity if prefetch else self._slots
+    def plan_prefetch(self, backlogs: Sequence[Backlog], now: float) -> tuple[Sequence[Backlog], int]:
+        """Return the first of *backlogs* that one claim may serve, and how many attempts may then wait for a slot."""
+        return self._prefetch.plan(backlogs, self.running(), now)
+
+    def free(self, prefetch: int = 0) -> int:
+        """Return how many more attempts can be submitted, if *prefetch* of them may wait for a slot."""
         with self._condition:
-            free = min(capacity - len(self._running) - len(self._waiting), max(self.quota, 0))
+            free = min(self.slots + prefetch - len(self._running) - len(self._waiting), max(self.quota, 0))
             return free if self._admitting and self.healthy else 0
 
     def limit_total(self, attempts: int) -> None:
@@ -118,6 +123,9 @@ class Executor:
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
         """Run newly claimed attempts as soon as slots are free."""
+        now = time.monotonic()
+        for attempt in attempts:
+            attempt.submitted_at = now
         with self._condition:
             self.quota -= len(attempts)
             self._waiting.extend(attempts)
@@ -168,6 +176,16 @@ class Executor:
             self._waiting.clear()
         for attempt in waiting:
             self._tracker.release(attempt)
+
+    def return_overdue(self, now: float) -> None:
+        """Requeue the attempts that have waited too long for a slot, so that another worker can run them."""
+        overdue = []
+        with self._condition:
+            while self._waiting and now - self._waiting[0].submitted_at >= self._prefetch.max_wait:
+                overdue.append(self._waiting.popleft())
+            self.quota += len(overdue)
+        for attempt in overdue:
+            self._tracker.release(attempt, retry.RETURNED)
 
     def requeue_unstarted(self) -> None:
         """Requeue the async attempts whose handlers have not started, and free their slots."""
@@ -221,7 +239,7 @@ class Executor:
     def _admit(self) -> list[Attempt]:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
         admitted: list[Attempt] = []
-        while self._admitting and self._waiting and len(self._running) < self._slots:
+        while self._admitting and self._waiting and len(self._running) < self.slots:
             attempt = self._waiting.popleft()
             if attempt.start():
                 self._running[attempt] = None
@@ -267,7 +285,10 @@ class Executor:
 
     def _free_slot(self, attempt: Attempt) -> list[Attempt]:
         """Free the slot of *attempt* and return the attempts admitted in its place."""
-        self._reporter.handler_finished(attempt.claim, time.monotonic() - attempt.started_at)
+        seconds = time.monotonic() - attempt.started_at
+        self._reporter.handler_finished(attempt.claim, seconds)
+        if attempt.outcome is not retry.RELEASED:  # its handler may not have run
+            self._prefetch.record(attempt, seconds)
         if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
             attempt.conclude()

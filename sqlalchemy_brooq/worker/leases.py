@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
 from typing import Final
 
@@ -18,6 +18,7 @@ from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.autostop import AutoStop
 from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.service import BatchSize, Service, WorkerConnections
 from sqlalchemy_brooq.worker.store import JobStore
 
@@ -180,7 +181,7 @@ class Watchdog(Service):
 
     Args:
         tracker: The attempts that hold a lease.
-        running: Returns the attempts whose handlers are running, including abandoned ones.
+        executor: The attempts that occupy a slot or wait for one.
         connections: The worker's private connections.
         config: The queue's settings.
         handlers: The handlers by topic.
@@ -193,7 +194,7 @@ class Watchdog(Service):
     def __init__(
         self,
         tracker: AttemptTracker,
-        running: Callable[[], Sequence[Attempt]],
+        executor: Executor,
         connections: WorkerConnections,
         config: Config,
         handlers: Mapping[str, Handler],
@@ -202,7 +203,7 @@ class Watchdog(Service):
         super().__init__()
         self._autostop = autostop
         self._tracker = tracker
-        self._running = running
+        self._executor = executor
         self._connections = connections
         self._grace = config.watchdog_grace.total_seconds()
         self._lease = config.lease.total_seconds()
@@ -222,7 +223,8 @@ class Watchdog(Service):
                 self._tracker.settle(attempt, JOB_EXPIRED)
             elif attempt.awaits_database:  # a chain may be committing without a slot
                 attempt.abort_if_stalled(self._lease)
-        running = self._running()
+        self._executor.return_overdue(now)
+        running = self._executor.started()
         delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
         for attempt in running:
             if attempt.awaits_database:  # it is settling in its own transaction

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 import random
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 from uuid import UUID
 
@@ -34,11 +35,115 @@ MAX_UNKEYED_JOBS: Final = 250
 """How many jobs without a key are looked up in advance."""
 UNKEYED_SEARCH_SHARE: Final = 0.03
 """The share of time that looking them up may take."""
+CHECK_INTERVAL: Final = 0.5
+"""Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
+MAX_CHECK_SHARE: Final = 0.2
+"""The share of time that these checks may take."""
+RECLAIM_INTERVAL: Final = 5.0
+"""Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
 MIN_KEY, MAX_KEY = -(2**63), 2**63 - 1
+KEY_COUNT: Final = 2**64
 
 LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
 NEXT_JOBS: Final = limits_sql.next_jobs()
+
+
+class LimitedTopics:
+    """The limited topics of a worker, and which of them are worth a claim. Times are monotonic seconds.
+
+    Such a claim takes several statements, and often finds that no job may start. So a topic with ready jobs is claimed
+    only after something has changed: a job has ended here, or one statement for all topics shows a new checksum.
+    """
+
+    def __init__(self, topics: Iterable[LimitedTopic] = ()) -> None:
+        self._lock = threading.Lock()
+        self._topics = {topic.name: topic for topic in topics if topic.has_limits}
+        self._idle = list(self._topics.values())  # those without a claim in progress, least recently served first
+        self._checksums: dict[str, object] = {}  # of the topics that have ready jobs; None if unknown
+        self._notified_until: dict[str, float] = {}
+        self._checked_at = -math.inf
+        self._check_at = self._check_allowed_at = self._reclaim_at = 0.0
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._topics
+
+    @property
+    def check_due_at(self) -> float:
+        """When `check` has something to do."""
+        return max(self._check_at, self._check_allowed_at) if self._checksums else math.inf
+
+    def notify(self, names: Iterable[str], until: float) -> None:
+        """Note that jobs were enqueued for these topics, and that more may follow without a notification."""
+        with self._lock:
+            for name in self._topics.keys() & names:
+                self._notified_until[name] = until
+                if name in self._checksums:
+                    self._checksums[name] = None
+
+    def update(self, ready: Collection[str], *, complete: bool) -> None:
+        """Note the topics in which a search has found *ready* jobs. If it was *complete*, the others have none."""
+        with self._lock:
+            if complete:
+                self._checksums = {name: checksum for name, checksum in self._checksums.items() if name in ready}
+            for name in self._topics.keys() & ready:
+                is_unknown = self._checksums.setdefault(name, None) is None
+                if is_unknown or self._checked_at < self._notified_until.get(name, -math.inf):
+                    self._check_at = 0.0
+
+    def check(self, fetch_statuses: Callable[[Collection[LimitedTopic]], Rows]) -> None:
+        """Request a claim for each topic that has changed, if it is time to. See `JobStore.topic_statuses`."""
+        started_at = time.monotonic()
+        with self._lock:
+            if started_at < self.check_due_at:
+                return
+            self._checked_at, self._check_at = started_at, started_at + CHECK_INTERVAL
+            topics = [self._topics[name] for name in self._checksums]
+        statuses = {status.topic: status for status in fetch_statuses(topics)}
+        with self._lock:
+            self._check_allowed_at = started_at + min(
+                (time.monotonic() - started_at) / MAX_CHECK_SHARE, RECLAIM_INTERVAL
+            )
+            for topic in topics:
+                self._compare(topic, statuses.get(topic.name))
+            if started_at >= self._reclaim_at:
+                self._reclaim_at = started_at + RECLAIM_INTERVAL
+                if waiting := [topic for topic in self._idle if topic.name in statuses and topic.due_at == math.inf]:
+                    waiting[0].request_claim()
+
+    def release(self, names: Iterable[str]) -> None:
+        """Note that jobs of these topics no longer count against their limits."""
+        if self._topics:
+            for name in self._topics.keys() & names:
+                self._topics[name].mark_changed()
+
+    def requested(self) -> list[LimitedTopic]:
+        """Return the topics that are worth a claim now or later, in the order in which to serve them."""
+        now = time.monotonic()
+        with self._lock:
+            topics = [topic for topic in self._idle if topic.due_at < math.inf]
+        return sorted(topics, key=lambda topic: max(topic.due_at, now))
+
+    def begin_claim(self, topic: LimitedTopic) -> None:
+        """Keep other dispatchers from claiming *topic* until `end_claim`."""
+        with self._lock:
+            self._idle.remove(topic)
+        topic.clear_request()
+
+    def end_claim(self, topic: LimitedTopic, *, again: bool) -> None:
+        """Move *topic* behind the others, and request another claim if *again*."""
+        with self._lock:
+            self._idle.append(topic)
+        if again:
+            topic.mark_changed()
+
+    def _compare(self, topic: LimitedTopic, status: Any) -> None:
+        if status is None:
+            self._checksums.pop(topic.name, None)
+        elif status.checksum != self._checksums.get(topic.name):
+            self._checksums[topic.name] = status.checksum
+            if status.running < (topic.options.global_concurrency or math.inf):
+                topic.mark_changed()
 
 
 class LimitedTopic:
@@ -49,7 +154,8 @@ class LimitedTopic:
         self.options = options
         self.keys = KeyRotation(name, fifo=options.fifo) if options.fifo or options.key_concurrency else None
         self._bucket = TokenBucket(options.rate_limit, options.rate_burst) if options.rate_limit else None
-        self.needs_lock = bool(options.global_concurrency or self.keys or self._bucket)
+        self.counts_leases = bool(options.global_concurrency or self.keys)
+        self.needs_lock = bool(self.counts_leases or self._bucket)
         """Whether any of the limits spans workers."""
         self.has_limits = self.needs_lock or options.local_concurrency is not None
         self._requested_at = math.inf
@@ -65,6 +171,12 @@ class LimitedTopic:
     def request_claim(self, at: float = 0.0) -> None:
         """Claim no later than *at*, or as soon afterwards as the rate limit allows."""
         self._requested_at = min(self._requested_at, at)
+
+    def mark_changed(self) -> None:
+        """Claim as soon as possible, and look at every key again."""
+        if self.keys is not None:
+            self.keys.has_changed = True
+        self.request_claim()
 
     def clear_request(self) -> None:
         """Note that the requested claim is about to start."""
@@ -162,6 +274,9 @@ class KeyRotation:
         """When `search_unkeyed` may run its query again."""
         self.continue_at = math.inf
         """When to select again, if the latest selection may have overlooked jobs."""
+        self.has_changed = True
+        """Whether a key may have become free since the latest selection."""
+        self._unvisited: dict[int, int] = {}  # by priority, the length of the range not searched since the last change
 
     def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
         """Look up the next jobs without a key, if it is time to. This can be slow, so it precedes the lock.
@@ -176,6 +291,10 @@ class KeyRotation:
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
         """Return the jobs to claim, and move the cursors past their keys."""
+        if self.has_changed:
+            self.has_changed = False
+            self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
+        origins = dict(self.cursors)
         groups = [*connection.execute(self._keyed_groups, parameters | self.search_parameters(parameters["want"]))]
         if self._unkeyed:
             groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
@@ -187,7 +306,9 @@ class KeyRotation:
         # Where the search gave up and all that it found was selected, continue after the last key that it visited.
         for priority in stops.keys() - {group.priority for _, group in postponed}:
             self.cursors[priority] = stops[priority]
-            self.continue_at = time.monotonic() + CONTINUE_DELAY
+            self._unvisited[priority] -= (stops[priority] - origins[priority]) % KEY_COUNT or KEY_COUNT
+            if self._unvisited[priority] > 0:
+                self.continue_at = time.monotonic() + CONTINUE_DELAY
         return [job_id for job_id, _ in selected]
 
     def search_parameters(self, want: int) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.util.log import LogEvent, log
 
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """Makes the job pending again without counting the attempt."""
+RETURNED: Final = replace(RELEASED, returned=True)
 
 DEPLOYMENT_WINDOW: Final = timedelta(minutes=15)
 """The age up to which a job whose arguments cannot be converted waits for a newer worker, without using attempts."""

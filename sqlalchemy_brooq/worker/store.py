@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
@@ -29,10 +29,11 @@ from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import insert, notify
-from sqlalchemy_brooq.states import PRIORITIES, Event, JobState, Progress
+from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.limits import LimitedTopic
+from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, Cursor, to_cursor
 
 MAX_BATCH_SIZE: Final = 500
 """The maximum number of outcomes, and of claims, in one statement."""
@@ -54,7 +55,8 @@ SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
 CANDIDATES: Final = claim_sql.candidates()
 CLAIM_ONE: Final = claim_sql.claim_one(ready=True)
 CLAIM_STATUSES: Final = claim_sql.claim_statuses()
-READY_TOPICS: Final = limits_sql.ready_topics()
+SEARCH: Final = claim_sql.search()
+TOPIC_STATUSES: Final = limits_sql.topic_statuses()
 CLAIM_SELECTED: Final = limits_sql.claim_selected()
 READ_CLAIMED: Final = limits_sql.read_claimed()
 RENEW: Final = leases_sql.renew()
@@ -65,37 +67,21 @@ WRITE_PROGRESS: Final = leases_sql.write_progress()
 
 _VALUE_ERRORS: Final = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
 """Raised when the server or the driver rejects a value in an outcome."""
-_MIN_CURSOR: Final = (datetime.min.replace(tzinfo=UTC), UUID(int=0))
-"""Used for a branch without a cursor when others have one. Even earlier rows are found by the next rescan."""
 
 _Builder = Callable[..., Executable]
-Cursor = tuple[datetime, UUID]
-"""The ``available_at`` and ``id`` of the last claimed row."""
 
 
-class Branch(NamedTuple):
-    """One index scan of a claim: up to `limit` jobs of one topic and priority."""
+class SearchResult(NamedTuple):
+    """The result of `JobStore.search`."""
 
-    priority: int
-    topic: str
-    limit: int
-    skip: int
-    """The number of jobs to skip because an earlier branch covers them."""
-    after: Cursor | None
-    """Where to resume; ``None`` scans from the start."""
-
-
-class ClaimRequest(NamedTuple):
-    """A request for up to `want` jobs, taken from the branches in order."""
-
-    want: int
-    branches: Sequence[Branch]
-    skip_probe: Sequence[bool]
-    """For each priority, highest first: whether to scan it without probing for ready jobs."""
-    from_start: bool
-    """Whether all branches scan from the start of the index."""
-    limited: LimitedTopic | None = None
-    """The only topic of the request, if it has limits."""
+    backlogs: Mapping[Backlog, Cursor]
+    """The first ready job of each topic and priority, except those of paused topics."""
+    paused: Collection[str]
+    """The paused topics that have a ready job."""
+    as_of: datetime
+    """When the search began, on the database's clock."""
+    seconds: float
+    """How long the database took."""
 
 
 class Settlement(NamedTuple):
@@ -214,9 +200,26 @@ class JobStore:
         rows = self.execute(claim_sql.claim_one(ready=False), worker=self._worker, lease=self.lease, job_id=job_id)
         return DispatchResult((), *self._load_claims(rows))
 
-    def ready_topics(self, topics: Iterable[str]) -> Rows:
-        """Return (topic, number of running jobs) for each of *topics* that has a ready job and is not paused."""
-        return self.execute(READY_TOPICS, limited_topic=list(topics))
+    def search(self, topics: Collection[str], since: datetime | None = None) -> SearchResult:
+        """Find out which of *topics* have ready jobs. With *since*, ignore the jobs that became ready before it."""
+        [(*arrays, as_of, seconds)] = self.execute(SEARCH, topics=topics, since=since)
+        backlogs, paused = {}, set()
+        for priority, topic, is_paused, available_at, job_id in zip(*(each or () for each in arrays), strict=True):
+            if is_paused:
+                paused.add(topic)
+            else:
+                backlogs[Backlog(priority, topic)] = to_cursor(available_at, job_id)
+        return SearchResult(backlogs, paused, as_of, max(0.0, seconds))
+
+    def topic_statuses(self, topics: Collection[LimitedTopic]) -> Rows:
+        """Return (topic, running, checksum) for each of *topics* that has a ready job and is not paused."""
+        names, count_leases = [topic.name for topic in topics], any(topic.counts_leases for topic in topics)
+        return self.execute(TOPIC_STATUSES, limited_topic=names, count_leases=count_leases)
+
+    def notify(self, topics: Iterable[str]) -> None:
+        """Tell all workers that *topics* have ready jobs."""
+        with notify.transaction(partial(self._connection.transaction, timeout=self._timeout)) as (_, changes):
+            changes.topics.update(topics)
 
     def claim_statuses(self, claims: Sequence[Claim]) -> list[ClaimStatus]:
         """Return the status of each of *claims*."""
@@ -381,7 +384,12 @@ class JobStore:
 
     def _sweep(self, action: str, update: _Builder, select: _Builder, limit: int, **parameters: Any) -> Rows:
         """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
-        execute = partial(self.execute, **parameters)
+
+        def execute(statement: Executable, **more: Any) -> Rows:
+            with self._connection.transaction(timeout=self._timeout) as connection:
+                connection.execute(configure_transaction())  # so that it reads only the index that has its order
+                return connection.execute(statement, parameters | more).all()
+
         try:
             return execute(update(), batch=limit)
         except DBAPIError as error:
@@ -486,17 +494,14 @@ def _encode_progress(progress: Progress) -> str:
 
 def request_parameters(request: ClaimRequest) -> dict[str, Any]:
     """Return the bind parameters that describe the branches of `CLAIM`."""
-    priorities, topics, limits, skips, afters = zip(*request.branches, strict=True)
-    cursors = [after or _MIN_CURSOR for after in afters] if any(afters) else []
+    branches = request.branches
     return {
-        "branch_priority": priorities,
-        "branch_topic": topics,
-        "branch_limit": limits,
-        "branch_skip": skips if any(skips) else (),
-        "branch_after_at": [available_at for available_at, _ in cursors],
-        "branch_after_id": [job_id for _, job_id in cursors],
-        "level_priority": tuple(reversed(PRIORITIES)),
-        "level_skip_probe": list(request.skip_probe),
+        "branch_priority": [branch.backlog.priority for branch in branches],
+        "branch_topic": [branch.backlog.topic for branch in branches],
+        "branch_limit": [branch.limit for branch in branches],
+        "branch_skip": [branch.skip for branch in branches],
+        "branch_after_at": [branch.cursor[0] for branch in branches],
+        "branch_after_id": [branch.cursor[1] for branch in branches],
     }
 
 

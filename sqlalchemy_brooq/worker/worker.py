@@ -30,11 +30,12 @@ from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
-from sqlalchemy_brooq.worker.limits import LimitedTopic
+from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
 from sqlalchemy_brooq.worker.listener import Listener
 from sqlalchemy_brooq.worker.loopmonitor import LoopMonitor
 from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
-from sqlalchemy_brooq.worker.planner import ClaimPlanner, LimitPlanner, RoundRobin
+from sqlalchemy_brooq.worker.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.prefetch import create_prefetch
 from sqlalchemy_brooq.worker.presence import Presence
 from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
@@ -101,24 +102,23 @@ class Worker:
         self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
         self._shared = ServiceConnection(self._connections.get(SHARED), self._timeout())
 
-        capacity = config.workers + config.prefetch
+        prefetch = create_prefetch(config.prefetch, config.workers)
+        capacity = config.workers + prefetch.count
         dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
         wakeups = DispatcherWakeups(dispatcher_count, min_batch_size(capacity))
         self._resolver_wakeup = Wakeup()
-        topics = [LimitedTopic(name, handler.options) for name, handler in handlers.items()]
-        limited = {topic.name: topic for topic in topics if topic.has_limits}
+        limited = LimitedTopics(LimitedTopic(name, handler.options) for name, handler in handlers.items())
         self._tracker = AttemptTracker(self.name, EventReporter(metrics), wakeups, self._resolver_wakeup, limited)
 
         serializer = json_serializer(self._engine.dialect)
         sessions = database.sessions(self._engine), database.async_sessions()
         runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED), batch_engine=database.common_engine)
         self._loop = HandlerLoop(loop)
-        self._executor = Executor(
-            self._tracker, runner, self._loop, config.workers, config.prefetch, options.max_memory
-        )
+        self._executor = Executor(self._tracker, runner, self._loop, config.workers, prefetch, options.max_memory)
         self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
 
-        planner = self._create_planner(capacity, limited)
+        poll_interval = config.poll_interval.total_seconds()
+        planner = ClaimPlanner(handlers, limited, self._executor, poll_interval, self._unavailable_topics)
         lease = config.lease.total_seconds()
         self._dispatchers = DispatcherGroup(handlers, planner, self._tracker, self._executor, runner, wakeups, lease)
 
@@ -130,13 +130,6 @@ class Worker:
         self._presence = Presence(self._shared, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
         options.on_created(self.name)
-
-    def _create_planner(self, capacity: int, limited: Mapping[str, LimitedTopic]) -> ClaimPlanner:
-        round_robin = RoundRobin(others) if (others := self._handlers.keys() - limited) else None
-        poll_interval = self._config.poll_interval.total_seconds()
-        if not limited:
-            return ClaimPlanner(round_robin, capacity, self._executor.free, poll_interval, self._unavailable_topics)
-        return LimitPlanner(round_robin, capacity, self._executor, poll_interval, limited, self._unavailable_topics)
 
     def _unavailable_topics(self) -> Collection[str]:
         return self._async_topics if self._loop.blocked else ()
@@ -154,7 +147,7 @@ class Worker:
             dispatchers.append(Dispatcher(number, self._store(name), group, connections.get(name)))
         heartbeat = Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease)
         return [
-            Watchdog(tracker, self._executor.started, connections, config, self._handlers, self._autostop),
+            Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop),
             self._loop_monitor,
             heartbeat,
             Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine, text
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.sql import claim as claim_sql
-from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import request_parameters
 from tests.support.plans import PLAN_CACHE_MODES, Plan, explain
 

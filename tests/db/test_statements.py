@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import (
     ClaimStatus,
     JobStore,

@@ -20,7 +20,7 @@ from sqlalchemy_brooq.states import Event, JobState
 from sqlalchemy_brooq.worker.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.planner import RoundRobin
+from sqlalchemy_brooq.worker.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.worker import Worker
 from tests.protocol.changes import Change, Key, key_of

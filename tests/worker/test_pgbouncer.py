@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.worker import planner
+from sqlalchemy_brooq.worker import search
 from tests.support.commands import RunningWorker, render_url, run_every_feature
 from tests.support.doc_pages import PageRunner
 from tests.support.pgbouncer import POOL_SIZE, PooledServer, needs_pgbouncer, pgbouncer
@@ -321,7 +321,7 @@ def test_listen_falls_back_to_polling(
 def test_direct_worker_engine_receives_notifications(
     make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planner, "FAST_POLL_WINDOW", 0.0)  # otherwise fast polling could find the second job
+    monkeypatch.setattr(search, "FAST_POLL_WINDOW", 0.0)  # otherwise fast polling could find the second job
     pooled_engine = make_engine()
     queue = make_queue(pooled_engine, options={"worker_engine": engine}, poll_interval="1h")
     queue.handler("t")(lambda _: None)

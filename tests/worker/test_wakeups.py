@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.worker.planner import FAST_POLL_WINDOW
+from sqlalchemy_brooq.worker.search import FAST_POLL_WINDOW
 from tests.support.entry_points import create_job_in_state, open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
@@ -297,9 +297,9 @@ WORKER_SCRIPT = """
     import sys
     import sqlalchemy_brooq as brooq
     from sqlalchemy import create_engine
-    from sqlalchemy_brooq.worker import planner
+    from sqlalchemy_brooq.worker import search
 
-    planner.FAST_POLL_WINDOW = float(sys.argv[3])
+    search.FAST_POLL_WINDOW = float(sys.argv[3])
     queue = brooq.Queue(create_engine(sys.argv[1]), brooq.Config(poll_interval=sys.argv[2]))
     queue.register("t", lambda claim: None)
     queue.run(ready=lambda: print("ready", flush=True))

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from sqlalchemy import (
     and_,
+    any_,
     bindparam,
     case,
     cast,
@@ -24,9 +25,9 @@ from sqlalchemy import (
     tuple_,
     update,
 )
-from sqlalchemy.dialects.postgresql import JSONB
-from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, FromClause
-from sqlalchemy.types import Boolean, Double, Integer, Text, Uuid
+from sqlalchemy.dialects.postgresql import JSONB, aggregate_order_by
+from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, FromClause, Grouping
+from sqlalchemy.types import Boolean, Double, Integer, Text
 
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.common import (
@@ -34,27 +35,31 @@ from sqlalchemy_brooq.db.sql.common import (
     INTEGER_ARRAY,
     JOB_ID,
     LEASE,
+    MIN_TIMESTAMP,
     SECOND,
     TIMESTAMP,
-    TIMESTAMP_ARRAY,
     TOPIC_ARRAY,
     UTC_ZONE,
     UUID_ARRAY,
     WORKER,
     AnySelect,
+    PackedArray,
     append_error,
     clamp_timestamp,
+    elapsed_seconds,
     entering,
     has_mark,
     held,
     in_array,
     is_json,
+    is_ready,
     json_object,
     leaving,
     lock_held,
     not_expired,
     not_paused,
     per_row,
+    priority_levels,
     state_literal,
     unnest_params,
     update_joined,
@@ -83,18 +88,16 @@ BRANCH: Final[dict[str, Any]] = {
     "topic": TOPIC_ARRAY,
     "limit": INTEGER_ARRAY,
     "skip": INTEGER_ARRAY,
-    "after_at": TIMESTAMP_ARRAY,
+    "after_at": PackedArray(TIMESTAMP, lambda timestamp: str(timestamp) if timestamp.year > 1 else "-infinity"),
     "after_id": UUID_ARRAY,
 }
 """A branch takes up to ``limit`` jobs of one topic and priority, starting ``skip`` jobs after its cursor."""
 
-LEVEL: Final[dict[str, Any]] = {"priority": INTEGER_ARRAY, "skip_probe": Boolean()}
-"""A priority, and whether to search it without first probing for a ready job."""
+SAMPLE_SIZE: Final = 50
+"""How many ready jobs of each priority a search reads, before it looks up the topics one by one instead."""
 
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
 _ENDED_AT: Final = func.statement_timestamp()  # for a transactional handler, now() is when it began
-_MIN_UUID: Final = literal_column("'00000000-0000-0000-0000-000000000000'::uuid", Uuid())
-_MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 
 CLAIMED: Final = (
     JOB.c.id,
@@ -150,8 +153,7 @@ def mark_done(*, if_marked: bool = False) -> Executable:
 def claim(picked: AnySelect | None = None) -> Executable:
     """Claim up to ``want`` ready jobs; returns the `CLAIMED` columns in execution order.
 
-    Parameters: ``worker``, ``lease``, ``want``, and the arrays ``level_<column>`` (see `LEVEL`) and ``branch_<column>``
-    (see `BRANCH`) in search order.
+    Parameters: ``worker``, ``lease``, ``want``, and the arrays ``branch_<column>`` (see `BRANCH`) in order.
 
     Args:
         picked: Selects and locks the IDs to claim; `candidates` by default.
@@ -202,23 +204,17 @@ def candidates() -> AnySelect:
     Branches are searched one after the other, until ``want`` jobs are locked. The outer LIMIT then ends the nested
     loop, so no other row is locked. A topic may have two branches at a priority: the second one has to ``skip`` the
     jobs that the first one has locked, since SKIP LOCKED skips only rows that other transactions have locked.
-
-    Priorities at which no job of any topic is ready are left out first: with many topics they have many branches.
     """
     branch = unnest_params("branch", BRANCH)
-    after = tuple_(func.coalesce(branch.c.after_at, _MIN_TIMESTAMP), func.coalesce(branch.c.after_id, _MIN_UUID))
     candidate = (
         select(JOB.c.id)
         .where(
-            leaving(Event.CLAIMED),
+            is_ready(branch.c.priority),
             JOB.c.topic == branch.c.topic,
-            JOB.c.priority == branch.c.priority,
-            JOB.c.available_at <= func.now(),
-            not_expired(),
-            tuple_(JOB.c.available_at, JOB.c.id) >= after,
+            _is_at_or_after(branch.c.after_at, branch.c.after_id),
         )
         .order_by(JOB.c.available_at, JOB.c.id)
-        .offset(func.coalesce(branch.c.skip, _ZERO))
+        .offset(branch.c.skip)
         .limit(branch.c.limit)
         .with_for_update(skip_locked=True, key_share=True)
         .lateral("candidate")
@@ -226,33 +222,68 @@ def candidates() -> AnySelect:
     return (
         select(candidate.c.id)
         .select_from(branch.join(candidate, true()))
-        .where(in_array(branch.c.priority, ready_priorities()), not_paused(branch.c.topic))
+        .where(not_paused(branch.c.topic))
         .limit(bindparam("want", type_=Integer))
     )
 
 
-def ready_priorities() -> AnySelect:
-    """Select the priorities to search: those that need no probe, and those with a ready job of any topic."""
-    level = unnest_params("level", LEVEL)
-    # EXISTS would drop the ORDER BY, without which the planner may scan the table instead of the index.
-    first = (
-        select(JOB.c.id)
+def search() -> AnySelect:
+    """Find the first ready job of each topic and priority, without locking it.
+
+    It returns one row, with the arrays ``priority``, ``topic``, ``paused``, ``available_at`` and ``id`` (NULL instead
+    of empty), the time ``as_of``, and the ``seconds`` that it took.
+
+    A priority usually has few ready jobs, and these name the topics to look up. Only if it has more than `SAMPLE_SIZE`
+    is each topic looked up. Parameters: the array ``topics``, and ``since``, the earliest ``available_at`` or NULL.
+    """
+    level = priority_levels()
+    since = func.coalesce(bindparam("since", type_=TIMESTAMP), MIN_TIMESTAMP)
+    oldest = (
+        select(JOB.c.topic, JOB.c.available_at, JOB.c.id)
         .where(
-            leaving(Event.CLAIMED),
-            JOB.c.priority == level.c.priority,
+            is_ready(level.c.priority),
             JOB.c.priority >= literal_column(str(PRIORITIES[0])),  # always true, but the job_ready index requires it
-            JOB.c.available_at <= func.now(),
-            ~level.c.skip_probe,
+            JOB.c.available_at >= since,
+        )
+        .order_by(JOB.c.available_at, JOB.c.id)
+        .limit(literal_column(str(SAMPLE_SIZE)))
+        .correlate_except(JOB)
+        .subquery("oldest")
+    )
+    served = bindparam("topics", type_=TOPIC_ARRAY)
+    seen = func.array_agg(oldest.c.topic.distinct()).filter(oldest.c.topic == any_(served))
+    ids = func.array_agg(aggregate_order_by(oldest.c.id, oldest.c.available_at, oldest.c.id))
+    sample = select(
+        case((func.count() < literal_column(str(SAMPLE_SIZE)), seen), else_=served).label("topics"),
+        func.min(oldest.c.available_at).label("available_at"),
+        Grouping(ids)[_ONE].label("id"),
+    ).lateral("sample")
+    topic = func.unnest(sample.c.topics).table_valued("topic", name="topic").render_derived().lateral()
+    first = (
+        select(JOB.c.available_at, JOB.c.id)
+        .where(
+            is_ready(level.c.priority),
+            JOB.c.topic == topic.c.topic,
+            _is_at_or_after(sample.c.available_at, sample.c.id),  # the dead entries before it were read already
         )
         .order_by(JOB.c.available_at, JOB.c.id)
         .limit(_ONE)
         .lateral("first")
     )
-    return (
-        select(level.c.priority)
-        .select_from(level.outerjoin(first, true()))
-        .where(or_(level.c.skip_probe, first.c.id.is_not(None)))
-    )
+    columns = {
+        "priority": level.c.priority,
+        "topic": topic.c.topic,
+        "paused": not_paused(topic.c.topic).is_(false()),
+        "available_at": clamp_timestamp(first.c.available_at),
+        "id": first.c.id,
+    }
+    arrays = (func.array_agg(column).label(name) for name, column in columns.items())
+    rows = level.join(sample, true()).join(topic, true()).join(first, true())
+    return select(*arrays, func.now().label("as_of"), elapsed_seconds().label("seconds")).select_from(rows)
+
+
+def _is_at_or_after(available_at: ColumnElement[Any], job_id: ColumnElement[Any]) -> ColumnElement[bool]:
+    return tuple_(JOB.c.available_at, JOB.c.id) >= tuple_(available_at, job_id)
 
 
 def _settle_cte(*, only_done: bool) -> tuple[AnySelect, CTE]:

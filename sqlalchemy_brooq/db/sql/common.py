@@ -24,13 +24,13 @@ from sqlalchemy import (
     true,
     update,
 )
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB, array
 from sqlalchemy.engine import Dialect
 from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
-from sqlalchemy.types import DateTime, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
+from sqlalchemy.types import DateTime, Double, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
 from sqlalchemy_brooq.models import JOB, PAUSE
-from sqlalchemy_brooq.states import MAX_ERRORS, RESULT_DROPPED, TERMINAL, TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import MAX_ERRORS, PRIORITIES, RESULT_DROPPED, TERMINAL, TRANSITIONS, Event, JobState
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
@@ -82,6 +82,7 @@ TOPIC_ARRAY: Final = PackedArray(Text(), '"{}"'.format)  # topics need no escape
 CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": TIMESTAMP_ARRAY}
 """The columns that, together with the worker, identify a claim."""
 
+MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 UTC_ZONE: Final = literal_column("'UTC'", Text())
 SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
@@ -185,6 +186,27 @@ def leased() -> ColumnElement[bool]:
 def not_expired() -> ColumnElement[bool]:
     """Match jobs whose ``expires_at`` still allows an attempt. Every claim must check this."""
     return JOB.c.expires_at.is_(None) | (JOB.c.expires_at > func.now())
+
+
+def is_ready(priority: ColumnElement[int]) -> ColumnElement[bool]:
+    """Match the jobs of *priority* that can be claimed now, using the predicate of the ``job_ready_topic`` index."""
+    return and_(leaving(Event.CLAIMED), JOB.c.priority == priority, JOB.c.available_at <= func.now(), not_expired())
+
+
+def priority_levels() -> TableValuedAlias:
+    """Return a table with each ``priority``, highest first. One scan per priority avoids reading scheduled jobs."""
+    priorities = array([literal_column(str(priority), Integer()) for priority in reversed(PRIORITIES)])
+    return func.unnest(priorities).table_valued("priority", name="level").render_derived()
+
+
+def to_seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
+    """Convert an interval to seconds, or a timestamp to Unix seconds."""
+    return func.date_part(literal_column("'epoch'"), time, type_=Double)
+
+
+def elapsed_seconds() -> ColumnElement[float]:
+    """Return how long the statement has been executing. Unlike the client's timer, this excludes all waiting."""
+    return to_seconds(func.clock_timestamp() - func.statement_timestamp())
 
 
 def blocked() -> ColumnElement[bool]:

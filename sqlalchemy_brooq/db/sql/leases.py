@@ -16,6 +16,7 @@ from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
     JOB_ID,
     LEASE,
+    MIN_TIMESTAMP,
     SECOND,
     TEXT_ARRAY,
     WORKER,
@@ -87,7 +88,7 @@ def release() -> Executable:
     is_known = exists().where(known.c.id == JOB.c.id, known.c.claimed_at == JOB.c.claimed_at)
     return (
         update(JOB)
-        .where(skip_locked(leased(), _unexpired(), JOB.c.locked_by == WORKER, ~is_known, name="orphaned"))
+        .where(skip_locked(_holds_lease(), JOB.c.locked_by == WORKER, ~is_known, name="orphaned"))
         .values(
             state=entering(Event.REQUEUED),
             attempts=func.greatest(JOB.c.attempts - 1, 0),
@@ -102,7 +103,7 @@ def release() -> Executable:
 def expire_leases() -> Executable:
     """End the leases of the workers in the array ``workers`` now; returns the ID of each job."""
     is_theirs = JOB.c.locked_by == any_(bindparam("workers", type_=TEXT_ARRAY))
-    jobs = update(JOB).where(skip_locked(leased(), _unexpired(), is_theirs))
+    jobs = update(JOB).where(skip_locked(_holds_lease(), is_theirs))
     return jobs.values(locked_until=func.now(), updated_at=func.now()).returning(JOB.c.id)
 
 
@@ -155,8 +156,13 @@ def cancel_expired(*conditions: ColumnElement[bool]) -> Executable:
     return cancel.values(last_error=JOB_EXPIRED.error).returning(*REAPED)
 
 
+def _holds_lease() -> ColumnElement[bool]:
+    return leased() & (JOB.c.locked_until >= func.now())
+
+
 def _unexpired() -> ColumnElement[bool]:
-    return JOB.c.locked_until >= func.now()
+    """Match unexpired leases. A plain comparison would let the planner read all of ``job_leased`` for each claim."""
+    return func.coalesce(JOB.c.locked_until, MIN_TIMESTAMP) >= func.now()
 
 
 def _requeue_delay() -> ColumnElement[float]:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from sqlalchemy import all_, and_, any_, bindparam, case, delete, exists, false, func, select, true, update
 from sqlalchemy.dialects.postgresql import array, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, literal_column
-from sqlalchemy.types import BigInteger, Double, Integer, Text
+from sqlalchemy.types import BigInteger, Boolean, Double, Integer, Interval, Text
 
 from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
 from sqlalchemy_brooq.db.sql.common import (
@@ -27,24 +27,35 @@ from sqlalchemy_brooq.db.sql.common import (
     AnySelect,
     PackedArray,
     configure_transaction,
+    elapsed_seconds,
     held,
     in_states,
+    is_ready,
     leased,
     leaving,
     not_expired,
     not_paused,
+    priority_levels,
+    to_seconds,
     unnest_params,
 )
 from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
-from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, Event, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, Event, JobState
 
 _IDLE_TIMEOUT: Final = "2s"
 """How long a frozen worker keeps the lock of a topic."""
 
+_RECENT: Final = literal_column("interval '3 seconds'", Interval())
+"""How long a job that has ended counts towards the checksum of its topic. It exceeds the time between two checks."""
+_MAX_ENDED: Final = literal_column("5000", Integer())
+_MAX_NEWEST: Final = literal_column("20", Integer())
+"""How many of the ended jobs, and of a topic's newest ready jobs at each priority, count towards the checksums."""
+_MAX_SAMPLE: Final = literal_column("500", Integer())
+"""Below this number of ready jobs, reading them all is cheaper than finding their keys among the scheduled jobs."""
+
 _TOPIC: Final = bindparam("topic_name", type_=Text())
 _WANT: Final = bindparam("want", type_=Integer())
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
-_PRIORITIES: Final = array([literal_column(str(priority), Integer()) for priority in reversed(PRIORITIES)])
 _KEY: Final = func.hashtextextended(JOB.c.concurrency_key, literal_column("0::bigint"), type_=BigInteger)
 """Keys are visited in hash order, so that ever-growing keys such as ``order-123`` cannot starve the first ones."""
 _KEY_ARRAY: Final = PackedArray(BigInteger(), str)
@@ -73,12 +84,31 @@ def resume_topic(topic: str) -> Executable:
     return delete(PAUSE).where(PAUSE.c.topic == topic).returning(PAUSE.c.topic)
 
 
-def ready_topics() -> AnySelect:
-    """Select (topic, number of running jobs) for the unpaused topics in ``limited_topic`` that have a ready job."""
-    topic = unnest_params("limited", {"topic": TOPIC_ARRAY}).c.topic
-    running = select(func.count()).where(leased(), JOB.c.topic == topic).scalar_subquery()
-    first = _by_priority(select(JOB.c.id).where(JOB.c.topic == topic), _ONE).scalar_subquery()
-    return select(topic, running).where(not_paused(topic), first.is_not(None))
+def topic_statuses() -> AnySelect:
+    """Select (topic, running, checksum) for the unpaused topics in ``limited_topic`` that have a ready job.
+
+    The checksum changes when a job of the topic becomes ready, starts or ends, so that another one may be able to
+    start. Running and ended jobs are only read if ``count_leases`` is true.
+    """
+    limited = unnest_params("limited", {"topic": TOPIC_ARRAY})
+    id_hash = func.uuid_hash(JOB.c.id, type_=Integer).label("id_hash")
+    running = select(JOB.c.topic, id_hash, _ONE.label("running")).where(leased())
+    ended = select(JOB.c.topic, id_hash, _ZERO).where(in_states(TERMINAL), JOB.c.updated_at > func.now() - _RECENT)
+    job = running.union_all(ended.order_by(JOB.c.updated_at.desc()).limit(_MAX_ENDED)).subquery("active")
+    totals = select(job.c.topic, func.sum(job.c.running).label("running"), func.sum(job.c.id_hash).label("id_hash"))
+    totals = totals.where(bindparam("count_leases", type_=Boolean)).group_by(job.c.topic)
+    activity = totals.cte("activity").prefix_with("MATERIALIZED")
+
+    level = priority_levels()
+    ready = select(id_hash).where(is_ready(level.c.priority), JOB.c.topic == limited.c.topic).correlate_except(JOB)
+    newest = ready.order_by(JOB.c.available_at.desc(), JOB.c.id.desc()).limit(_MAX_NEWEST).lateral("newest")
+    arrivals = select(func.sum(newest.c.id_hash).label("id_hash")).join_from(level, newest, true()).lateral("arrivals")
+
+    count = func.coalesce(activity.c.running, _ZERO)
+    checksum = arrivals.c.id_hash - func.coalesce(activity.c.id_hash, _ZERO) + count
+    topics = limited.join(arrivals, true()).outerjoin(activity, activity.c.topic == limited.c.topic)
+    statuses = select(limited.c.topic, count.label("running"), checksum.label("checksum")).select_from(topics)
+    return statuses.where(not_paused(limited.c.topic), arrivals.c.id_hash.is_not(None))
 
 
 def lock_topic() -> Executable:
@@ -89,9 +119,11 @@ def lock_topic() -> Executable:
     is_topic = LIMIT.c.topic == _TOPIC
     # ON CONFLICT alone would wait for a worker that has updated the row.
     create = insert(LIMIT).from_select(["topic"], select(_TOPIC).where(~exists().where(is_topic)))
-    row = select(func.coalesce(_seconds(LIMIT.c.spent_until), _ZERO)).where(is_topic).with_for_update(skip_locked=True)
+    row = (
+        select(func.coalesce(to_seconds(LIMIT.c.spent_until), _ZERO)).where(is_topic).with_for_update(skip_locked=True)
+    )
     settings = configure_transaction(lock_timeout="0", idle_timeout=_IDLE_TIMEOUT).selected_columns
-    lock = select(row.label("spent_until"), _seconds(func.clock_timestamp()).label("now"), *settings)
+    lock = select(row.label("spent_until"), to_seconds(func.clock_timestamp()).label("now"), *settings)
     return lock.add_cte(create.on_conflict_do_nothing().cte("created"))
 
 
@@ -114,24 +146,31 @@ def keyed_groups(*, fifo: bool) -> AnySelect:
     that the key and the topic may start; and ``is_last``: the search gave up here, after ``max_keys`` keys.
 
     The arrays ``range_priority``, ``range_after`` and ``range_until`` are the ranges of keys to search, in order. The
-    search skips from key to key in the index, so a key costs the same however many jobs it has.
+    search skips from key to key in the index, so a key costs the same however many jobs it has. That index also has
+    the scheduled jobs. So if few jobs are ready, the keys are taken from these instead.
     """
     range_ = unnest_params("range", {"priority": INTEGER_ARRAY, "after": _KEY_ARRAY, "until": _KEY_ARRAY})
-    is_ready = and_(JOB.c.priority == range_.c.priority, _IS_DUE)
+    can_start = and_(JOB.c.priority == range_.c.priority, _IS_DUE)
     start = select(range_.c.after.label("key"), _ZERO.label("n")).correlate(range_)
     keys = start.cte("keys", recursive=True, nesting=True)
-    later = select(_KEY.label("key")).where(_IN_KEY_READY, is_ready, keys.c.key < _KEY, range_.c.until >= _KEY)
+    later = select(_KEY.label("key")).where(_IN_KEY_READY, can_start, keys.c.key < _KEY, range_.c.until >= _KEY)
     following = later.order_by(_KEY).limit(_ONE).correlate_except(JOB).lateral("following")
     max_keys = bindparam("max_keys", type_=Integer)
     step = select(following.c.key, keys.c.n + _ONE).join_from(keys, following, true()).where(keys.c.n < max_keys)
-    visited = select(keys.union_all(step)).lateral("visited")
+    ready = _by_priority(select(JOB.c.priority, _KEY.label("key")).where(JOB.c.topic == _TOPIC), _MAX_SAMPLE)
+    sample = ready.cte("sample").prefix_with("MATERIALIZED")
+    is_complete = select(func.count()).select_from(sample).correlate(None).scalar_subquery() < _MAX_SAMPLE
+    in_range = sample.c.priority == range_.c.priority, sample.c.key > range_.c.after, sample.c.key <= range_.c.until
+    sampled = select(sample.c.key, _ONE).where(is_complete, *in_range).group_by(sample.c.key).order_by(sample.c.key)
+    walked = select(keys.union_all(step)).where(~is_complete)
+    visited = walked.union_all(sampled.correlate(range_)).lateral("visited")
 
     key = visited.c.key
     jobs = select(JOB.c.id).where(key == _KEY).limit(_key_slots(key)).correlate_except(JOB)
     if fifo:
-        jobs = _first_in_line(jobs.where(_IN_KEY_ORDER), is_ready)
+        jobs = _first_in_line(jobs.where(_IN_KEY_ORDER), can_start)
     else:
-        jobs = jobs.where(_IN_KEY_READY, is_ready, _NOT_SKIPPED).order_by(JOB.c.available_at, JOB.c.id)
+        jobs = jobs.where(_IN_KEY_READY, can_start, _NOT_SKIPPED).order_by(JOB.c.available_at, JOB.c.id)
     groups = _group(range_.c.priority, key, func.array(jobs.scalar_subquery()), visited.c.n == max_keys)
     # OFFSET keeps PostgreSQL from selecting the IDs a second time for the filter.
     group = groups.join_from(range_, visited, visited.c.n > _ZERO).offset(_ZERO).subquery("key_group")
@@ -146,12 +185,13 @@ def find_unkeyed(*, fifo: bool) -> AnySelect:
     """
     jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, JOB.c.concurrency_key.is_(None))
     if fifo:  # a running job returns to its place if it fails
+        has_ready = _by_priority(jobs, _ONE).correlate(None).scalar_subquery().is_not(None)
         jobs = jobs.add_columns(JOB.c.created_at).where(not_expired())
         line = jobs.where(leaving(Event.CLAIMED)).union_all(jobs.where(leased())).subquery("line")
-        jobs = select(line.c.id).order_by(line.c.created_at, line.c.id).limit(_WANT)
+        jobs = select(line.c.id).where(has_ready).order_by(line.c.created_at, line.c.id).limit(_WANT)
     else:
         jobs = _by_priority(jobs, _WANT)
-    return select(func.array(jobs.scalar_subquery()), _seconds(func.clock_timestamp() - func.statement_timestamp()))
+    return select(func.array(jobs.scalar_subquery()), elapsed_seconds())
 
 
 def unkeyed_groups(*, fifo: bool) -> AnySelect:
@@ -190,17 +230,17 @@ def read_claimed() -> AnySelect:
 
 
 def _by_priority(jobs: AnySelect, limit: ColumnElement[int]) -> AnySelect:
-    """Select the first *limit* ready *jobs* of a topic. One scan per priority avoids reading the scheduled ones."""
-    level = func.unnest(_PRIORITIES).table_valued("priority", name="level").render_derived()
-    ready = jobs.where(leaving(Event.CLAIMED), JOB.c.priority == level.c.priority, _IS_DUE).correlate_except(JOB)
+    """Select the first *limit* ready *jobs* of a topic."""
+    level = priority_levels()
+    ready = jobs.where(is_ready(level.c.priority)).correlate_except(JOB)
     oldest = ready.order_by(JOB.c.available_at, JOB.c.id).limit(limit).lateral("oldest")
     return select(oldest).join_from(level, oldest, true()).limit(limit)
 
 
-def _first_in_line(jobs: AnySelect, is_ready: ColumnElement[bool]) -> AnySelect:
+def _first_in_line(jobs: AnySelect, is_due: ColumnElement[bool]) -> AnySelect:
     """Select the first of *jobs* in enqueue order, if it can start. *jobs* has a LIMIT of 1 or 0."""
     line = jobs.where(not_expired()).order_by(JOB.c.created_at, JOB.c.id)
-    *columns, can_start = line.add_columns(and_(is_ready, _NOT_SKIPPED).label("can_start")).lateral("first").c
+    *columns, can_start = line.add_columns(and_(is_due, _NOT_SKIPPED).label("can_start")).lateral("first").c
     return select(*columns).where(can_start)
 
 
@@ -218,9 +258,7 @@ def _key_slots(key: ColumnElement[int]) -> ColumnElement[int]:
 
 
 def _remaining(limit: str, running: ColumnElement[Any]) -> ColumnElement[int]:
-    """Return how many of the wanted jobs the parameter *limit* allows. ``least`` ignores a NULL limit."""
-    return func.greatest(func.least(_WANT, bindparam(limit, type_=Integer) - func.cardinality(running)), _ZERO)
-
-
-def _seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
-    return func.date_part(literal_column("'epoch'"), time, type_=Double)
+    """Return how many of the wanted jobs the parameter *limit* allows. If it is NULL, no leases are counted."""
+    maximum = bindparam(limit, type_=Integer)
+    remaining = func.greatest(func.least(_WANT, maximum - func.cardinality(running)), _ZERO)
+    return case((maximum.is_(None), _WANT), else_=remaining)
