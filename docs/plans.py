@@ -88,7 +88,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
             settle_parameters(ids, timestamps),
         ),
         ("job_ready_topic", "claim", claim_sql.claim(), claim_parameters(8)),
-        ("job_ready", "find priorities with ready jobs", claim_sql.ready_priorities(), level_parameters()),
+        ("job_ready", "search for ready jobs", claim_sql.search(), {"topics": TOPICS, "since": None}),
         ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), key_parameters(keys)),
         (
             "job_leased",
@@ -128,12 +128,6 @@ def settle_parameters(ids: tuple[Any, ...], timestamps: tuple[datetime, ...]) ->
 
 def claim_parameters(want: int) -> dict[str, Any]:
     return {"worker": WORKER, "lease": LEASE, "want": want, **request_parameters(RoundRobin(TOPICS).request(want))}
-
-
-def level_parameters() -> dict[str, Any]:
-    return {name: value for name, value in claim_parameters(1).items() if name.startswith("level_")} | {
-        "level_skip_probe": [False] * 5
-    }
 
 
 def limit_parameters() -> dict[str, Any]:

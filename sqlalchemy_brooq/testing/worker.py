@@ -337,9 +337,8 @@ class _SingleJobPlanner(ClaimPlanner):
         topics = [_InlineTopic(name, handler.options) for name, handler in handlers.items()]
         self._unlocked = [topic.name for topic in topics if not topic.needs_lock]
         self._order = RoundRobin()
-        self._turns = deque(
-            [None, *reversed([topic for topic in topics if topic.needs_lock])]
-        )  # None stands for all others
+        self._turns = deque([None, *(topic for topic in reversed(topics) if topic.needs_lock)])
+        """The topics that are claimed separately, and ``None`` for all others."""
         self._remaining_turns = 0
         self._has_searched = False
 

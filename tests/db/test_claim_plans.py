@@ -1,20 +1,22 @@
-"""Selecting the jobs to claim reads only a few pages, whatever else is in the table."""
+"""Finding and selecting the jobs to claim reads only a few pages, whatever else is in the table."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+from typing import Any, Final, NamedTuple, cast
 
 import pytest
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, Executable, text
 
-from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.store import request_parameters
+from sqlalchemy_brooq.worker.store import JobStore, claim_parameters, request_parameters
 from tests.support.plans import PLAN_CACHE_MODES, Plan, explain
 
-FIFTY_TOPICS: Final = [f"served-{n}" for n in range(50)]
+MANY_TOPICS: Final = [f"served-{n}" for n in range(200)]
 BACKLOG_SIZE: Final = 200_000
 """Enough jobs to fill about ten times the pages that a claim may read."""
 
@@ -33,9 +35,22 @@ def add(
     connection.execute(text(INSERT_JOBS), parameters)
 
 
-def explain_claim(connection: Connection, topics: list[str], want: int, mode: str) -> Plan:
-    parameters: dict[str, Any] = {"want": want, **request_parameters(RoundRobin(topics).request(want))}
-    return explain(connection, claim_sql.candidates(), parameters, mode)
+def explain_claim(connection: Connection, topics: list[str], mode: str, since: datetime | None = None) -> list[Plan]:
+    """Return the plans of a search, and of the claim for one job that follows it."""
+    store = JobStore(cast(Any, OpenTransaction(connection)), "w", timedelta(minutes=1), 60.0)
+    round_robin = RoundRobin()
+    round_robin.update(store.search(topics, since).backlogs, complete=True)
+    return [
+        explain(connection, claim_sql.search(), {"topics": topics, "since": since}, mode),
+        explain(connection, claim_sql.candidates(), {"want": 1, **request_parameters(round_robin.request(1))}, mode),
+    ]
+
+
+class OpenTransaction(NamedTuple):
+    connection: Connection
+
+    def fetch_all(self, statement: Executable, parameters: dict[str, Any], **_: object) -> Sequence[Any]:
+        return self.connection.execute(statement, parameters).all()
 
 
 @pytest.fixture
@@ -44,16 +59,17 @@ def history(history_engine: Engine) -> Iterator[Connection]:
         yield connection
 
 
-def assert_claim_is_cheap(connection: Connection, topics: list[str], *, rows: int = 1, limit: int = 300) -> None:
-    """Check the pages read for one job, with custom and generic plans, and with stale and fresh statistics."""
+def assert_claim_is_cheap(connection: Connection, topics: list[str], *, rows: int = 1, limit: int = 100) -> None:
+    """Check the pages that a search and a claim read, with custom and generic plans, and with stale and fresh statistics."""
     for analyzed in (False, True):
         if analyzed:
             connection.execute(text("ANALYZE job"))
         for mode in PLAN_CACHE_MODES:
-            plan = explain_claim(connection, topics, 1, mode)
-            assert plan.rows == rows
-            assert plan.buffers < limit, (mode, analyzed)
-            assert plan.scans <= {"job_ready", "job_ready_topic"}, (mode, analyzed)
+            search, claim = explain_claim(connection, topics, mode)
+            assert claim.rows == rows
+            assert search.buffers < limit, (mode, analyzed)
+            assert claim.buffers < 20, (mode, analyzed)
+            assert search.scans | claim.scans <= {"job_ready", "job_ready_topic"}, (mode, analyzed)
 
 
 def test_claim_uses_indexes(engine: Engine) -> None:
@@ -80,7 +96,7 @@ def test_claim_skips_backlog_of_other_topics(history: Connection) -> None:
 
     assert_claim_is_cheap(history, ["served-9"])
     assert_claim_is_cheap(history, ["served-9", "nothing-0"])
-    assert_claim_is_cheap(history, FIFTY_TOPICS, limit=1000)
+    assert_claim_is_cheap(history, MANY_TOPICS, limit=1_000)
 
 
 @pytest.mark.slow
@@ -89,38 +105,57 @@ def test_claim_skips_scheduled_jobs(history: Connection) -> None:
     add(history, "served", 10)
 
     assert_claim_is_cheap(history, ["served-0"])
-    assert_claim_is_cheap(history, FIFTY_TOPICS)
+    assert_claim_is_cheap(history, MANY_TOPICS)
     assert_claim_is_cheap(history, ["served-5"], rows=0)
 
 
 @pytest.mark.slow
 def test_claim_with_many_busy_topics(history: Connection) -> None:
     add(history, "served", 10_000, topics=50)
-    assert_claim_is_cheap(history, FIFTY_TOPICS)
+    assert_claim_is_cheap(history, MANY_TOPICS, limit=1_000)
 
 
 @pytest.mark.slow
 def test_claim_with_many_idle_topics(history: Connection) -> None:
-    # Priorities without ready jobs are not searched topic by topic.
     history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', -2)"))
-    assert_claim_is_cheap(history, FIFTY_TOPICS)
-    assert_claim_is_cheap(history, [topic for topic in FIFTY_TOPICS if topic != "served-9"], rows=0)
+    assert_claim_is_cheap(history, MANY_TOPICS)
+    assert_claim_is_cheap(history, [topic for topic in MANY_TOPICS if topic != "served-9"], rows=0)
 
 
+@pytest.mark.parametrize("analyzed", ["never", "empty", "before", "after"])
 @pytest.mark.slow
-def test_cursor_skips_dead_index_entries(history: Connection) -> None:
-    add(history, "served", 100_000)
-    history.execute(text("ANALYZE job"))
-    timestamp = history.scalar(text("SELECT available_at FROM job WHERE topic = 'served-0' LIMIT 1"))
-    ids = history.scalars(text("SELECT id FROM job WHERE topic = 'served-0' ORDER BY id")).all()
-    round_robin = RoundRobin(["served-0"])
-    request = round_robin.request(1)
-    round_robin.record(
-        request, [Claim(ids[90_000], "served-0", None, 1, 0, 0, timestamp, timestamp, timestamp, "w", timestamp)]
-    )
-    parameters: dict[str, Any] = {"want": 1, **request_parameters(round_robin.request(1, from_start=False))}
-    history.execute(text("UPDATE job SET state = 'done' WHERE topic = 'served-0' AND id < :id"), {"id": ids[90_000]})
-    for mode in PLAN_CACHE_MODES:
-        plan = explain(history, claim_sql.candidates(), parameters, mode)
-        assert plan.rows == 1
-        assert plan.buffers < 300, mode
+def test_worker_skips_dead_rows_under_snapshot(engine: Engine, analyzed: str) -> None:
+    def analyze(when: str) -> None:
+        if analyzed == when:
+            connection.execute(text("ANALYZE job"))
+
+    lease = "state = 'processing', locked_by = 'w', claimed_at = now(), locked_until = now() + interval '1 h'"
+    with engine.connect() as old, engine.connect() as connection:
+        old.execution_options(isolation_level="REPEATABLE READ").execute(text("SELECT 1"))
+        connection.execute(text("ALTER TABLE job SET (autovacuum_enabled = off)"))
+        analyze("empty")
+        add(connection, "served", 50_000)
+        analyze("before")
+        for change in (lease, "state = 'done'"):
+            connection.commit()
+            connection.execute(text(f"UPDATE job SET {change}"))
+        add(connection, "served", 10, at="0 s")
+        held = connection.execute(
+            text(f"UPDATE job SET {lease} WHERE state = 'pending' RETURNING id, claimed_at")
+        ).all()
+        add(connection, "served", 5, at="0 s")
+        analyze("after")
+        connection.commit()
+
+        since = connection.scalar(text("SELECT now() - interval '30 s'"))
+        renewal = claim_parameters("w", cast(Any, held))
+        for mode in PLAN_CACHE_MODES:
+            assert [plan.buffers < 100 for plan in explain_claim(connection, MANY_TOPICS, mode, since)] == [True, True]
+            full_search, claim = explain_claim(connection, MANY_TOPICS, mode)
+            assert (full_search.buffers > 500, claim.rows, claim.buffers < 20) == (True, 1, True)
+            assert explain(connection, leases_sql.still_held(), renewal, mode).buffers < 200
+            plan = explain(connection, leases_sql.renew(), renewal | {"lease": timedelta(hours=1)}, mode)
+            assert (plan.rows, plan.scans - {"ModifyTable"}) == (10, {"job_pkey"})
+        connection.execute(configure_transaction(idle_timeout="0"))
+        for mode in PLAN_CACHE_MODES:
+            assert explain(connection, leases_sql.expired_jobs(), {"batch": 1_000}, mode).scans == {"job_expiring"}

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.limits import KeyRotation
 from tests.support.plans import PLAN_CACHE_MODES, explain
 from tests.support.rows import insert_jobs
@@ -27,6 +28,7 @@ def test_limited_claim_uses_indexes(engine: Engine, keys: int) -> None:
     parameters: dict[str, Any] = {
         "topic_name": "t",
         "limited_topic": ["t", "idle"],
+        "count_leases": True,
         "want": 10,
         "global_limit": 20,
         "key_limit": 1,
@@ -39,12 +41,16 @@ def test_limited_claim_uses_indexes(engine: Engine, keys: int) -> None:
         **KeyRotation("t", fifo=False).search_parameters(10),
     }
     expected = [
-        (limits_sql.ready_topics(), 1, {"job_ready_topic", "job_leased"}),
+        (limits_sql.topic_statuses(), 1, {"job_ready_topic", "job_leased", "job_terminal"}),
         (limits_sql.read_claimed(), 0, {"job_pkey"}),
         (limits_sql.lock_topic(), 1, set()),
         (limits_sql.next_jobs(), 10, {"job_ready_topic", "job_leased"}),
-        (limits_sql.keyed_groups(fifo=False), min(keys, 20), {"job_key_ready", "job_leased"}),
-        (limits_sql.keyed_groups(fifo=True), min(keys, 20), {"job_key_ready", "job_key_order", "job_leased"}),
+        (limits_sql.keyed_groups(fifo=False), min(keys, 20), {"job_ready_topic", "job_key_ready", "job_leased"}),
+        (
+            limits_sql.keyed_groups(fifo=True),
+            min(keys, 20),
+            {"job_ready_topic", "job_key_ready", "job_key_order", "job_leased"},
+        ),
         (limits_sql.unkeyed_groups(fifo=False), 1, {"job_pkey", "job_leased"}),
         (limits_sql.unkeyed_groups(fifo=True), 1, {"job_pkey", "job_leased"}),
         (limits_sql.claim_selected(), 10, {"job_pkey", "ModifyTable"}),
@@ -62,4 +68,24 @@ def test_limited_claim_uses_indexes(engine: Engine, keys: int) -> None:
                 for mode in PLAN_CACHE_MODES:
                     plan = explain(connection, statement, parameters, mode)
                     assert (plan.rows, plan.scans) == (rows, scans), (index, mode, analyzed)
-                    assert plan.buffers < 300, (index, mode, analyzed)
+                    assert plan.buffers < 400, (index, mode, analyzed)
+
+
+@pytest.mark.parametrize("fifo", [False, True])
+def test_keyed_claim_skips_scheduled_jobs(engine: Engine, fifo: bool) -> None:
+    key = "generate_series::text"
+    insert_jobs(engine, "pending", count=100_000, concurrency_key=key, available_at="now() + interval '1 day'")
+    insert_jobs(engine, "pending", count=3, concurrency_key=f"'ready' || {key}")
+    parameters = {"topic_name": "t", "want": 10, "global_limit": None, "key_limit": 1, "skip": []}
+    parameters |= KeyRotation("t", fifo=fifo).search_parameters(10)
+
+    for analyzed in (False, True):
+        with engine.begin() as connection:
+            if analyzed:
+                connection.execute(text("ANALYZE job"))
+            for mode in PLAN_CACHE_MODES:
+                assert explain(connection, limits_sql.find_unkeyed(fifo=fifo), parameters, mode).buffers < 100
+            connection.execute(configure_transaction(idle_timeout="0"))
+            for mode in PLAN_CACHE_MODES:
+                plan = explain(connection, limits_sql.keyed_groups(fifo=fifo), parameters, mode)
+                assert (plan.rows, plan.buffers < 100) == (3, True), (mode, analyzed)

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.roundrobin import START, RoundRobin
 from sqlalchemy_brooq.worker.store import (
     ClaimStatus,
     JobStore,
@@ -469,21 +469,45 @@ def test_claim_resumes_from_cursor(engine: Engine, store: JobStore) -> None:
     first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     round_robin = RoundRobin(["t"])
 
-    def claimed(want: int, *, from_start: bool = False) -> list[Claim]:
-        request = round_robin.request(want, from_start=from_start)
+    def claimed(want: int) -> list[Claim]:
+        request = round_robin.request(want)
         claims = list(store.settle_and_claim((), request).claims)
         round_robin.record(request, claims)
         return claims
 
-    assert [job.id for job in claimed(1, from_start=True)] == [first]
+    assert [job.id for job in claimed(1)] == [first]
     (job,) = claimed(1)
     store.settle_and_claim([Settlement(job, Outcome(Event.REQUEUED, refund=True))], None)
     run(engine, "UPDATE job SET state = 'pending', locked_by = NULL, locked_until = NULL WHERE id = :id", id=first)
 
     assert job.id == second
-    assert [job.id for job in claimed(10)] == [second, third]  # the cursor is inclusive
-    assert [job.id for job in claimed(10)] == []
-    assert [job.id for job in claimed(10, from_start=True)] == [first]
+    assert [job.id for job in claimed(2)] == [second, third]  # the cursor is inclusive
+    round_robin.update(store.search(["t"]).backlogs, complete=False)
+    assert [job.id for job in claimed(10)] == [first]
+
+
+@pytest.mark.parametrize("others", [0, claim_sql.SAMPLE_SIZE])
+def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine, store: JobStore, others: int) -> None:
+    add_jobs(engine, *(Job("unserved") for _ in range(others)), Job("unserved", priority=1))
+    first, _, urgent, ancient = add_jobs(engine, Job("a"), Job("a"), Job("a", priority=2), Job("b"))
+    add_jobs(engine, Job("later", delay="1h"), Job("expired", expires="0s"), Job("paused"))
+    run(engine, "UPDATE job SET available_at = '-infinity' WHERE id = :id", id=ancient)
+    run(engine, "INSERT INTO brooq_pause (topic) VALUES ('paused')")
+    topics = ["a", "b", "idle", "later", "expired", "paused"]
+
+    result = store.search(topics)
+
+    assert {backlog: cursor[1] for backlog, cursor in result.backlogs.items()} == {
+        (0, "a"): first,
+        (2, "a"): urgent,
+        (0, "b"): START[1],
+    }
+    assert result.paused == {"paused"}
+    assert store.search(topics, since=result.as_of - timedelta(hours=1)).backlogs.keys() == {(0, "a"), (2, "a")}
+    assert not store.search(topics, since=result.as_of).backlogs
+    round_robin = RoundRobin()
+    round_robin.update(result.backlogs, complete=True)
+    assert ancient in [job.id for job in store.settle_and_claim((), round_robin.request(10)).claims]
 
 
 def test_settle_and_claim_returns_jobs_in_order(engine: Engine, store: JobStore) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,7 +21,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker import dispatcher, leases, limits, worker
+from sqlalchemy_brooq.worker import dispatcher, leases, limits, planner, search, worker
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
 from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWorker
@@ -97,6 +98,8 @@ class Harness:
         monkeypatch.setattr(worker, "Executor", SteppedExecutor)
         monkeypatch.setattr(worker, "EventReporter", RecordingReporter)
         monkeypatch.setattr(dispatcher, "time", SimpleNamespace(monotonic=self.clock))
+        monkeypatch.setattr(planner, "time", SimpleNamespace(monotonic=self.clock))
+        monkeypatch.setattr(search, "MAX_SEARCH_SHARE", math.inf)  # real durations mean nothing on these clocks
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
 

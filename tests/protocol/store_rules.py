@@ -62,6 +62,7 @@ class StoreRules(ClientRules):
         snapshot, ready = self.snapshot, self.ready(TOPICS)
         if not (want or settlements):
             return
+        client.round_robin.update(client.store.search(TOPICS).backlogs, complete=True)
         request = client.round_robin.request(want) if want else None
         with client.connection.inject(fault):
             try:

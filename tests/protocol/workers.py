@@ -39,9 +39,10 @@ UNSTORABLE: Final = "{"
 """A result that the database rejects."""
 MIN_DELAY: Final = timedelta(microseconds=1)
 RETENTION: Final = timedelta(days=30)
+PREFETCH: Final = 1
 CONFIG: Final = brooq.Config(
     workers=2,
-    prefetch=1,
+    prefetch=PREFETCH,
     lease=LEASE,
     backoff_base=MIN_DELAY,
     backoff_max=MIN_DELAY,
@@ -276,4 +277,4 @@ class StoreClient:
         self.name = name
         self.connection = harness.connection(harness.engine)
         self.store = JobStore(self.connection, name, LEASE, 10.0)
-        self.round_robin = RoundRobin(TOPICS)
+        self.round_robin = RoundRobin()

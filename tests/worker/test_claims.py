@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from uuid import UUID
 
@@ -10,11 +11,13 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker.search import MAX_RESULT_AGE
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.handlers import register, sync_and_async
 from tests.support.programs import program
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements
+from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
@@ -138,8 +141,8 @@ def test_topic_without_handler_is_untouched(engine: Engine, make_queue: MakeQueu
 
     first.start()
     eventually(lambda: job_row(engine, handled)["state"] == "done")
-    for fragment in ("(want)s", "requeue_limit"):
-        await_statements(engine, fragment)  # wait for claims and for the reaper
+    for fragment in ("(since)s", "requeue_limit"):
+        await_statements(engine, fragment)  # wait for searches and for the reaper
 
     assert [job_row(engine, job_id) for job_id in unhandled] == before
     second = make_queue(engine)
@@ -256,3 +259,39 @@ def test_successful_jobs_write_nothing_for_unused_features(engine: Engine, make_
         assert connection.scalars(text(f"SELECT num_nonnulls({columns}) FROM job")).all() == [0, 0, 0]
         written = {name for name in brooq.metadata.tables if connection.scalar(size, {"name": name})}
     assert written <= {"job", "brooq_worker"}
+
+
+@pytest.mark.parametrize("notified", [False, True])
+def test_urgent_job_of_idle_topic_interrupts_backlog(engine: Engine, make_queue: MakeQueue, notified: bool) -> None:
+    insert_jobs(engine, "pending", count=100, topic="t7")
+    queue = make_queue(engine, workers=1, prefetch=0, poll_interval="1h")
+    order: list[str] = []
+
+    def work() -> None:
+        order.append(brooq.current_claim().topic)
+        if len(order) == 5:
+            if notified:
+                add_jobs(engine, brooq.Job("t150", priority=1))
+            else:
+                insert_jobs(engine, "pending", topic="t150", priority="1")
+            time.sleep(MAX_RESULT_AGE)
+
+    for number in range(200):
+        queue.task(f"t{number}")(work)
+    queue.start()
+
+    eventually(all_settled(engine))
+    assert order.index("t150") == 5
+
+
+def test_job_committed_behind_cursor_is_found_during_backlog(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_jobs(engine, "pending", count=5_000)
+    queue = make_queue(engine, poll_interval="1h")
+    queue.task("t")(lambda: time.sleep(0.01))
+    queue.start()
+    eventually(lambda: count_by_state(engine).get("done", 0) > 10)
+
+    (late,) = insert_jobs(engine, "pending", available_at="now() - interval '1 day'")
+
+    eventually(lambda: job_row(engine, late)["state"] == "done")
+    assert count_by_state(engine)["pending"] > 1_000

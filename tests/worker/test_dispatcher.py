@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Any, cast
 from uuid import UUID
@@ -24,15 +24,19 @@ from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
+from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.planner import RESCAN_INTERVAL, ClaimPlanner, RoundRobin
+from sqlalchemy_brooq.worker.executor import Executor
+from sqlalchemy_brooq.worker.limits import LimitedTopics
+from sqlalchemy_brooq.worker.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.roundrobin import START, Backlog, ClaimRequest, RoundRobin
 from sqlalchemy_brooq.worker.store import (
     CLAIM,
-    ClaimRequest,
     ClaimStatus,
     DispatchResult,
     JobStore,
     ReapedJob,
+    SearchResult,
     request_parameters,
 )
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
@@ -122,6 +126,12 @@ class FakeStore:
         self.claims = 0
         self.searches = 0
 
+    def search(self, *_: object) -> SearchResult:
+        return SearchResult({Backlog(0, "t"): START}, (), datetime.now(UTC), 0.0)
+
+    def topic_statuses(self, _: object) -> list[Any]:
+        return []
+
     def settle_and_claim(self, _: object, request: ClaimRequest | None) -> DispatchResult:
         self.claims += request is not None
         return DispatchResult((), [], {})
@@ -136,12 +146,14 @@ class FakeStore:
 
 def pending_orphan_search() -> tuple[DispatcherGroup, FakeStore, Dispatcher, ClaimRequest]:
     """Return a dispatcher whose orphan search is due while the other dispatcher has a claim in progress."""
-    planner = ClaimPlanner(RoundRobin(["t"]), 1000, lambda: 1000, 1.0)
     wakeups = DispatcherWakeups()
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeups, Wakeup(), {})
-    group = DispatcherGroup({}, planner, tracker, cast(Any, None), cast(Any, None), wakeups, 30.0)
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeups, Wakeup(), LimitedTopics())
+    executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=1_000)
+    planner = ClaimPlanner(["t"], LimitedTopics(), executor, 1.0)
+    group = DispatcherGroup({}, planner, tracker, executor, cast(Any, None), wakeups, 30.0)
     store = FakeStore()
     dispatcher = Dispatcher(0, cast(JobStore, store), group)
+    planner.poll(cast(JobStore, store), time.monotonic())
     other_request = planner.take(time.monotonic())
     assert other_request is not None
     group.orphans.start(time.monotonic())
@@ -201,7 +213,7 @@ def test_dispatcher_uses_generic_plans_without_pooler(
     modes: list[object] = []
 
     def record(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-        if "branch_topic" in statement:
+        if "(since)s" in statement:
             driver: Any = connection.connection.driver_connection
             modes.append(driver.execute("SHOW plan_cache_mode").fetchone()[0])
 
@@ -227,57 +239,6 @@ def test_plan_for_empty_table_does_not_scan_it(engine: Engine) -> None:
         with private.transaction(timeout=WAIT_TIMEOUT) as connection:
             assert connection.execute(CLAIM, parameters).one()
             assert connection.scalar(scans) == 0
-
-
-# -- cursors
-
-
-@contextmanager
-def record_rescans(engine: Engine) -> Iterator[list[bool]]:
-    """Record whether each claim scanned from the start of the index."""
-    rescans: list[bool] = []
-
-    def record(_connection: object, _cursor: object, statement: str, parameters: object, *_: object) -> None:
-        if "branch_after_at" in statement and isinstance(parameters, dict):
-            rescans.append(parameters["branch_after_at"] == "{}")
-
-    event.listen(engine, "before_cursor_execute", record)
-    try:
-        yield rescans
-    finally:
-        event.remove(engine, "before_cursor_execute", record)
-
-
-def test_job_committed_behind_cursor_is_found_by_rescan(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.planner.SLOW_SCAN_TIME", -1.0)
-    insert_jobs(engine, 30_000)
-    late = threading.Event()
-    queue = make_queue(engine, workers=8, poll_interval="30s")
-
-    def handle(claim: brooq.Claim) -> None:
-        time.sleep(0.002)
-        if claim.payload == "late":
-            late.set()
-
-    queue.register("t", handle)
-    with record_rescans(engine) as rescans:
-        queue.start()
-        eventually(lambda: rescans.count(False) > 20)
-        with engine.begin() as connection:
-            # This job sends no notification and sorts before the cursor.
-            connection.execute(
-                text("INSERT INTO job (topic, payload, available_at) VALUES ('t', '\"late\"', now() - interval '1 h')")
-            )
-        before = time.monotonic()
-        assert late.wait(WAIT_TIMEOUT)
-        elapsed = time.monotonic() - before
-        queue.stop()
-
-    assert count_by_state(engine)["pending"] > 1000  # the job did not simply wait for the backlog to drain
-    assert elapsed < RESCAN_INTERVAL + 2
-    assert rescans.count(True) * 5 < len(rescans)
 
 
 # -- idle load
@@ -339,7 +300,7 @@ def test_wakeup_costs_at_most_ten_statements(engine: Engine, make_queue: MakeQue
     queue = make_queue(engine, poll_interval="10m", reaper_period="30s", lease="2m")
     queue.register("t", lambda claim: None)
     other = create_engine(engine.url)
-    with record_statement_times(engine, containing="locked_by") as times:  # claims and outcomes
+    with record_statement_times(engine, containing="available_at") as times:  # searches, claims and outcomes
         queue.start()
         wait_until_quiet(times)
         before = len(times)
@@ -359,10 +320,10 @@ def test_poll_interval_has_jitter(engine: Engine, make_queue: MakeQueue) -> None
     # Without jitter, workers that start together would poll in lockstep forever.
     queue = make_queue(engine, poll_interval="200ms", wakeup="poll", reaper_period="30s", lease="2m")
     queue.register("t", print)
-    with record_statement_times(engine, containing="branch_topic") as claims:
+    with record_statement_times(engine, containing="(since)s") as searches:
         queue.start()
-        eventually(lambda: len(claims) > 13)
+        eventually(lambda: len(searches) > 13)
 
-    gaps = [later - earlier for earlier, later in pairwise(claims[-12:])]
+    gaps = [later - earlier for earlier, later in pairwise(searches[-12:])]
     assert sum(gaps) / len(gaps) > 0.19  # a single gap can be shorter if the previous poll was late
     assert max(gaps) - min(gaps) > 0.02

@@ -21,6 +21,8 @@ from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, ou
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import DaemonThreadPool, Executor
+from sqlalchemy_brooq.worker.limits import LimitedTopics
+from sqlalchemy_brooq.worker.prefetch import Prefetch
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
@@ -124,9 +126,11 @@ async def unreachable_handler(_: brooq.Claim) -> None:
 def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     loop.close()
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), DispatcherWakeups(), Wakeup(), {})
+    tracker = AttemptTracker(
+        "w", EventReporter(Metrics(CollectorRegistry())), DispatcherWakeups(), Wakeup(), LimitedTopics()
+    )
     runner = Runner(tracker, cast(Any, None), None, None, cast(Any, None))
-    executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=3000)
+    executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=Prefetch(3000))
     handler = Handler("t", unreachable_handler, HandlerOptions().resolve(Config()), is_async=True)
     claims = [Claim(new_id(), "t", None, 1, 0, 0, NOW, NOW, NOW, "w", NOW) for _ in range(3000)]
     attempts = [Attempt(claim, handler, 0.0) for claim in claims]

@@ -14,6 +14,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.recording import capture_statements
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -129,7 +130,7 @@ def test_fifo_keeps_order_through_retries_and_snoozes(engine: Engine, start: Sta
 def test_freed_slot_is_refilled_without_polling(
     engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.planner.HELD_BACK_POLL_INTERVAL", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.CHECK_INTERVAL", 3_600)
     start(options, lambda *_: None)
     add_jobs(engine, *(brooq.Job("t", concurrency_key="a") for _ in range(15)))
 
@@ -374,6 +375,55 @@ def test_idle_worker_polls_all_limited_topics_at_once(engine: Engine, make_queue
 
     eventually(lambda: len(statements) > 5)
     assert len(set(statements)) == 1
+
+
+def hold_back(engine: Engine, topic: str, keys: int) -> None:
+    """Give each key a job that waits for its retry, and a ready one behind it."""
+    key = "generate_series::text"
+    insert_jobs(engine, "failed", count=keys, topic=topic, concurrency_key=key, available_at="now() + interval '1 h'")
+    insert_jobs(engine, "pending", count=keys, topic=topic, concurrency_key=key, created_at="now()")
+
+
+@pytest.mark.parametrize(("topics", "keys"), [(10, 1), pytest.param(1, 3_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "change",
+    ["available_at = now()", "state = 'canceled', updated_at = now()"],
+    ids=["retry is due", "canceled by SQL"],
+)
+def test_held_back_topics_are_claimed_only_after_a_change(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, topics: int, keys: int, change: str
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.RECLAIM_INTERVAL", 3_600)
+    queue = make_queue(engine, poll_interval="1h")
+    for number in range(topics):
+        hold_back(engine, f"t{number}", keys)
+        queue.task(f"t{number}", fifo=True)(lambda: None)
+
+    def checks_without_claims() -> bool:
+        latest = [each for each in statements if "count_leases" in each or "brooq_limit" in each][-5:]
+        return len(latest) == 5 and all("count_leases" in each for each in latest)
+
+    with capture_statements(engine) as statements:
+        queue.start()
+        eventually(checks_without_claims)
+
+    execute(
+        engine, f"UPDATE job SET {change} WHERE topic = 't0' AND concurrency_key = '1' AND attempts = 1 RETURNING 1"
+    )
+
+    eventually(lambda: count_by_state(engine)["pending"] == topics * keys - 1)
+
+
+def test_key_is_freed_by_deleting_its_first_job(engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.RECLAIM_INTERVAL", 0.5)
+    hold_back(engine, "t", 1)
+    start({"fifo": True})
+    run_plain_jobs(engine)
+
+    execute(engine, "DELETE FROM job WHERE state = 'failed'")
+
+    wait_for_states(engine, done=1)
 
 
 @pytest.mark.slow

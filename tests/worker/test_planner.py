@@ -1,13 +1,15 @@
-"""Claim planning: topic rotation, cursors, rescans and slot reservation."""
+"""Claim planning: the order of topics, the schedule of searches, and slot reservation."""
 
 from __future__ import annotations
 
 import random
 import statistics
 import threading
-import time
 from collections import Counter, deque
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+from typing import Any, cast
 from uuid import UUID
 
 import pytest
@@ -16,8 +18,11 @@ from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
-from sqlalchemy_brooq.worker.planner import ClaimPlanner, RoundRobin
-from sqlalchemy_brooq.worker.store import ClaimRequest
+from sqlalchemy_brooq.worker import planner as planner_module
+from sqlalchemy_brooq.worker.limits import LimitedTopics
+from sqlalchemy_brooq.worker.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, Cursor, RoundRobin
+from sqlalchemy_brooq.worker.store import SearchResult
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 Ready = Counter[tuple[int, str]]
@@ -33,61 +38,67 @@ def make_claim(priority: int, topic: str, number: int = 0) -> Claim:
 def simulate_claim(request: ClaimRequest, ready: Ready) -> list[Claim]:
     """Simulate the claim statement: take jobs branch by branch, skipping those already taken."""
     taken: list[tuple[int, str]] = []
-    for priority, topic, limit, skip, _ in request.branches:
-        key = priority, topic
+    for key, limit, skip, _ in request.branches:
         remaining = ready[key] - taken.count(key) if skip else ready[key]
         taken += [key] * min(limit, remaining, request.want - len(taken))
     ready.subtract(taken)
     return [make_claim(*key) for key in taken]
 
 
-@pytest.mark.slow
-@given(st.integers(1, 30), st.integers(1, 40), st.booleans(), st.data())
-def test_every_busy_topic_is_served_within_bound(
-    topics: int, slots: int, overlapping: bool, data: st.DataObject
-) -> None:
-    names = [f"t{n}" for n in range(topics)]
-    busy = names if overlapping else data.draw(st.lists(st.sampled_from(names), min_size=1, unique=True))
-    round_robin = RoundRobin(names)
-    round_robin.record(round_robin.request(slots), [make_claim(0, data.draw(st.sampled_from(names)))])
-    ready = Counter({(0, name): 10_000 for name in busy})
-    unserved = set(busy)
+def position(number: int) -> Cursor:
+    return START + timedelta(seconds=number), UUID(int=number)
 
-    iterations = 0
+
+def search(round_robin: RoundRobin, ready: Ready) -> RoundRobin:
+    round_robin.update({Backlog(*key): position(0) for key in +ready}, complete=True)
+    return round_robin
+
+
+def claim_round(round_robin: RoundRobin, slots: int, ready: Ready) -> list[Claim]:
     request = round_robin.request(slots)
-    while unserved:
-        iterations += 1
-        # One dispatcher makes a request before the other has its result.
-        later = round_robin.request(slots) if overlapping else None
-        claims = simulate_claim(request, ready)
-        round_robin.record(request, claims)
-        unserved -= {claim.topic for claim in claims}
-        request = later or round_robin.request(slots)
-
-    # The bound counts only topics with ready jobs.
-    assert iterations <= -(-len(busy) // slots) + 1
+    claims = simulate_claim(request, ready)
+    round_robin.record(request, claims)
+    return claims
 
 
-@given(st.dictionaries(st.tuples(st.integers(-2, 2), st.sampled_from("abcde")), st.integers(1, 20)), st.integers(1, 30))
+@given(st.integers(1, 60), st.integers(1, 40), st.data())
+def test_every_busy_topic_is_served_within_bound(topics: int, slots: int, data: st.DataObject) -> None:
+    ready = Counter({(0, f"t{n}"): 10_000 for n in range(topics)})
+    round_robin = search(RoundRobin(), ready)
+    claim_round(round_robin, data.draw(st.integers(1, 40)), ready)
+
+    served = set()
+    for _ in range(-(-topics // slots) + 1):
+        served |= {claim.topic for claim in claim_round(search(round_robin, ready), slots, ready)}
+
+    assert len(served) == topics
+
+
+BACKLOGS = st.dictionaries(st.tuples(st.integers(-2, 2), st.sampled_from("abcdefghijklmnopqrst")), st.integers(0, 20))
+
+
+@given(BACKLOGS, st.integers(1, 30))
 def test_slots_are_filled_in_priority_order(counts: dict[tuple[int, str], int], slots: int) -> None:
-    claims = simulate_claim(RoundRobin("abcde").request(slots), Counter(counts))
+    """A count of 0 is a backlog that another worker has emptied since the search."""
+    round_robin, ready = search(RoundRobin(), Counter(counts.keys())), Counter(counts)
+    claims: list[Claim] = []
+    while len(claims) < slots and round_robin.backlogs():
+        claims += claim_round(round_robin, slots - len(claims), ready)
 
     waiting = sorted((priority for (priority, _), number in counts.items() for _ in range(number)), reverse=True)
-    assert sorted((claim.priority for claim in claims), reverse=True) == waiting[:slots]
+    assert [claim.priority for claim in claims] == waiting[:slots]
+    assert set(+ready) <= set(round_robin.backlogs())
 
 
 def test_higher_priority_does_not_disturb_rotation() -> None:
-    round_robin = RoundRobin(["a", "b", "c"])
+    round_robin = RoundRobin()
     ready: Ready = Counter({(0, "b"): 100, (0, "c"): 100})
     taken: list[str] = []
 
     for number in range(6):
         if number % 2 == 0:
             ready[1, "a"] += 1
-        request = round_robin.request(1)
-        claims = simulate_claim(request, ready)
-        round_robin.record(request, claims)
-        taken += [claim.topic for claim in claims]
+        taken += [claim.topic for claim in claim_round(search(round_robin, ready), 1, ready)]
 
     assert taken == ["a", "b", "a", "c", "a", "b"]
 
@@ -95,133 +106,185 @@ def test_higher_priority_does_not_disturb_rotation() -> None:
 def test_single_busy_topic_gets_every_slot() -> None:
     round_robin = RoundRobin([f"t{n}" for n in range(50)])
 
-    assert len(simulate_claim(round_robin.request(100), Counter({(0, "t7"): 10_000}))) == 100
+    assert len(claim_round(round_robin, 100, Counter({(0, "t7"): 10_000}))) == 100
 
 
-def test_single_slot_needs_one_branch_per_topic_and_priority() -> None:
-    assert len(RoundRobin([f"t{n}" for n in range(50)]).request(1).branches) == 5 * 50
+def test_size_of_request_depends_on_slots_not_on_topics() -> None:
+    assert len(RoundRobin([f"t{n}" for n in range(1_000)]).request(2).branches) <= 20
 
 
-def cursors(request: ClaimRequest) -> set[tuple[int, str, int]]:
-    return {
-        (branch.priority, branch.topic, branch.after[1].int) for branch in request.branches if branch.after is not None
-    }
+def test_claim_in_progress_does_not_hide_jobs_that_a_search_has_found() -> None:
+    round_robin, backlog = RoundRobin(), Backlog(0, "a")
+    round_robin.update({backlog: position(5)}, complete=True)
+    full, empty = round_robin.request(1), round_robin.request(1)
 
+    round_robin.update({backlog: position(2)}, complete=False)
+    round_robin.record(full, [make_claim(0, "a", 8)])
+    round_robin.record(empty, [])
 
-def test_request_resumes_from_cursors() -> None:
-    round_robin = RoundRobin(["a", "b"])
-    round_robin.record(round_robin.request(3), [make_claim(0, "a", 1), make_claim(0, "a", 4), make_claim(-1, "b", 2)])
-
-    assert cursors(round_robin.request(3, from_start=False)) == {(0, "a", 4), (-1, "b", 2)}
-    assert cursors(round_robin.request(3)) == set()
-
-
-def test_only_rescan_moves_cursor_backwards() -> None:
-    round_robin = RoundRobin(["a"])
-    round_robin.record(round_robin.request(1), [make_claim(0, "a", 1)])
-    early, late = round_robin.request(1, from_start=False), round_robin.request(1, from_start=False)
-    round_robin.record(late, [make_claim(0, "a", 8)])
-    round_robin.record(early, [make_claim(0, "a", 5)])
-    assert cursors(round_robin.request(1, from_start=False)) == {(0, "a", 8)}
-
-    # A rescan that finds a job behind the cursor may have left more there.
-    round_robin.record(round_robin.request(1), [make_claim(0, "a", 3)])
-    assert cursors(round_robin.request(1, from_start=False)) == {(0, "a", 3)}
-
-
-def test_reset_clears_cursors() -> None:
-    round_robin = RoundRobin(["a"])
-    round_robin.record(round_robin.request(1), [make_claim(0, "a", 1)])
-    round_robin.reset_cursors()
-
-    assert cursors(round_robin.request(1, from_start=False)) == set()
-
-
-def test_priorities_are_probed_only_with_many_topics() -> None:
-    few, many = RoundRobin("abcd"), RoundRobin("abcde")
-    assert all(few.request(1).skip_probe)
-    assert not any(many.request(1).skip_probe)
-
-    many.record(many.request(1), [make_claim(1, "a", 1)])
-    assert many.request(1, from_start=False).skip_probe == [False, True, False, False, False]
+    assert [branch.cursor for branch in round_robin.request(1).branches] == [position(2)]
 
 
 # -- ClaimPlanner
 
 
-def take(planner: ClaimPlanner, now: float) -> ClaimRequest:
-    request = planner.take(now)
-    assert request is not None
-    return request
+class Simulation:
+    """Workers with ten free slots, and a table with the ready jobs of one topic. Time advances in steps of 1 ms.
+
+    Args:
+        workers: The number of workers.
+        full_search_time: Seconds that the database reports for a full search.
+    """
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, workers: int = 1, full_search_time: float = 0.0) -> None:
+        self.now = 0.0
+        monkeypatch.setattr(planner_module, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr("sqlalchemy_brooq.worker.search.random", random.Random(0))
+        executor = SimpleNamespace(slots=10, free=lambda _: 10, plan_prefetch=lambda backlogs, _: (backlogs, 0))
+        self.planners = [ClaimPlanner(["t"], LimitedTopics(), cast(Any, executor), 1.0) for _ in range(workers)]
+        self.statements = self.full_searches = 0
+        self.latencies: list[float] = []
+        self.ready: list[tuple[float, float]] = []  # available_at, and the time of the commit
+        self.is_paused = False
+        self._full_search_time = full_search_time
+        self._notified_at = -1.0
+        self._random = random.Random(0)
+
+    def search(self, _topics: Collection[str], since: datetime | None) -> SearchResult:
+        self.statements += 1
+        self.full_searches += since is None
+        times = [at for at, _ in self.ready if since is None or self.timestamp(at) >= since]
+        found = {Backlog(0, "t"): (self.timestamp(min(times)), UUID(int=0))} if times else {}
+        seconds = self._full_search_time if since is None else 0.0
+        if self.is_paused:
+            return SearchResult({}, ["t"], self.timestamp(self.now), seconds)
+        return SearchResult(found, (), self.timestamp(self.now), seconds)
+
+    def topic_statuses(self, _: object) -> None: ...
+
+    def timestamp(self, seconds: float) -> datetime:
+        return START + timedelta(seconds=seconds)
+
+    def commit(self, age: float = 0.0) -> None:
+        """Commit a job from a transaction that began *age* seconds ago."""
+        self.ready.append((self.now - age, self.now))
+        if self.now >= self._notified_at + THROTTLE_INTERVAL:
+            self._notified_at = self.now
+            for planner in self.planners:
+                planner.hint(["t"])
+
+    def run(self, seconds: float, rate: float = 0.0) -> None:
+        commits = deque(self.now + n / rate for n in range(round(seconds * rate)))
+        for _ in range(round(seconds * 1_000)):
+            while commits and commits[0] <= self.now:
+                commits.popleft()
+                self.commit()
+            due = [planner for planner in self.planners if planner.next_delay(self.now) == 0]
+            self._random.shuffle(due)
+            for planner in due:  # all of them see a job before one has claimed it
+                planner.poll(cast(Any, self), self.now)
+            for planner in due:
+                if request := planner.take(self.now):
+                    planner.done(request, self._claim(request), self.now, self.now)
+            self.now += 0.001
+
+    def request(self) -> ClaimRequest:
+        self.commit()
+        self.planners[0].poll(cast(Any, self), self.now)
+        request = self.planners[0].take(self.now)
+        assert request is not None
+        return request
+
+    def _claim(self, request: ClaimRequest) -> list[Claim]:
+        self.statements += 1
+        start, _ = request.branches[0].cursor
+        taken = sorted(job for job in self.ready if self.timestamp(job[0]) >= start)[: request.want]
+        self.ready = [job for job in self.ready if job not in taken]
+        self.latencies += [self.now - committed_at for _, committed_at in taken]
+        return [make_claim(0, "t")] * len(taken)
 
 
-def claim_full_batch(planner: ClaimPlanner, now: float, elapsed: float = 0.01) -> None:
-    request = take(planner, now)
-    planner.done(request, [make_claim(0, "t", n) for n in range(request.want)], now, now + elapsed)
+@pytest.mark.parametrize(("workers", "limit"), [(1, 5), (12, 10), pytest.param(48, 15, marks=pytest.mark.slow)])
+def test_statements_per_job_are_bounded_in_a_fleet(monkeypatch: pytest.MonkeyPatch, workers: int, limit: int) -> None:
+    simulation = Simulation(monkeypatch, workers)
+    simulation.run(1.0, rate=30)
+    simulation.statements = 0
+
+    simulation.run(3.0, rate=30)
+
+    assert simulation.statements <= limit * 90
+    assert (len(simulation.latencies), max(simulation.latencies) < 0.1) == (120, True)
 
 
-def test_wakeup_triggers_rescan() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    started_at = time.monotonic()
-    claim_full_batch(planner, started_at)
-    later = take(planner, started_at + 0.1)
-    assert not later.from_start
-    planner.done(later, [make_claim(0, "t", n) for n in range(later.want)], started_at + 0.1, started_at + 0.1)
+def test_polling_follows_the_arrival_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    simulation.run(0.5, rate=500)
 
-    planner.hint()
-    assert take(planner, started_at + 0.3).from_start
+    assert statistics.median(simulation.latencies) < 0.002
 
 
-def test_partial_batch_triggers_rescan() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    started_at = time.monotonic()
-    claim_full_batch(planner, started_at)
-    request = take(planner, started_at + 0.1)
-    assert not request.from_start
-    planner.done(request, [make_claim(0, "t", 0)], started_at + 0.1, started_at + 0.1)
+def test_jobs_of_paused_topic_do_not_slow_down_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    simulation.is_paused = True
+    simulation.run(1.0, rate=30)
+    simulation.is_paused = False
 
-    assert take(planner, started_at + 2).from_start
+    simulation.commit()
+    simulation.run(0.002)
 
-
-def test_rescan_happens_once_per_second() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    started_at = time.monotonic()
-    claim_full_batch(planner, started_at)
-    rescans = []
-    for tenth in range(1, 31):
-        request = take(planner, started_at + tenth / 10)
-        planner.done(
-            request,
-            [make_claim(0, "t", n) for n in range(request.want)],
-            started_at + tenth / 10,
-            started_at + tenth / 10 + 0.01,
-        )
-        rescans.append(request.from_start)
-
-    assert rescans.count(True) == 3
+    assert simulation.latencies
 
 
-def test_reserved_slots_are_not_requested_twice() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 8, lambda: 8, 1.0)
-    first = take(planner, 1.0)
+def test_worker_that_found_nothing_searches_once_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    simulation.planners[0].hint(["t"])
+    simulation.run(THROTTLE_INTERVAL - 0.002)
+    simulation.ready.append((simulation.now, simulation.now))  # without a notification
 
-    assert first.want == 8
+    simulation.run(0.1)
+
+    assert len(simulation.latencies) == 1
+
+
+@pytest.mark.parametrize(("search_time", "delay"), [(0.0005, 0.01), (0.05, 1.0), (1.5, 16.0), (5.0, 21.0)])
+def test_job_behind_the_cursor_is_found_by_occasional_full_search(
+    monkeypatch: pytest.MonkeyPatch, search_time: float, delay: float
+) -> None:
+    simulation = Simulation(monkeypatch, full_search_time=search_time)
+    simulation.run(0.1, rate=100)
+
+    simulation.commit(age=60.0)
+    simulation.run(delay, rate=100)
+    simulation.run(0.1)
+
+    assert not simulation.ready
+    assert statistics.median(simulation.latencies) < 0.02
+    assert (simulation.full_searches - 1) * search_time <= simulation.now / 4
+
+
+def test_job_of_short_transaction_does_not_wait_for_full_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch, full_search_time=2.0)
+    simulation.run(2.0, rate=100)
+
+    simulation.commit(age=0.5)
+    simulation.run(0.1)
+
+    assert not simulation.ready
+
+
+def test_reserved_slots_are_not_requested_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    (planner,), first = simulation.planners, simulation.request()
+
+    assert first.want == 10
     assert planner.take(3.0) is None
     planner.done(first, None, 1.0, 1.0)
-    assert take(planner, 3.0).want == 8
+    assert planner.take(3.0) == first
 
 
-def test_fast_scans_use_no_cursor() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    started_at = time.monotonic()
-    claim_full_batch(planner, started_at, elapsed=0.001)
-
-    assert take(planner, started_at + 0.1).from_start
-
-
-def test_stop_waits_for_claim_in_progress() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    request = take(planner, 1.0)
+def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    (planner,), request = simulation.planners, simulation.request()
     stopped = threading.Event()
 
     def stop() -> None:
@@ -232,73 +295,23 @@ def test_stop_waits_for_claim_in_progress() -> None:
     thread.start()
     eventually(lambda: not planner._claiming)
     assert not stopped.wait(0.05)
-    planner.done(request, [], 1.0, 1.0)
+    planner.done(request, None, 1.0, 1.0)
     assert stopped.wait(WAIT_TIMEOUT)
     thread.join()
     assert planner.take(9.0) is None
 
 
-@pytest.mark.parametrize("suspend_first", [True, False])
-def test_suspension_and_claims_are_mutually_exclusive(suspend_first: bool) -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 1.0)
-    if suspend_first:
-        assert planner.suspend()
-        assert planner.take(1.0) is None
-        planner.resume()
-        assert planner.take(1.0) is not None
-    else:
-        request = take(planner, 1.0)
-        assert not planner.suspend()
-        planner.done(request, None, 1.0, 1.0)
-        planner.claim_now()
-        # A failed suspend() must not block claims, because it may never be retried.
-        assert planner.take(9.0) is not None
+def test_suspension_and_claims_are_mutually_exclusive(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    (planner,), request = simulation.planners, simulation.request()
 
+    assert not planner.suspend()
+    planner.done(request, None, 1.0, 1.0)
+    # A failed suspend() must not block claims, because it may never be retried.
+    assert planner.take(2.0) == request
+    planner.done(request, None, 2.0, 2.0)
 
-def simulate_workers(workers: int, commits: list[float]) -> tuple[int, list[float]]:
-    """Return the number of claims and the latencies for jobs of one producer. A claim takes half a millisecond."""
-    planners = [ClaimPlanner(RoundRobin(["t"]), 10, lambda: 10, 600.0) for _ in range(workers)]
-    future, shuffle = deque(commits), random.Random(0).shuffle
-    ready: list[float] = []
-    latencies: list[float] = []
-    claims, notified_at = -workers, 0.0  # each worker claims once when it starts
-    for step in range(round((commits[-1] + 0.1) * 2_000)):
-        now = step / 2_000
-        shuffle(planners)
-        while future and future[0] <= now:
-            ready.append(future.popleft())
-            if now >= notified_at + THROTTLE_INTERVAL:
-                notified_at = now
-                for planner in planners:
-                    planner.hint()
-        for planner in planners:
-            if request := planner.take(now):
-                taken, ready = ready[: request.want], ready[request.want :]
-                planner.done(request, [make_claim(0, "t")] * len(taken), now, now)
-                latencies += [now - commit for commit in taken]
-                claims += 1
-    assert len(latencies) == len(commits)
-    return claims, latencies
-
-
-def test_twelve_workers_need_at_most_fifteen_claims_per_job() -> None:
-    claims, latencies = simulate_workers(12, [0.1 + n / 30 for n in range(30)])
-
-    assert claims <= 15 * 30
-    assert max(latencies) < 0.001
-
-
-def test_polling_follows_the_arrival_rate() -> None:
-    _, latencies = simulate_workers(1, [0.1 + n / 1_000 for n in range(300)])
-
-    assert statistics.median(latencies) < 0.001
-
-
-def test_worker_that_found_nothing_claims_once_more() -> None:
-    planner = ClaimPlanner(RoundRobin(["t"]), 4, lambda: 4, 600.0)
-    planner.hint()
-    planner.done(take(planner, 1.0), [], 1.0, 1.0)
-
-    assert planner.take(1.0 + THROTTLE_INTERVAL) is None
-    planner.done(take(planner, 1.1), [], 1.1, 1.1)
-    assert planner.take(600.0) is None
+    assert planner.suspend()
+    assert planner.take(3.0) is None
+    planner.resume()
+    assert planner.take(3.0) == request
