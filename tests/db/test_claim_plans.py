@@ -60,7 +60,7 @@ def history(history_engine: Engine) -> Iterator[Connection]:
 
 
 def assert_claim_is_cheap(connection: Connection, topics: list[str], *, rows: int = 1, limit: int = 100) -> None:
-    """Check the pages that a search and a claim read, with custom and generic plans, and with stale and fresh statistics."""
+    """Check the pages that a search and a claim read, with each kind of plan, and stale and fresh statistics."""
     for analyzed in (False, True):
         if analyzed:
             connection.execute(text("ANALYZE job"))

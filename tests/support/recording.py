@@ -71,8 +71,8 @@ def capture_notifications(url: URL) -> Iterator[Notifications]:
 def await_statements(engine: Engine, part: str, number: int = 3) -> None:
     """Wait until *engine* has executed *number* more statements that contain *part*.
 
-    Use it before asserting that a worker has not done something. A search contains ``(since)s``, a settle ``outcome_id``,
-    and the reaper's statement ``requeue_limit``.
+    Use it before asserting that a worker has not done something. A search contains ``(since)s``, a settle
+    ``outcome_id``, and the reaper's statement ``requeue_limit``.
     """
     with capture_statements(engine) as statements:
         eventually(lambda: sum(part in sql for sql in statements) >= number)
