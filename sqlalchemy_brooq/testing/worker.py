@@ -303,6 +303,10 @@ class _InlineStore(JobStore):
             return super().settle_and_claim(settlements, request)
         return self.claim_job(self.job_id)
 
+    def execute_ordered(self, statement: Executable, /, **parameters: Any) -> Rows:
+        """Change no settings, because they would last as long as the test's transaction."""
+        return self.execute(statement, **parameters)
+
 
 class _InlineExecutor(Executor):
     """Collects the claimed attempts, which the worker then passes to `run_inline`."""

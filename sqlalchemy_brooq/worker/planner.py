@@ -218,10 +218,10 @@ class ClaimPlanner:
             self._searches.record_miss(now)
 
     def _plan(self, now: float) -> _Plan:
-        backlogs = self._round_robin.backlogs(self._unavailable())
-        if not backlogs:
+        available = self._round_robin.backlogs(self._unavailable())
+        if not available:
             return _Plan(math.inf)
-        backlogs, prefetch = self._executor.plan_prefetch(backlogs, now)
+        backlogs, prefetch = self._executor.plan_prefetch(available, now)
         want = min(self._free_slots(prefetch), MAX_BATCH_SIZE)
         if want <= 0:
             return _Plan(math.inf, 0, backlogs)

@@ -291,6 +291,15 @@ class JobStore:
         """Run *statement* in its own transaction and return all rows."""
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
+    def execute_ordered(self, statement: Executable, /, **parameters: Any) -> Rows:
+        """Like `execute`, but make PostgreSQL use the index that has the statement's order.
+
+        An index that is full of dead entries looks empty in the statistics, so it might read all of that one instead.
+        """
+        with self._connection.transaction(timeout=self._timeout) as connection:
+            connection.execute(configure_transaction())
+            return connection.execute(statement, parameters).all()
+
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if request and request.limited and request.limited.needs_lock:
             return self._claim_limited(request.limited, request.want, self._claim_selected)
@@ -384,12 +393,7 @@ class JobStore:
 
     def _sweep(self, action: str, update: _Builder, select: _Builder, limit: int, **parameters: Any) -> Rows:
         """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
-
-        def execute(statement: Executable, **more: Any) -> Rows:
-            with self._connection.transaction(timeout=self._timeout) as connection:
-                connection.execute(configure_transaction())  # so that it reads only the index that has its order
-                return connection.execute(statement, parameters | more).all()
-
+        execute = partial(self.execute_ordered, **parameters)
         try:
             return execute(update(), batch=limit)
         except DBAPIError as error:

@@ -81,6 +81,16 @@ def test_claim_uses_indexes(engine: Engine) -> None:
         assert_claim_is_cheap(connection, ["nothing-0"], rows=0, limit=100)
 
 
+@pytest.mark.parametrize("known", [0, 100, 3_000])
+def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) -> None:
+    with engine.begin() as connection:
+        add(connection, "served", known, topics=3)
+        connection.execute(text("UPDATE job SET state = 'done' WHERE topic <> 'served-0'; ANALYZE job"))
+        add(connection, "served", 20_000)
+
+        assert_claim_is_cheap(connection, ["served-0", "served-1"])
+
+
 @pytest.mark.slow
 def test_claim_skips_finished_jobs(history: Connection) -> None:
     add(history, "served", 10)

@@ -11,7 +11,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.limits import KeyRotation
-from tests.support.plans import PLAN_CACHE_MODES, explain
+from tests.support.plans import PLAN_CACHE_MODES, explain, pages
 from tests.support.rows import insert_jobs
 
 pytestmark = pytest.mark.slow
@@ -68,7 +68,9 @@ def test_limited_claim_uses_indexes(engine: Engine, keys: int) -> None:
                 for mode in PLAN_CACHE_MODES:
                     plan = explain(connection, statement, parameters, mode)
                     assert (plan.rows, plan.scans) == (rows, scans), (index, mode, analyzed)
-                    assert plan.buffers < 400, (index, mode, analyzed)
+                    samples = [node for node in plan.nodes if node.get("Subplan Name") == "CTE sample"]
+                    assert sum(map(pages, samples)) < 600  # at most one for each of its rows
+                    assert plan.buffers - sum(map(pages, samples)) < 300, (index, mode, analyzed)
 
 
 @pytest.mark.parametrize("fifo", [False, True])

@@ -48,6 +48,7 @@ from sqlalchemy_brooq.db.sql.common import (
     clamp_timestamp,
     elapsed_seconds,
     entering,
+    first_rows,
     has_mark,
     held,
     in_array,
@@ -238,7 +239,7 @@ def search() -> AnySelect:
     """
     level = priority_levels()
     since = func.coalesce(bindparam("since", type_=TIMESTAMP), MIN_TIMESTAMP)
-    oldest = (
+    ready = (
         select(JOB.c.topic, JOB.c.available_at, JOB.c.id)
         .where(
             is_ready(level.c.priority),
@@ -246,10 +247,8 @@ def search() -> AnySelect:
             JOB.c.available_at >= since,
         )
         .order_by(JOB.c.available_at, JOB.c.id)
-        .limit(literal_column(str(SAMPLE_SIZE)))
-        .correlate_except(JOB)
-        .subquery("oldest")
     )
+    oldest = first_rows(ready, SAMPLE_SIZE).subquery("oldest")
     served = bindparam("topics", type_=TOPIC_ARRAY)
     seen = func.array_agg(oldest.c.topic.distinct()).filter(oldest.c.topic == any_(served))
     ids = func.array_agg(aggregate_order_by(oldest.c.id, oldest.c.available_at, oldest.c.id))

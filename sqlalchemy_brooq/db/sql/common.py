@@ -199,6 +199,16 @@ def priority_levels() -> TableValuedAlias:
     return func.unnest(priorities).table_valued("priority", name="level").render_derived()
 
 
+def first_rows(rows: AnySelect, count: int) -> AnySelect:
+    """Select the first *count* of *rows*, by reading only these from the index that has their order.
+
+    If the planner expects no more rows than a LIMIT allows, it may read all of them and sort. It cannot see the inner
+    limit, and then prefers a plan that starts quickly. The outer one keeps its estimate too low for JIT compilation.
+    """
+    limit = literal_column(str(count), Integer())
+    return select(rows.limit(select(limit).scalar_subquery()).correlate_except(JOB).subquery()).limit(limit)
+
+
 def to_seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
     """Convert an interval to seconds, or a timestamp to Unix seconds."""
     return func.date_part(literal_column("'epoch'"), time, type_=Double)

@@ -28,6 +28,7 @@ from sqlalchemy_brooq.db.sql.common import (
     PackedArray,
     configure_transaction,
     elapsed_seconds,
+    first_rows,
     held,
     in_states,
     is_ready,
@@ -47,8 +48,8 @@ _IDLE_TIMEOUT: Final = "2s"
 
 _RECENT: Final = literal_column("interval '3 seconds'", Interval())
 """How long a job that has ended counts towards the checksum of its topic. It exceeds the time between two checks."""
-_MAX_ENDED: Final = literal_column("5000", Integer())
-_MAX_NEWEST: Final = literal_column("20", Integer())
+_MAX_ENDED: Final = 5_000
+_MAX_NEWEST: Final = 20
 """How many of the ended jobs, and of a topic's newest ready jobs at each priority, count towards the checksums."""
 _MAX_SAMPLE: Final = literal_column("500", Integer())
 """Below this number of ready jobs, reading them all is cheaper than finding their keys among the scheduled jobs."""
@@ -93,15 +94,17 @@ def topic_statuses() -> AnySelect:
     limited = unnest_params("limited", {"topic": TOPIC_ARRAY})
     id_hash = func.uuid_hash(JOB.c.id, type_=Integer).label("id_hash")
     running = select(JOB.c.topic, id_hash, _ONE.label("running")).where(leased())
-    ended = select(JOB.c.topic, id_hash, _ZERO).where(in_states(TERMINAL), JOB.c.updated_at > func.now() - _RECENT)
-    job = running.union_all(ended.order_by(JOB.c.updated_at.desc()).limit(_MAX_ENDED)).subquery("active")
+    ended = select(JOB.c.topic, id_hash, _ZERO.label("running")).where(
+        in_states(TERMINAL), JOB.c.updated_at > func.now() - _RECENT
+    )
+    job = running.union_all(first_rows(ended.order_by(JOB.c.updated_at.desc()), _MAX_ENDED)).subquery("active")
     totals = select(job.c.topic, func.sum(job.c.running).label("running"), func.sum(job.c.id_hash).label("id_hash"))
     totals = totals.where(bindparam("count_leases", type_=Boolean)).group_by(job.c.topic)
     activity = totals.cte("activity").prefix_with("MATERIALIZED")
 
     level = priority_levels()
-    ready = select(id_hash).where(is_ready(level.c.priority), JOB.c.topic == limited.c.topic).correlate_except(JOB)
-    newest = ready.order_by(JOB.c.available_at.desc(), JOB.c.id.desc()).limit(_MAX_NEWEST).lateral("newest")
+    ready = select(id_hash).where(is_ready(level.c.priority), JOB.c.topic == limited.c.topic)
+    newest = first_rows(ready.order_by(JOB.c.available_at.desc(), JOB.c.id.desc()), _MAX_NEWEST).lateral("newest")
     arrivals = select(func.sum(newest.c.id_hash).label("id_hash")).join_from(level, newest, true()).lateral("arrivals")
 
     count = func.coalesce(activity.c.running, _ZERO)
