@@ -56,6 +56,8 @@ _MAX_STATEMENT_CHARS: Final = 2**20
 _EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(BASIC_COLUMNS)
 CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
 
+_MIN_SCHEDULED_DELAY: Final = timedelta(seconds=1)
+
 
 class InsertParams(NamedTuple):
     """The validated values to insert for a job. ``payload`` and ``meta`` are serialized JSON."""
@@ -149,12 +151,20 @@ def insert_graph(
         results = insert_rows(connection, rows, **options)
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
-        changes.count(row.topic, created=result.created)
+        changes.count(row.topic, created=result.created, scheduled=_is_scheduled(row))
         if result.table_oid:
             changes.tables.add(result.table_oid)
         if result.is_due:  # workers skip a debounced job while it is locked
             changes.topics.add(row.topic)
     return inserted
+
+
+def _is_scheduled(row: InsertParams) -> bool:
+    """Return whether a worker that was notified of the job would have stopped looking by the time that it is due."""
+    delay, available_at = row.extra.get("delay"), row.extra.get("available_at")
+    if isinstance(available_at, datetime):
+        return available_at > datetime.now(UTC) + _MIN_SCHEDULED_DELAY
+    return delay is not None and delay >= _MIN_SCHEDULED_DELAY
 
 
 def complete_graph(connection: Connection, rows: Sequence[InsertParams]) -> list[InsertParams]:

@@ -54,10 +54,10 @@ class JobChanges:
     tables: set[int] = field(default_factory=set)
     """The OIDs of the job tables that were written. After the commit, the ``search_path`` may find another one."""
 
-    def count(self, topic: str, *, created: bool) -> None:
-        """Record that a job of *topic* was enqueued."""
+    def count(self, topic: str, *, created: bool, scheduled: bool = False) -> None:
+        """Record that a job of *topic* was enqueued. Workers are not told of one that is *scheduled* for later."""
         self.counts[topic, created] += 1
-        if created:
+        if created and not scheduled:
             self.topics.add(topic)
 
     def merge(self, other: JobChanges) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -74,6 +75,15 @@ def test_repeated_notification_is_throttled(
     enqueue(Job("b"))
     enqueue(Job("a", idempotency_key="K"))
     assert notifications() == ["b"]
+
+
+def test_scheduled_job_is_not_notified(enqueue: Enqueue, notifications: Notifications) -> None:
+    enqueue(Job("delayed", delay="1m"))
+    enqueue(Job("scheduled", available_at=datetime.now(UTC) + timedelta(minutes=1)))
+    enqueue(Job("soon", delay="10ms"))
+    enqueue(Job("overdue", available_at=datetime.now(UTC)))
+
+    assert notifications() == ["soon", "overdue"]
 
 
 def test_topic_is_notified_again_after_throttle_interval(
