@@ -21,7 +21,7 @@ from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, J
 from tests.support.queues import MakeQueue, all_settled, count_by_state, transactions_on
 from tests.support.recording import capture_commits, capture_notifications
 from tests.support.rows import insert_jobs
-from tests.support.waiting import eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 DEAD = JobQuery(states=frozenset({JobState.DEAD}))
 VARYING_COLUMNS = ("id", "idempotency_key", "meta", "created_at", "updated_at", "available_at")
@@ -195,8 +195,8 @@ def test_permanently_locked_jobs_are_counted(engine: Engine, single_retry: None)
 
 def test_cancel_counts_are_exact_while_workers_run(engine: Engine, make_queue: MakeQueue, small_batches: None) -> None:
     queue = make_queue(engine)
-    queue.register("t", lambda claim: claim.wait(0.001))
     ids = insert_jobs(engine, "pending", count=400)
+    queue.register("t", lambda claim: claim.wait(WAIT_TIMEOUT if claim.id == ids[-1] else 0.001))
 
     with queue:
         eventually(lambda: count_by_state(engine).get("done", 0) > 10)

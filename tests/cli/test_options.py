@@ -57,7 +57,7 @@ def test_empty_values_count_as_unset() -> None:
 def test_every_variable_is_read() -> None:
     values = {"wakeup": "poll", "listen_address": "off", "api_token": "t0k3n", "allow_public": "yes"}
     for name, setting in SETTINGS.items():
-        os.environ[setting.variable] = values.get(name, "7" if setting.kind.name == "integer" else "40s")
+        os.environ[setting.variable] = values.get(name, "7" if setting.kind.name.startswith("integer") else "40s")
 
     assert overrides().keys() == SETTINGS.keys()
 

@@ -61,7 +61,7 @@ def test_repr_masks_token() -> None:
     shown = repr(Config(api_token=TOKEN, lease="90s", workers=3))
 
     assert TOKEN not in shown
-    assert shown.startswith("Config(workers=3, prefetch=0, poll_interval='1s', ")
+    assert shown.startswith("Config(workers=3, prefetch='auto', poll_interval='1s', ")
     assert "lease='1m30s'" in shown
     assert shown.endswith("allow_public=False, api_token='***')")
 

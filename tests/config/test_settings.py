@@ -39,7 +39,7 @@ def test_keyword_types_match_options() -> None:
 def test_default_values() -> None:
     assert {name: setting.default_text for name, setting in SETTINGS.items()} == {
         "workers": "2",
-        "prefetch": "0",
+        "prefetch": "auto",
         "poll_interval": "1s",
         "wakeup": "listen",
         "lease": "2m",

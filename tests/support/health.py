@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from typing import NamedTuple
 
@@ -12,7 +11,6 @@ from prometheus_client import CollectorRegistry
 
 from sqlalchemy_brooq import Queue
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthServer
 from sqlalchemy_brooq.worker.service import ServiceHealth
 from sqlalchemy_brooq.worker.worker import Health
@@ -21,13 +19,12 @@ HEALTHY_SERVICE = ServiceHealth("dispatcher", alive=True, failures=0, age=0.25, 
 HEALTHY = Health(healthy=True, worker="host:1:abcd", leases=3, slots=4, hung=0, loops=(HEALTHY_SERVICE,), busy=2)
 
 
-@dataclass
 class FakeQueue(Queue):
     """A fake queue whose `health` returns or raises `current`."""
 
-    config: Config = field(default_factory=Config)
-    metrics: Metrics = field(default_factory=lambda: Metrics(CollectorRegistry()))
-    current: Health | Exception | None = HEALTHY
+    def __init__(self, config: Config | None = None, metrics_registry: CollectorRegistry | None = None) -> None:
+        super().__init__(None, config or Config(), metrics_registry=metrics_registry or CollectorRegistry())
+        self.current: Health | Exception | None = HEALTHY
 
     def health(self) -> Health | None:
         if isinstance(self.current, Exception):
