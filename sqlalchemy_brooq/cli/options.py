@@ -39,7 +39,7 @@ URL_VARIABLE: Final = "DATABASE_URL"
 URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
 SETTING_FLAGS: Final = {
     "workers": ("--workers", "N"),
-    "prefetch": ("--prefetch", "N"),
+    "prefetch": ("--prefetch", "N|auto"),
     "wakeup": ("--wakeup", "listen|poll"),
     "lease": ("--lease", "DURATION"),
     "shutdown_grace": ("--shutdown-grace", "DURATION"),

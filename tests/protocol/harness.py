@@ -99,7 +99,8 @@ class Harness:
         monkeypatch.setattr(worker, "EventReporter", RecordingReporter)
         monkeypatch.setattr(dispatcher, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(planner, "time", SimpleNamespace(monotonic=self.clock))
-        monkeypatch.setattr(search, "MAX_SEARCH_SHARE", math.inf)  # real durations mean nothing on these clocks
+        for share in ("MAX_SEARCH_SHARE", "BACKLOG_SEARCH_SHARE"):
+            monkeypatch.setattr(search, share, math.inf)  # real durations mean nothing on these clocks
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
 
