@@ -21,7 +21,6 @@ from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.prefetch import Prefetch
-from sqlalchemy_brooq.worker.roundrobin import Backlog
 from sqlalchemy_brooq.worker.runner import Runner
 
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
@@ -61,7 +60,7 @@ class Executor:
         self._runner = runner
         self._loop = loop
         self.slots = slots
-        self._prefetch = prefetch or Prefetch()
+        self.prefetch = prefetch or Prefetch()
         self._max_memory = max_memory
         self._threads = DaemonThreadPool("handler")
         # Each attempt gets a copy of the context in which the queue was started.
@@ -91,10 +90,6 @@ class Executor:
     def healthy(self) -> bool:
         """Whether async handlers can still run."""
         return not self._loop_failed and self._loop.alive
-
-    def plan_prefetch(self, backlogs: Sequence[Backlog], now: float) -> tuple[Sequence[Backlog], int]:
-        """Return the first of *backlogs* that one claim may serve, and how many attempts may then wait for a slot."""
-        return self._prefetch.plan(backlogs, self.running(), now)
 
     def free(self, prefetch: int = 0) -> int:
         """Return how many more attempts can be submitted, if *prefetch* of them may wait for a slot."""
@@ -181,7 +176,7 @@ class Executor:
         """Requeue the attempts that have waited too long for a slot, so that another worker can run them."""
         overdue = []
         with self._condition:
-            while self._waiting and now - self._waiting[0].submitted_at >= self._prefetch.max_wait:
+            while self._waiting and now - self._waiting[0].submitted_at >= self.prefetch.max_wait:
                 overdue.append(self._waiting.popleft())
             self.quota += len(overdue)
         for attempt in overdue:
@@ -288,7 +283,7 @@ class Executor:
         seconds = time.monotonic() - attempt.started_at
         self._reporter.handler_finished(attempt.claim, seconds)
         if attempt.outcome is not retry.RELEASED:  # its handler may not have run
-            self._prefetch.record(attempt, seconds)
+            self.prefetch.record(attempt, seconds)
         if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
             attempt.conclude()

@@ -221,13 +221,13 @@ class ClaimPlanner:
         available = self._round_robin.backlogs(self._unavailable())
         if not available:
             return _Plan(math.inf)
-        backlogs, prefetch = self._executor.plan_prefetch(available, now)
+        backlogs, prefetch = self._executor.prefetch.plan(available, self._executor.running(), now)
         want = min(self._free_slots(prefetch), MAX_BATCH_SIZE)
-        if want <= 0:
-            return _Plan(math.inf, 0, backlogs)
         if want >= min_batch_size(self._executor.slots + prefetch):
             return _Plan(-math.inf, want, backlogs)
-        return _Plan(self._claimed_at + FAST_POLL_INTERVAL, want, backlogs)
+        if self._free_slots(self._executor.prefetch.count) > 0:
+            return _Plan(self._claimed_at + FAST_POLL_INTERVAL, want, backlogs)
+        return _Plan(math.inf, 0, backlogs)  # every slot has work, so wait for a larger batch
 
     def _next_limited(self, plan: _Plan) -> LimitedTopic | None:
         """Return the limited topic to claim next, unless it is the turn of the other topics."""

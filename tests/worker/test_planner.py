@@ -21,6 +21,7 @@ from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
 from sqlalchemy_brooq.worker import planner as planner_module
 from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.prefetch import Prefetch
 from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, Cursor, RoundRobin
 from sqlalchemy_brooq.worker.store import SearchResult
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -140,7 +141,7 @@ class Simulation:
         self.now = 0.0
         monkeypatch.setattr(planner_module, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr("sqlalchemy_brooq.worker.search.random", random.Random(0))
-        executor = SimpleNamespace(slots=10, free=lambda _: 10, plan_prefetch=lambda backlogs, _: (backlogs, 0))
+        executor = SimpleNamespace(slots=10, free=lambda _: 10, prefetch=Prefetch(), running=tuple)
         self.planners = [ClaimPlanner(["t"], LimitedTopics(), cast(Any, executor), 1.0) for _ in range(workers)]
         self.statements = self.full_searches = 0
         self.latencies: list[float] = []
