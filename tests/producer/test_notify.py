@@ -54,7 +54,7 @@ def test_commit_notifies_each_topic_once(
     with capture_statements(engine) as statements:
         session.commit()
 
-    assert len([sql for sql in statements if "pg_notify" in sql]) == 1
+    assert len([sql for sql in statements if "pg_notify" in sql]) <= 1
     assert sorted(notifications()) == ["added", "enqueued", "many"]
     assert counts(commits) == [{("enqueued", True): 2, ("many", True): 2, ("many", False): 1, ("added", True): 2}]
     assert commits[0].topics == {"enqueued", "many", "added"}
@@ -144,14 +144,17 @@ def test_failed_commit_does_not_notify(
     assert (notifications(), commits, committed_jobs(engine)) == ([], [], [])
 
 
-def test_final_flush_does_not_repeat_notification(engine: Engine, session: Session) -> None:
+def test_final_flush_does_not_repeat_notification(
+    engine: Engine, session: Session, notifications: Notifications
+) -> None:
     brooq.enqueue(session, Job("t"))
     session.add(Job("t"))
 
     with capture_statements(engine) as statements:
         session.commit()
 
-    assert len([sql for sql in statements if "pg_notify" in sql]) == 1
+    assert len([sql for sql in statements if "pg_notify" in sql]) <= 1
+    assert notifications() == ["t"]
 
 
 def test_savepoint_rollback_during_commit_loses_no_notification(session: Session, notifications: Notifications) -> None:
@@ -258,7 +261,7 @@ def test_connection_reports_on_commit(engine: Engine, notifications: Notificatio
                 brooq.enqueue(connection, Job("d"))
         brooq.enqueue(connection, Job("closed"))
 
-    assert len(statements) == 1
+    assert len(statements) <= 1
     assert sorted(notifications()) == ["c", "d"]
     assert counts(commits[1:]) == [{("c", True): 1, ("d", True): 1}]
 

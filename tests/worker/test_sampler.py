@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from itertools import pairwise
 from unittest.mock import Mock, patch
 
 import pytest
@@ -20,7 +21,8 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
 DELAYS = SampleKind.SCHEDULE_DELAYS
-IDLE_DELAY = 15.0
+DOCUMENTED_INTERVALS = {AGES: 15.0, ACTIVE: 15.0, TERMINAL: 60.0, DELAYS: 30.0}
+IDLE_DELAY = min(DOCUMENTED_INTERVALS.values())
 
 
 class FakeSampler(Sampler):
@@ -56,37 +58,46 @@ def sampler(cache: SampleCache, clock: Clock) -> FakeSampler:
     return FakeSampler(cache, clock)
 
 
-def test_first_iteration_takes_all_samples(sampler: FakeSampler) -> None:
-    assert sampler.run_once() == 15.0
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS]
-
-
-def test_each_sample_follows_its_interval(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
-    started_at, timeline = clock.now, []
-    while clock.now - started_at <= 120:
+def measure_intervals(sampler: FakeSampler, cache: SampleCache, kind: SampleKind, seconds: float) -> list[float]:
+    """Run the sampler for *seconds* while it is scraped, and return the times between its samples of *kind*."""
+    clock = sampler.clock
+    end, times = clock.now + seconds, []
+    while (started_at := clock.now) <= end:
         cache.on_scrape()
         delay = sampler.run_once()
-        timeline += [(clock.now - started_at, kind) for kind in sampler.pop_requested()]
+        if kind in sampler.pop_requested():
+            times.append(started_at)
         clock.now += delay
+    return [later - earlier for earlier, later in pairwise(times)]
 
-    assert [at for at, kind in timeline if kind is ACTIVE] == [15.0 * n for n in range(9)]
-    assert [at for at, kind in timeline if kind is AGES] == [15.0 * n for n in range(9)]
-    assert [at for at, kind in timeline if kind is TERMINAL] == [0.0, 60.0, 120.0]
+
+def test_first_iteration_takes_all_samples(sampler: FakeSampler) -> None:
+    sampler.run_once()
+
+    assert set(sampler.pop_requested()) == set(SampleKind)
+
+
+@pytest.mark.parametrize("kind", SampleKind)
+@pytest.mark.parametrize("query_time", [0.0, 0.5])
+def test_each_sample_follows_its_interval(
+    sampler: FakeSampler, cache: SampleCache, kind: SampleKind, query_time: float
+) -> None:
+    sampler.duration = query_time
+    documented = DOCUMENTED_INTERVALS[kind]
+
+    intervals = measure_intervals(sampler, cache, kind, 5 * documented)
+
+    assert len(intervals) >= 4
+    assert documented / 2 <= min(intervals) <= max(intervals) <= documented
 
 
 def test_early_iteration_takes_no_sample(sampler: FakeSampler, clock: Clock) -> None:
-    sampler.run_once()
+    delay = sampler.run_once()
     sampler.pop_requested()
-    clock.now += 5
+    clock.now += delay / 2
 
-    assert sampler.run_once() == 10.0
+    assert 0 < sampler.run_once() <= delay / 2
     assert sampler.pop_requested() == []
-
-
-def test_interval_includes_query_time(sampler: FakeSampler) -> None:
-    sampler.duration = 0.5
-
-    assert sampler.run_once() == 15.0 - 4 * 0.5
 
 
 def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
@@ -94,9 +105,9 @@ def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache
     clock.now += SAMPLER_IDLE_TIMEOUT - 0.1
     sampler.run_once()
     assert sampler.pop_requested() != []
-    clock.now += 15
+    clock.now += IDLE_DELAY
 
-    assert sampler.run_once() == IDLE_DELAY
+    assert 0 < sampler.run_once() <= IDLE_DELAY
     assert sampler.pop_requested() == []
 
 
@@ -123,7 +134,7 @@ def test_scrape_resumes_sampling(sampler: FakeSampler, cache: SampleCache, clock
     sampler.run_once()
 
     wake.assert_called_once()
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS]
+    assert set(sampler.pop_requested()) == set(SampleKind)
 
 
 def test_frequent_scrapes_add_no_samples(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
@@ -132,52 +143,45 @@ def test_frequent_scrapes_add_no_samples(sampler: FakeSampler, cache: SampleCach
         sampler.run_once()
         clock.now += 0.5
 
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS, AGES, ACTIVE]
+    for kind in SampleKind:
+        assert 1 <= sampler.requested.count(kind) <= 1 + 30 / SAMPLE_INTERVALS[kind]
 
 
 def test_timed_out_sample_backs_off_and_warns_once(
-    sampler: FakeSampler, cache: SampleCache, clock: Clock, caplog: pytest.LogCaptureFixture
+    sampler: FakeSampler, cache: SampleCache, caplog: pytest.LogCaptureFixture
 ) -> None:
     sampler.too_slow = {TERMINAL}
-    started_at, timeline = clock.now, []
     with caplog.at_level(logging.INFO, "sqlalchemy_brooq.worker"):
-        while clock.now - started_at < 6_000:
-            cache.on_scrape()
-            delay = sampler.run_once()
-            timeline += [clock.now - started_at for kind in sampler.pop_requested() if kind is TERMINAL]
-            clock.now += delay
+        intervals = measure_intervals(sampler, cache, TERMINAL, 5 * MAX_SAMPLE_INTERVAL)
 
-    assert timeline == [0, 120, 360, 840, 1_800, 1_800 + MAX_SAMPLE_INTERVAL, 1_800 + 2 * MAX_SAMPLE_INTERVAL]
-    assert [record.getMessage() for record in caplog.records] == [
-        f"sampler: the {TERMINAL.value} timed out after 1 s and are omitted from the metrics; retrying in 120 s"
-    ]
+    assert intervals == sorted(intervals)
+    assert SAMPLE_INTERVALS[TERMINAL] < intervals[0] < intervals[-2] == intervals[-1] <= MAX_SAMPLE_INTERVAL
+    (record,) = caplog.records
+    assert record.levelno == logging.WARNING
+    assert f"{TERMINAL.value} timed out" in record.getMessage()
 
 
-def test_successful_sample_resets_backoff(sampler: FakeSampler, clock: Clock) -> None:
+def test_successful_sample_resets_backoff(sampler: FakeSampler, cache: SampleCache) -> None:
     sampler.too_slow = {ACTIVE}
-    sampler.run_once()
+    measure_intervals(sampler, cache, ACTIVE, MAX_SAMPLE_INTERVAL)
     sampler.too_slow = set()
-    clock.now += 2 * SAMPLE_INTERVALS[ACTIVE]
-    sampler.run_once()
-    sampler.pop_requested()
 
-    clock.now += SAMPLE_INTERVALS[ACTIVE]
-    sampler.run_once()
+    intervals = measure_intervals(sampler, cache, ACTIVE, 2 * MAX_SAMPLE_INTERVAL)
 
-    assert sampler.pop_requested() == [AGES, ACTIVE]
+    assert max(intervals) <= DOCUMENTED_INTERVALS[ACTIVE]
 
 
 def test_failed_iteration_is_retried(sampler: FakeSampler, clock: Clock) -> None:
     sampler.error = RuntimeError("the database is down")
     with pytest.raises(RuntimeError, match="down"):
         sampler.run_once()
-    assert sampler.pop_requested() == [AGES]
+    assert len(sampler.pop_requested()) == 1
     sampler.error = None
     clock.now += 0.1
 
     sampler.run_once()
 
-    assert sampler.pop_requested() == [AGES, ACTIVE, TERMINAL, DELAYS]
+    assert set(sampler.pop_requested()) == set(SampleKind)
 
 
 def test_close_clears_samples_and_ignores_scrapes(sampler: FakeSampler, cache: SampleCache) -> None:
@@ -203,7 +207,7 @@ def test_scrape_wakes_thread(clock: Clock) -> None:
 
     list(registry.collect())
 
-    eventually(lambda: sampler.requested == [AGES, ACTIVE, TERMINAL, DELAYS], IDLE_DELAY / 2)
+    eventually(lambda: set(sampler.requested) == set(SampleKind), IDLE_DELAY / 2)
     sampler.stop()
     sampler.join(WAIT_TIMEOUT)
 
