@@ -47,7 +47,7 @@ nitpicky = True
 nitpick_ignore_regex = [
     # Internal types that appear in signatures.
     ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function)"),
-    ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.Outside)"),
+    ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.SideEffects)"),
     ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
     ("py:class", r"(sqlalchemy_brooq\.(claim|models)\.)?~?(_Hook|_P(\.\w+)?)"),
     ("py:class", r"dataclasses\.InitVar|WSGIApplication"),
