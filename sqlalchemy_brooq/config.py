@@ -114,7 +114,7 @@ def _check_integer(value: object) -> int:
 def _check_integer_or_auto(value: object) -> object:
     if value == "auto":
         return value
-    if not isinstance(value, int):
+    if not isinstance(value, int) or isinstance(value, bool):
         raise ValueError(f"must be an integer or 'auto', got {short_repr(value)}")  # noqa: TRY004
     return _check_integer(value)
 

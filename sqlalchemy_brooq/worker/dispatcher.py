@@ -73,7 +73,7 @@ class Dispatcher(Service):
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
-        if self._planner.last_claim_full:
+        if self._planner.is_draining:
             self._group.executor.linger()
         now = time.monotonic()
         if self._orphans.is_due(now):

@@ -35,6 +35,7 @@ class _Plan(NamedTuple):
     due_at: float
     want: int = 0
     backlogs: Sequence[Backlog] = ()
+    equal_shares: bool = False
 
 
 class ClaimPlanner:
@@ -74,7 +75,8 @@ class ClaimPlanner:
         self._follows_notification = False
         self._last_claim_limited = False
         self._limited_allowed_at = 0.0
-        self.last_claim_full = False
+        self.is_draining = False
+        """Whether the latest claim found jobs, and has probably left more."""
 
     def poll(self, store: JobStore, now: float) -> None:
         """Search for ready jobs, and check the limited topics that have some, if it is time to."""
@@ -97,7 +99,7 @@ class ClaimPlanner:
                 # Its jobs must start at once. If others were claimed meanwhile, no slot might ever be free.
                 request = self._request_limited(topic)
             elif plan.due_at <= now:
-                request = self._round_robin.request(plan.want, plan.backlogs)
+                request = self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
                 self._claimed_at = now
             else:
                 request = None
@@ -123,7 +125,7 @@ class ClaimPlanner:
                 self._limited_allowed_at = started + (finished - started) / MAX_LIMITED_SHARE
             elif claims is not None:
                 self._round_robin.record(request, claims)
-                self.last_claim_full = len(claims) >= request.want
+                self.is_draining = bool(claims and self._round_robin.backlogs())
                 if claims:
                     self._searches.record_claim(finished)
                 elif self._follows_notification:
@@ -150,7 +152,7 @@ class ClaimPlanner:
     def has_backlog(self, now: float) -> bool:
         """Return whether jobs are probably ready, and enough slots are free for a large claim."""
         with self._condition:
-            return self.last_claim_full and self._plan(now).due_at == -math.inf
+            return self.is_draining and self._plan(now).due_at == -math.inf
 
     def hint(self, topics: Collection[str] | None = None) -> None:
         """Note that jobs of *topics*, or of any, were enqueued."""
@@ -223,10 +225,11 @@ class ClaimPlanner:
             return _Plan(math.inf)
         backlogs, prefetch = self._executor.prefetch.plan(available, self._executor.running(), now)
         want = min(self._free_slots(prefetch), MAX_BATCH_SIZE)
+        equal_shares = prefetch > 0 and self._executor.prefetch.equal_shares
         if want >= min_batch_size(self._executor.slots + prefetch):
-            return _Plan(-math.inf, want, backlogs)
+            return _Plan(-math.inf, want, backlogs, equal_shares)
         if self._free_slots(self._executor.prefetch.count) > 0:
-            return _Plan(self._claimed_at + FAST_POLL_INTERVAL, want, backlogs)
+            return _Plan(self._claimed_at + FAST_POLL_INTERVAL, want, backlogs, equal_shares)
         return _Plan(math.inf, 0, backlogs)  # every slot has work, so wait for a larger batch
 
     def _next_limited(self, plan: _Plan) -> LimitedTopic | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from itertools import takewhile
+from statistics import fmean
 from typing import Final, Literal
 
 from sqlalchemy_brooq.worker.attempt import Attempt
@@ -15,8 +16,8 @@ TARGET_WAIT: Final = 0.04
 """Seconds within which an automatically prefetched job is expected to start. Slower topics are not prefetched."""
 MAX_WAIT: Final = 1.0
 """Seconds after which such a job is returned if it has not started."""
-SMOOTHING: Final = 0.05
-"""The weight of the latest run time in a topic's moving average."""
+MAX_SAMPLES: Final = 20
+"""The number of runs after which a topic's average becomes a moving one."""
 MIN_RUN_TIME: Final = 1e-6
 
 
@@ -25,6 +26,8 @@ class Prefetch:
 
     max_wait = math.inf
     """Seconds after which a waiting job is returned."""
+    equal_shares = False
+    """Whether a backlog may get no more than its share of a claim that prefetches."""
 
     def __init__(self, count: int = 0) -> None:
         self.count = count
@@ -44,18 +47,22 @@ class AutoPrefetch(Prefetch):
     """As many jobs may wait as the *slots* are expected to start within `TARGET_WAIT`."""
 
     max_wait = MAX_WAIT
+    equal_shares = True  # otherwise the slowest topic could get all that the average allows
 
     def __init__(self, slots: int) -> None:
         super().__init__()
         self._slots = slots
         self._run_times: dict[str, float] = {}
+        self._samples: dict[str, int] = {}
 
     def record(self, attempt: Attempt, seconds: float) -> None:
         """Update the topic's average. Without a lock, a concurrent update may be lost, which does not matter."""
         # If the process dies, every claimed job is requeued, so waiting would use up max_requeues.
         if attempt.handler.options.max_requeues is None:
-            average = self._run_times.get(attempt.handler.topic, seconds)
-            self._run_times[attempt.handler.topic] = average + SMOOTHING * (seconds - average)
+            topic = attempt.handler.topic
+            samples = self._samples[topic] = min(self._samples.get(topic, 0) + 1, MAX_SAMPLES)
+            average = self._run_times.get(topic, seconds)
+            self._run_times[topic] = average + (seconds - average) / samples
 
     def plan(
         self, backlogs: Sequence[Backlog], running: Collection[Attempt], now: float
@@ -67,7 +74,7 @@ class AutoPrefetch(Prefetch):
         if not fast or (len(fast) < len(peers) and len(fast) < free_slots):
             return backlogs, 0
         finishing = sum(self._is_fast(each.handler.topic) and now - each.started_at < TARGET_WAIT for each in running)
-        run_time = max(MIN_RUN_TIME, *(self._run_times[backlog.topic] for backlog in fast))
+        run_time = max(fmean([self._run_times[backlog.topic] for backlog in fast]), MIN_RUN_TIME)
         return fast, min(int((free_slots + finishing) * TARGET_WAIT / run_time), MAX_BATCH_SIZE)
 
     def _is_fast(self, topic: str) -> bool:

@@ -76,8 +76,13 @@ class RoundRobin:
         included = [backlog for backlog in self._cursors if backlog.topic not in excluded]
         return sorted(included, key=attrgetter("priority"), reverse=True)
 
-    def request(self, want: int, backlogs: Sequence[Backlog] | None = None) -> ClaimRequest:
-        """Return a request for *want* jobs from *backlogs*, by default from all."""
+    def request(
+        self, want: int, backlogs: Sequence[Backlog] | None = None, *, equal_shares: bool = False
+    ) -> ClaimRequest:
+        """Return a request for *want* jobs from *backlogs*, by default from all.
+
+        With *equal_shares*, what one backlog leaves of its share is not offered to the others.
+        """
         branches: list[Branch] = []
         for _, group in groupby(self.backlogs() if backlogs is None else backlogs, attrgetter("priority")):
             peers = list(group)
@@ -85,7 +90,7 @@ class RoundRobin:
             branches += (Branch(each, share, 0, self._cursors[each]) for each in peers[: want + SPARE_TOPICS])
             if len(peers) > want + SPARE_TOPICS:
                 break  # those that were left out come before any second job or lower priority
-            if share < want:
+            if share < want and not equal_shares:
                 branches += (Branch(each, want - share, share, self._cursors[each]) for each in peers)
         return ClaimRequest(want, branches)
 

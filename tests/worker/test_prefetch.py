@@ -5,12 +5,15 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import Any, Final, cast
 
 import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker.prefetch import AutoPrefetch
+from sqlalchemy_brooq.worker.roundrobin import START, Backlog, RoundRobin
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -69,7 +72,7 @@ def test_auto_is_the_default() -> None:
 
 @pytest.mark.parametrize("value", ["Auto", "5", -1, True, None, 1.5])
 def test_invalid_setting(value: Any) -> None:
-    with pytest.raises(brooq.ConfigError, match=f"prefetch.*{value}"):
+    with pytest.raises(brooq.ConfigError, match=f"prefetch.*'auto'.*{value}"):
         brooq.Config(prefetch=value)
 
 
@@ -83,6 +86,22 @@ def test_quick_jobs_are_claimed_in_batches(
         eventually(all_settled(engine))
 
     assert sum("(want)s" in statement for statement in statements) < 500 / SLOTS / 2
+
+
+def test_one_slower_topic_does_not_end_prefetching() -> None:
+    prefetch = AutoPrefetch(SLOTS)
+    run_times = {"slower": 0.03, **{f"t{number}": 0.0002 for number in range(199)}}
+    for topic, seconds in run_times.items():
+        handler = SimpleNamespace(topic=topic, options=SimpleNamespace(max_requeues=None))
+        prefetch.record(cast(Any, SimpleNamespace(handler=handler)), seconds)
+    round_robin = RoundRobin()
+    round_robin.update({Backlog(0, topic): START for topic in run_times}, complete=True)
+
+    backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
+
+    request = round_robin.request(count, backlogs, equal_shares=prefetch.equal_shares)
+    assert count > 100
+    assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
 
 
 @pytest.mark.parametrize(
