@@ -134,9 +134,15 @@ def _make_persistent(session: Session, job: Job) -> None:
     state = instance_state(job)
     relationship_changes = {name: old for name, old in original_values(state).items() if name not in _COLUMNS}
     job.__dict__[LAST_TOPIC] = job.__dict__.get("topic", "?")
+    # Adding a pending job has cascaded already. Doing so again would add objects that the application has left out.
+    hidden = [name for name in relationship_changes if state.pending and name in job.__dict__]
     make_transient(job)  # unlike expunge(), it does not cascade
     make_transient_to_detached(job)
-    add_quietly(session, job)
+    related = {name: job.__dict__.pop(name) for name in hidden}
+    try:
+        add_quietly(session, job)
+    finally:
+        job.__dict__.update(related)
     if relationship_changes:  # the flush still has to write these
         original_values(state).update(relationship_changes)
         flag_dirty(job)

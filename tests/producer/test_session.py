@@ -333,6 +333,20 @@ def test_delete_orphan_children_move_to_existing_job(
     assert [row.id for row in committed_jobs(shop)] == [existing or first.id]
 
 
+@pytest.mark.filterwarnings("ignore:Object of type <Parcel> not in session")
+@pytest.mark.parametrize("key", [None, "K"])
+def test_inserting_job_does_not_add_related_objects_to_session(session: Session, key: str | None) -> None:
+    job = LoggedJob("t", idempotency_key=key)
+    job.parcels += [Parcel(id=1), expunged := Parcel(id=2)]
+    session.add(job)
+    session.expunge(expunged)
+    Parcel(id=3, job=job)  # a backref does not cascade
+
+    session.commit()
+
+    assert session.scalars(select(Parcel.id)).all() == [1]
+
+
 @pytest.mark.filterwarnings("error")
 def test_collections_are_usable_after_rollback(session: Session) -> None:
     job = LoggedJob("t")
