@@ -302,8 +302,8 @@ class _Intercepted(Exception):  # noqa: N818
 
 
 # On the class, because changing the listeners of an engine would break the threads that are calling them. It runs
-# before the application's listeners, which `_connect_options` calls for each connection.
-@event.listens_for(PGDialect, "do_connect", insert=True)
+# before the listeners of an engine, but after those that were put on a class before this module was imported.
+@event.listens_for(PGDialect, "do_connect")
 def _intercept_connect(dialect: Dialect, _record: object, args: list[Any], options: dict[str, Any]) -> None:
     if _probed_dialect.get() is dialect:
         raise _Intercepted(args, options)
@@ -318,11 +318,11 @@ def _find_connect_arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]]:
         pool.connect().invalidate()  # only a custom creator gets as far as connecting
     except _Intercepted as intercepted:
         return intercepted.arguments
-    except Exception as error:  # noqa: BLE001 - from a custom creator
+    except Exception as error:  # noqa: BLE001 - from a custom creator, or a listener that runs before ours
         cause = error
     finally:
         _probed_dialect.reset(token)
-    raise _unsupported("creator, async_creator or pool argument") from cause
+    raise _unsupported("creator, async_creator or pool argument, or a global do_connect listener") from cause
 
 
 def _connect_options(
