@@ -395,9 +395,10 @@ class GuardedSession:
             return
         if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
             return
-        has_ended = _is_idle(self._driver_connection)
-        if has_ended or (self.is_marked and _query(self.connection, _HAS_MARK) is False):
+        if _is_idle(self._driver_connection):
             self._reject(_ENDED_MESSAGE)
+        if self.is_marked and _query(self.connection, _HAS_MARK) is False:
+            self._reject(f"{_ENDED_MESSAGE}. RESET ALL also causes this error: reset settings by name")
 
     def check_other_binds(self) -> None:
         """Raise `TransactionMisused` if the application has written to another bind, or tried to."""
@@ -517,7 +518,10 @@ class _ReadOnlyBind:
         self._reject = reject
         # With the test helpers, it shares a transaction that already has writes.
         self._can_ask_server = connection.dialect.name == "postgresql" and not _query(connection, has_written())
+        self._driver_connection = connection.connection.driver_connection
+        self._in_transaction = self._can_ask_server and not _is_idle(self._driver_connection)
         self._sqlite_version = self._read_sqlite_version()
+        event.listen(connection, "commit", self._before_commit)
         event.listen(connection, "before_cursor_execute", self._before_statement)
         event.listen(connection, "after_cursor_execute", self._after_statement)
 
@@ -529,6 +533,7 @@ class _ReadOnlyBind:
 
     def release(self) -> None:
         """Allow writes again, before the connection returns to its pool."""
+        event.remove(self._connection, "commit", self._before_commit)
         event.remove(self._connection, "before_cursor_execute", self._before_statement)
         event.remove(self._connection, "after_cursor_execute", self._after_statement)
 
@@ -538,6 +543,10 @@ class _ReadOnlyBind:
             return None
         return self._connection.exec_driver_sql("SELECT total_changes(), * FROM pragma_schema_version").one()
 
+    def _before_commit(self, _connection: Any) -> None:
+        if self.has_written():
+            self._reject(self.message)
+
     def _before_statement(self, _connection: Any, _cursor: Any, _sql: str, _values: Any, context: Any, _: bool) -> None:
         if context.isinsert or context.isupdate or context.isdelete or context.isddl:
             self._reject(self.message)
@@ -545,7 +554,8 @@ class _ReadOnlyBind:
     def _after_statement(self, _connection: Any, cursor: Any, *_: Any) -> None:
         changed_rows = cursor.description is None and cursor.rowcount > 0
         tag = getattr(cursor, "statusmessage", None) or ""
-        if changed_rows or tag.startswith(_WRITE_TAGS):
+        has_ended = self._in_transaction and _is_idle(self._driver_connection)  # the server no longer knows of writes
+        if changed_rows or has_ended or tag.startswith(_WRITE_TAGS):
             self._reject(self.message)
 
 

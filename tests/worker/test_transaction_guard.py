@@ -188,6 +188,42 @@ def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make
     assert count_rows(empty_engine, "note") == 1
 
 
+@all_drivers
+def test_commit_does_not_hide_write_to_second_database(
+    engine: Engine, empty_engine: Engine, make_queue: MakeQueue, driver: str
+) -> None:
+    Note.metadata.create_all(empty_engine)
+    actions = {
+        "connection": steps(
+            sql("WITH added AS (INSERT INTO note (n) VALUES (1) RETURNING n) TABLE added", Note),
+            lambda session: session.connection(bind_arguments={"mapper": Note}).commit(),
+        ),
+        "text": steps(
+            sql("WITH added AS (INSERT INTO note (n) VALUES (2) RETURNING n) TABLE added", Note), sql("COMMIT", Note)
+        ),
+    }
+
+    results = run(engine, make_queue, driver, actions, binds={Note: connect(empty_engine.url, driver)})
+
+    assert results == dict.fromkeys(actions, MISUSED)
+    with empty_engine.connect() as connection:
+        assert connection.scalars(select(Note.n)).all() == [2]  # SQL text is only detected
+
+
+def test_error_names_reset_all_as_a_cause(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+
+    @queue.task("t", transactional=True)
+    def reset(session: Session) -> None:
+        session.execute(text("RESET ALL"))
+
+    (job_id,) = add_jobs(engine, reset.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    assert "RESET ALL" in job_row(engine, job_id)["last_error"]
+
+
 def test_callback_cannot_write_to_sqlite(engine: Engine, make_queue: MakeQueue, tmp_path: Path) -> None:
     other = create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool)
     Note.metadata.create_all(other)
