@@ -61,7 +61,7 @@ _SYNONYMS: Final = {
 }
 """Names from other queues, for which the closest spelling would be a misleading suggestion."""
 
-Wakeup: TypeAlias = Literal["listen", "poll"]
+WakeupMode: TypeAlias = Literal["listen", "poll"]
 Interrupt: TypeAlias = Literal["cooperative", "raise"]
 OnInvalid: TypeAlias = Literal["retry", "dead"]
 Missed: TypeAlias = Literal["latest", "all"]
@@ -324,10 +324,10 @@ class Config(_Settings):
     poll_interval: _Duration = Setting(
         DURATION, "1s", _POSITIVE, help="How often an idle worker polls for jobs, plus a random jitter of up to half."
     )
-    wakeup: Setting[Wakeup, Wakeup] = Setting(
+    wakeup: Setting[WakeupMode, WakeupMode] = Setting(
         STRING,
         "listen",
-        _one_of(Wakeup),
+        _one_of(WakeupMode),
         help="With listen, PostgreSQL notifies workers of new jobs; with poll, they only poll.",
     )
     lease: _Duration = Setting(
