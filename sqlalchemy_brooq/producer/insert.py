@@ -151,7 +151,7 @@ def insert_graph(
         results = insert_rows(connection, rows, **options)
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
-        changes.count(row.topic, created=result.created, scheduled=_is_scheduled(row))
+        changes.count(row.topic, created=result.created, scheduled=_needs_no_wakeup(row))
         if result.table_oid:
             changes.tables.add(result.table_oid)
         if result.is_due:  # workers skip a debounced job while it is locked
@@ -159,7 +159,7 @@ def insert_graph(
     return inserted
 
 
-def _is_scheduled(row: InsertParams) -> bool:
+def _needs_no_wakeup(row: InsertParams) -> bool:
     """Return whether a worker that was notified of the job would have stopped looking by the time that it is due."""
     delay, available_at = row.extra.get("delay"), row.extra.get("available_at")
     if isinstance(available_at, datetime):

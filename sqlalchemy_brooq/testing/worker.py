@@ -46,7 +46,7 @@ from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
-from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
@@ -367,7 +367,7 @@ class _SingleJobPlanner(ClaimPlanner):
         if not self.is_looking:
             return None
         if (topic := self._turns[0]) is not None:
-            return RoundRobin([topic.name]).request(1)._replace(limited=topic)
+            return limited_request(topic, 1)
         return self._order.request(1)
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _started: float, _finished: float) -> None:

@@ -233,7 +233,7 @@ class Dispatcher(Service):
             self._planner.resume()
         if released:
             self._tracker.reporter.released(released)
-            self._planner.claim_now()
+            self._planner.search_now()
         self._orphans.schedule_next(now)
 
 

@@ -39,6 +39,7 @@ CHECK_INTERVAL: Final = 0.5
 """Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
 MAX_CHECK_SHARE: Final = 0.2
 """The share of time that these checks may take."""
+MAX_PAUSE: Final = 2.0
 RECLAIM_INTERVAL: Final = 5.0
 """Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
 MIN_KEY, MAX_KEY = -(2**63), 2**63 - 1
@@ -49,10 +50,15 @@ SPEND_TOKENS: Final = limits_sql.spend_tokens()
 NEXT_JOBS: Final = limits_sql.next_jobs()
 
 
+def end_of_pause(started_at: float, finished_at: float, share: float) -> float:
+    """Return when to repeat some work so that it takes only this *share* of the time, but within `MAX_PAUSE`."""
+    return min(started_at + (finished_at - started_at) / share, finished_at + MAX_PAUSE)
+
+
 class LimitedTopics:
     """The limited topics of a worker, and which of them are worth a claim. Times are monotonic seconds.
 
-    Such a claim takes several statements, and often finds that no job may start. So a topic with ready jobs is claimed
+    Such a claim takes several statements, and often finds that no job may start. So a keyed topic is claimed
     only after something has changed: a job has ended here, or one statement for all topics shows a new checksum.
     """
 
@@ -99,11 +105,11 @@ class LimitedTopics:
                 return
             self._checked_at, self._check_at = started_at, started_at + CHECK_INTERVAL
             topics = [self._topics[name] for name in self._checksums]
-        statuses = {status.topic: status for status in fetch_statuses(topics)}
+        try:
+            statuses = {status.topic: status for status in fetch_statuses(topics)}
+        finally:  # a check that keeps timing out must leave time for claims
+            self._check_allowed_at = end_of_pause(started_at, time.monotonic(), MAX_CHECK_SHARE)
         with self._lock:
-            self._check_allowed_at = started_at + min(
-                (time.monotonic() - started_at) / MAX_CHECK_SHARE, RECLAIM_INTERVAL
-            )
             for topic in topics:
                 self._compare(topic, statuses.get(topic.name))
             if started_at >= self._reclaim_at:
@@ -140,7 +146,7 @@ class LimitedTopics:
     def _compare(self, topic: LimitedTopic, status: Any) -> None:
         if status is None:
             self._checksums.pop(topic.name, None)
-        elif status.checksum != self._checksums.get(topic.name):
+        elif topic.keys is None or status.checksum != self._checksums.get(topic.name):  # only keys hide ready jobs
             self._checksums[topic.name] = status.checksum
             if status.running < (topic.options.global_concurrency or math.inf):
                 topic.mark_changed()

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
-from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, end_of_pause
+from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.search import FAST_POLL_WINDOW, Search, SearchSchedule
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, JobStore, SearchResult, min_batch_size
 
@@ -122,10 +122,14 @@ class ClaimPlanner:
             self._condition.notify_all()
             if request.limited is not None:
                 self._limited.end_claim(request.limited, again=claims is None or len(claims) >= request.want)
-                self._limited_allowed_at = started + (finished - started) / MAX_LIMITED_SHARE
+                self._limited_allowed_at = end_of_pause(started, finished, MAX_LIMITED_SHARE)
+                if claims:
+                    self._searches.forget_misses()
             elif claims is not None:
                 self._round_robin.record(request, claims)
                 self.is_draining = bool(claims and self._round_robin.backlogs())
+                if len(claims) < request.want:
+                    self._searches.postpone(finished)
                 if claims:
                     self._searches.record_claim(finished)
                 elif self._follows_notification:
@@ -163,7 +167,7 @@ class ClaimPlanner:
                 self._searches.notify(served, now)
                 self._limited.notify(served, now + FAST_POLL_WINDOW)
 
-    def claim_now(self) -> None:
+    def search_now(self) -> None:
         """Make the next search due immediately."""
         with self._condition:
             self._searches.search_now()
@@ -248,7 +252,7 @@ class ClaimPlanner:
         if want <= 0:
             return None
         self._limited.begin_claim(topic)
-        return RoundRobin([topic.name]).request(want)._replace(limited=topic)
+        return limited_request(topic, want)
 
     def _free_slots(self, prefetch: int = 0) -> int:
         return self._executor.free(prefetch) - self._reserved_slots

@@ -102,11 +102,16 @@ class RoundRobin:
             cursor = self._cursors.get(backlog)
             if cursor is None or cursor < start:  # another dispatcher has emptied it, or found earlier jobs
                 continue
-            if backlog in emptied:
+            if backlog in emptied and cursor == start:  # otherwise another dispatcher has found more jobs meanwhile
                 del self._cursors[backlog]
             elif claim := last_claims.get(backlog):
                 del self._cursors[backlog]
                 self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
+
+
+def limited_request(topic: LimitedTopic, want: int) -> ClaimRequest:
+    """Return a request for *want* jobs of a *topic* with limits, at any priority."""
+    return RoundRobin([topic.name]).request(want)._replace(limited=topic)
 
 
 def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:

@@ -63,6 +63,7 @@ class SearchSchedule:
         self._searched_at = -math.inf
         self._valid_from = -math.inf  # when the latest result arrived
         self._duration = 0.0
+        self._postponed_until = -math.inf
         self._since: datetime | None = None
         self._full_allowed_at = 0.0
         self._was_partial = False
@@ -81,7 +82,7 @@ class SearchSchedule:
             age = max(self._duration / BACKLOG_SEARCH_SHARE, MIN_RESULT_AGE)
             if self._is_notified:
                 age = self._duration / MAX_SEARCH_SHARE
-            return self._valid_from + min(age, MAX_RESULT_AGE)
+            return max(self._valid_from + min(age, MAX_RESULT_AGE), self._postponed_until)
         full_at = self._full_allowed_at if self._was_partial else math.inf
         return min(self._poll_at, full_at, max(self._follow_up_at(), self._ignore_until))
 
@@ -94,6 +95,13 @@ class SearchSchedule:
     def search_now(self) -> None:
         """Make the next search due immediately."""
         self._poll_at, self._valid_from = 0.0, -math.inf
+
+    def postpone(self, now: float) -> None:
+        """Let a claim that has left slots free continue with the remaining backlogs.
+
+        A search could find a higher priority again each time, and the lower ones would never be reached.
+        """
+        self._postponed_until = now + MIN_RESULT_AGE
 
     def begin(self, now: float) -> Search:
         """Start a search, which must end with `finish` or `fail`."""
@@ -122,6 +130,10 @@ class SearchSchedule:
         """Note that a claim found jobs."""
         self._arrival_interval = min(now - self._found_at, FAST_POLL_WINDOW)
         self._found_at = now
+        self.forget_misses()
+
+    def forget_misses(self) -> None:
+        """Follow every notification again."""
         self._ignore_until = -math.inf
 
     def record_miss(self, now: float) -> None:

@@ -202,7 +202,7 @@ class JobStore:
 
     def search(self, topics: Collection[str], since: datetime | None = None) -> SearchResult:
         """Find out which of *topics* have ready jobs. With *since*, ignore the jobs that became ready before it."""
-        [(*arrays, as_of, seconds)] = self.execute(SEARCH, topics=topics, since=since)
+        [(*arrays, as_of, seconds)] = self.execute(SEARCH, topics=topics, since=since, skip=self._rejected_jobs())
         backlogs, paused = {}, set()
         for priority, topic, is_paused, available_at, job_id in zip(*(each or () for each in arrays), strict=True):
             if is_paused:
@@ -340,10 +340,13 @@ class JobStore:
             topic.keys.search_unkeyed(self.execute)
         with self._connection.transaction(timeout=self._timeout) as connection:
             sent_at = time.monotonic()
-            rejected = {job_id for job_id, until in self._quarantine.items() if until > sent_at}
-            claimed = topic.claim(connection, want, rejected, partial(write, connection, topic.name))
+            claimed = topic.claim(connection, want, self._rejected_jobs(), partial(write, connection, topic.name))
         rows = self.execute(READ_CLAIMED, **claim_parameters(self._worker, claimed)) if claimed else ()
         return DispatchResult((), *self._load_claims(rows), sent_at)
+
+    def _rejected_jobs(self) -> set[UUID]:
+        now = time.monotonic()
+        return {job_id for job_id, until in self._quarantine.items() if until > now}
 
     def _claim_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
         parameters = {"worker": self._worker, "lease": self.lease, "topic_name": topic, "ids": ids}
@@ -387,7 +390,8 @@ class JobStore:
 
         limit = MAX_BATCH_SIZE + len(self._quarantine)  # enough to get past the rejected jobs
         widened = request._replace(branches=[branch._replace(limit=limit) for branch in request.branches])
-        candidates = self.execute(CANDIDATES, want=limit, **request_parameters(widened))
+        shares = self.execute(CANDIDATES, want=request.want, **request_parameters(request))
+        candidates = [*shares, *self.execute(CANDIDATES, want=limit, **request_parameters(widened))]
         ids = dict.fromkeys(row.id for row in candidates)  # branches may overlap
         return self._update_each("claim", ids, claim, request.want)
 

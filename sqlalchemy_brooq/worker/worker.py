@@ -265,7 +265,7 @@ class Worker:
         if left.releasable:
             self._resolver_wakeup.set()
         if left.ready:
-            self._dispatchers.planner.claim_now()
+            self._dispatchers.planner.search_now()
             self._dispatchers.wakeups.wake()
         return any(left)
 

@@ -16,7 +16,7 @@ from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.handlers import register, sync_and_async
 from tests.support.programs import program
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.recording import await_statements
+from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -295,3 +295,21 @@ def test_job_committed_behind_cursor_is_found_during_backlog(engine: Engine, mak
 
     eventually(lambda: job_row(engine, late)["state"] == "done")
     assert count_by_state(engine)["pending"] > 1_000
+
+
+def test_rejected_job_starves_no_other_topic(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_jobs(engine, "pending", topic="a", available_at="now() - interval '1 h'", meta="'{}'")
+    for topic in "ab":
+        insert_jobs(engine, "pending", topic=topic, count=100)
+    with engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD CHECK (meta IS NULL) NOT VALID"))
+    queue = make_queue(engine, workers=2, prefetch=0)
+    order: list[str] = []
+    for topic in "ab":
+        queue.task(topic)(lambda: order.append(brooq.current_claim().topic))
+
+    with capture_statements(engine) as statements, queue:
+        eventually(lambda: len(order) == 200)
+
+    assert order[:100].count("b") > 30
+    assert sum("(job_id)s" in statement for statement in statements) < 20  # claims of single jobs

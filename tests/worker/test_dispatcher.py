@@ -169,7 +169,7 @@ def test_pending_orphan_search_blocks_new_claims() -> None:
     assert (store.claims, store.searches) == (0, 0)
 
     planner.done(other_request, [], time.monotonic(), time.monotonic())
-    planner.claim_now()
+    planner.search_now()
     dispatcher.run_once()
     assert (store.claims, store.searches) == (1, 1)
 
@@ -181,7 +181,7 @@ def test_expired_orphan_search_does_not_block_claims() -> None:
     group.orphans.start(time.monotonic() - group.lease)  # as if the search window had passed
 
     planner.done(other_request, [], time.monotonic(), time.monotonic())
-    planner.claim_now()
+    planner.search_now()
     dispatcher.run_once()
     assert (store.claims, store.searches) == (1, 0)
 

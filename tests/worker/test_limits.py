@@ -14,7 +14,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.recording import capture_statements
+from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -413,6 +413,32 @@ def test_held_back_topics_are_claimed_only_after_a_change(
     )
 
     eventually(lambda: count_by_state(engine)["pending"] == topics * keys - 1)
+
+
+def test_unlocked_job_of_topic_without_keys_needs_no_change(
+    engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.RECLAIM_INTERVAL", 3_600)
+    add_jobs(engine, brooq.Job("t"))
+    with engine.begin() as connection:
+        connection.execute(text("SELECT FROM job FOR UPDATE"))
+        start({"global_concurrency": 1})
+        await_statements(engine, "count_leases", 2)
+
+    wait_for_states(engine, done=1)
+
+
+def test_failing_check_does_not_stop_other_topics(engine: Engine, start: Start) -> None:
+    @event.listens_for(engine, "before_cursor_execute", named=True)
+    def time_out(statement: str, **_: Any) -> None:
+        if "count_leases" in statement:
+            time.sleep(0.6)
+            raise TimeoutError
+
+    add_jobs(engine, brooq.Job("t"), *(brooq.Job("plain") for _ in range(20)))
+    start({"fifo": True})
+
+    wait_for_states(engine, done=20, pending=1)
 
 
 def test_key_is_freed_by_deleting_its_first_job(engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

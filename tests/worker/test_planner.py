@@ -126,6 +126,18 @@ def test_claim_in_progress_does_not_hide_jobs_that_a_search_has_found() -> None:
     assert [branch.cursor for branch in round_robin.request(1).branches] == [position(2)]
 
 
+def test_late_result_does_not_hide_jobs_that_another_claim_has_found() -> None:
+    round_robin, backlog = RoundRobin(), Backlog(0, "a")
+    round_robin.update({backlog: position(1)}, complete=True)
+    late = round_robin.request(5)
+    round_robin.update({backlog: position(2)}, complete=True)
+    round_robin.record(round_robin.request(1), [make_claim(0, "a", 2)])
+
+    round_robin.record(late, [make_claim(0, "a", 1)])
+
+    assert round_robin.backlogs() == [backlog]
+
+
 # -- ClaimPlanner
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.prefetch import AutoPrefetch
@@ -191,3 +191,23 @@ def test_prefetched_backlog_starves_no_other_topic(engine: Engine, make_queue: M
     queue.start()
 
     eventually(lambda: len(others) == 5)
+
+
+def test_locked_urgent_job_starves_no_lower_priority(
+    engine: Engine, make_queue: MakeQueue, release: threading.Event
+) -> None:
+    # With such slow claims, each one is followed by a search.
+    event.listen(engine, "after_cursor_execute", lambda *_: time.sleep(0.03))
+    create_worker(engine, make_queue, release).start()
+    run_jobs(engine, count=3)
+    with engine.begin() as connection:
+        brooq.pause(connection, "t")
+    add_jobs(engine, brooq.Job("t", priority=1))
+
+    with engine.begin() as holder:
+        holder.execute(text("SELECT FROM job FOR UPDATE"))
+        with engine.begin() as connection:
+            brooq.resume(connection, "t")
+        add_jobs(engine, *(brooq.Job("other") for _ in range(5)))
+
+        eventually(lambda: count_by_state(engine).get("done") == 5)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from sqlalchemy import (
+    all_,
     and_,
     any_,
     bindparam,
@@ -235,7 +236,8 @@ def search() -> AnySelect:
     of empty), the time ``as_of``, and the ``seconds`` that it took.
 
     A priority usually has few ready jobs, and these name the topics to look up. Only if it has more than `SAMPLE_SIZE`
-    is each topic looked up. Parameters: the array ``topics``, and ``since``, the earliest ``available_at`` or NULL.
+    is each topic looked up. Parameters: the array ``topics``; ``since``, the earliest ``available_at`` or NULL; and
+    optionally the array ``skip``, with the IDs of jobs to ignore.
     """
     level = priority_levels()
     since = func.coalesce(bindparam("since", type_=TIMESTAMP), MIN_TIMESTAMP)
@@ -263,6 +265,7 @@ def search() -> AnySelect:
         .where(
             is_ready(level.c.priority),
             JOB.c.topic == topic.c.topic,
+            JOB.c.id != all_(bindparam("skip", (), type_=UUID_ARRAY)),
             _is_at_or_after(sample.c.available_at, sample.c.id),  # the dead entries before it were read already
         )
         .order_by(JOB.c.available_at, JOB.c.id)
