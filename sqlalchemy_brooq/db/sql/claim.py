@@ -281,7 +281,10 @@ def search() -> AnySelect:
     }
     arrays = (func.array_agg(column).label(name) for name, column in columns.items())
     rows = level.join(sample, true()).join(topic, true()).join(first, true())
-    return select(*arrays, func.now().label("as_of"), elapsed_seconds().label("seconds")).select_from(rows)
+    result = select(*arrays, func.now().label("as_of"), elapsed_seconds().label("seconds")).select_from(rows)
+    # This locks nothing, but fails on a read-only server. After a failover, that one may never get another job.
+    no_jobs = select(JOB.c.id).where(false()).with_for_update(key_share=True)
+    return result.where(no_jobs.scalar_subquery().is_(None))
 
 
 def _is_at_or_after(available_at: ColumnElement[Any], job_id: ColumnElement[Any]) -> ColumnElement[bool]:
