@@ -26,6 +26,8 @@ from sqlalchemy_brooq.worker.runner import Runner
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
 LINGER_STEPS: Final = (0.002, 0.004, 0.008, 0.016)
 """Seconds between the checks of `Executor.linger`."""
+MIN_LINGER_RUN_TIME: Final = 0.0005
+"""Seconds. Quicker handlers finish many jobs during one statement, so their batches are large without lingering."""
 BUSY_CPU_SHARE: Final = 0.6
 """The share of one core above which the process counts as busy."""
 
@@ -130,8 +132,8 @@ class Executor:
     def linger(self) -> None:
         """Wait briefly for the running handlers while they keep the CPU busy, so that the next batch is larger.
 
-        More handlers would only compete for the GIL. Transactional and chaining handlers finish one by one, and would
-        cause a statement for every few jobs.
+        More handlers would only compete for the GIL. Transactional and chaining handlers finish one by one, as do all
+        that take about as long as a statement. They would cause a statement for every few jobs.
         """
         if not self._should_linger:
             return
@@ -291,7 +293,8 @@ class Executor:
         self._check_memory()
         with self._condition:
             self._running.pop(attempt, None)
-            self._should_linger = attempt.handler.options.transactional or bool(attempt.chained)
+            is_prefetching = seconds >= MIN_LINGER_RUN_TIME and bool(self._waiting)
+            self._should_linger = is_prefetching or attempt.handler.options.transactional or bool(attempt.chained)
             admitted = self._admit() if self._waiting else []
             idle = not self._running
             if idle or not self._admitting:
