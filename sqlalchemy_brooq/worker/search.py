@@ -28,12 +28,12 @@ MISS_BURST: Final = 3
 """After this many notifications without a job for it, a worker follows only one per `MISS_INTERVAL` seconds."""
 MAX_SEARCH_SHARE: Final = 0.1
 """The share of time that full searches may take, and during a backlog those that follow a notification."""
-BACKLOG_SEARCH_SHARE: Final = 0.03
-"""The same for the other searches during a backlog."""
+BACKLOG_SEARCH_SHARE: Final = 0.02
+"""The same for the other searches during a backlog, including the round trip."""
 MAX_FULL_SEARCH_INTERVAL: Final = 20.0
 """The longest delay of a full search, in seconds, however slow the previous one was."""
 MIN_RESULT_AGE: Final = 0.010
-MAX_RESULT_AGE: Final = 0.25
+MAX_RESULT_AGE: Final = 0.1
 """Bounds of the seconds for which claims rely on a search. After a notification, there is no lower bound."""
 LOOKBACK: Final = timedelta(seconds=1)
 """How far a partial search overlaps the previous search, to find the jobs of transactions that were still open."""
@@ -60,8 +60,7 @@ class SearchSchedule:
         self._poll_interval = poll_interval
         self._poll_at = 0.0
         self._in_progress = False
-        self._searched_at = -math.inf
-        self._valid_from = -math.inf  # when the latest result arrived
+        self._searched_at = self._finished_at = 0.0  # of the latest search
         self._duration = 0.0
         self._postponed_until = -math.inf
         self._since: datetime | None = None
@@ -79,10 +78,11 @@ class SearchSchedule:
         if self._in_progress:
             return math.inf
         if has_backlog:
-            age = max(self._duration / BACKLOG_SEARCH_SHARE, MIN_RESULT_AGE)
+            age = max((self._finished_at - self._searched_at) / BACKLOG_SEARCH_SHARE, MIN_RESULT_AGE)
             if self._is_notified:
                 age = self._duration / MAX_SEARCH_SHARE
-            return max(self._valid_from + min(age, MAX_RESULT_AGE), self._postponed_until)
+            stale_at = min(self._finished_at + min(age, MAX_RESULT_AGE), self._poll_at)
+            return max(stale_at, self._postponed_until)
         full_at = self._full_allowed_at if self._was_partial else math.inf
         return min(self._poll_at, full_at, max(self._follow_up_at(), self._ignore_until))
 
@@ -94,7 +94,7 @@ class SearchSchedule:
 
     def search_now(self) -> None:
         """Make the next search due immediately."""
-        self._poll_at, self._valid_from = 0.0, -math.inf
+        self._poll_at = 0.0
 
     def postpone(self, now: float) -> None:
         """Let a claim that has left slots free continue with the remaining backlogs.
@@ -114,7 +114,7 @@ class SearchSchedule:
         """Note the *result* of a search."""
         self._in_progress = False
         self._searched_at, self._since = search.started_at, result.as_of - LOOKBACK
-        self._valid_from, self._duration = now, result.seconds
+        self._finished_at, self._duration = now, result.seconds
         self._was_partial = search.since is not None
         if not self._was_partial:
             self._full_allowed_at = now + min(result.seconds / MAX_SEARCH_SHARE, MAX_FULL_SEARCH_INTERVAL)
