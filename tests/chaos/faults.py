@@ -195,6 +195,8 @@ class FaultInjector:
             crash.join()
         with self._engine.connect().execution_options(isolation_level="READ COMMITTED") as connection:
             connection.execute(text("LOCK TABLE job"))
+            if not connection.scalar(text("SELECT count(*) FROM job WHERE state = 'processing'")):
+                return  # no lease would expire, so try again after the next kill
             self._supervise(until=time.monotonic() + LOCK_SECONDS)
             expired = "SELECT count(*) FROM job WHERE state = 'processing' AND locked_until < clock_timestamp()"
             self.count.leases_outlasted = connection.execute(text(expired)).scalar_one()
