@@ -21,6 +21,7 @@ from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.db.engines import sync_engine
+from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.worker import worker
@@ -41,6 +42,8 @@ def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identit
     logging.basicConfig(format="%(asctime)s %(levelname)s %(threadName)s %(message)s", level=logging.INFO)
     logging.getLogger("sqlalchemy_brooq.worker").addFilter(lambda record: not record.getMessage().startswith("JobDone"))
     worker.SECOND_DISPATCHER_CAPACITY = 2  # type: ignore[misc] # use two dispatchers, as workers with many slots do
+    # Revoked leases count as requeues, so an unlucky job would otherwise wait for minutes after its next expired lease.
+    leases_sql.MAX_REQUEUE_DELAY = 8  # type: ignore[misc]
     queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds, version)
 
     def write_identity() -> None:
