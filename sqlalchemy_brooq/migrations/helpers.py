@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import logging
 from typing import TYPE_CHECKING, Final, Protocol
+from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection, Executable, inspect
 
 from sqlalchemy_brooq.db.schema import (
     FOREIGN_TABLE_ADVICE,
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 SCHEMA_OPTION: Final = "brooq_schema"
 """The alembic configuration option that names the schema of the job table."""
 
+_initial_revisions: Final[WeakKeyDictionary[MigrationContext, str | None]] = WeakKeyDictionary()
+
 
 class Op(Protocol):
     """Alembic's ``op``: the module or an ``Operations`` object."""
@@ -36,6 +39,9 @@ class Op(Protocol):
 
     def get_bind(self) -> Connection:
         """Return the migration's connection."""
+
+    def execute(self, sqltext: Executable) -> None:
+        """Run a statement, or print it in offline mode."""
 
 
 def is_skipped(context: MigrationContext) -> bool:
@@ -71,10 +77,16 @@ def begin(op: Op, since: str | None) -> str | None:
             changed.
     """
     context = op.get_context()
+    _initial_revisions.setdefault(context, since)
     if context.as_sql:
         return schema_option(context) or JOB.schema
     _check_revision(read_state(op), since)
     return schema_option(context) or translated_schema(op.get_bind())
+
+
+def initial_revision(context: MigrationContext) -> str | None:
+    """Return the revision that the table had before the first revision of this alembic command called `begin`."""
+    return _initial_revisions[context]
 
 
 def schema_option(context: MigrationContext) -> str | None:

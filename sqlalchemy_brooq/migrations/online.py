@@ -2,18 +2,28 @@
 
 A statement that waits for an exclusive lock blocks all later queries of the table. So `OnlineDDL` waits only briefly,
 lets those queries through, and tries again. The loop runs on the server, so it also works in the SQL of offline mode.
+An index has to read its table, so `extend_tables` builds it concurrently unless the table is small.
 
 Released revisions import this module, so it must stay backward compatible.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any, Final
 
-from sqlalchemy import Column, Table
+from sqlalchemy import Column, Index, Table
 from sqlalchemy.ext.compiler import compiles
-from sqlalchemy.schema import CreateColumn, ExecutableDDLElement, SetTableComment
+from sqlalchemy.schema import CreateColumn, CreateIndex, DropIndex, ExecutableDDLElement, SetTableComment
 from sqlalchemy.sql.compiler import DDLCompiler
+
+from sqlalchemy_brooq.db.sql.catalog import exceeds_size
+from sqlalchemy_brooq.migrations.helpers import Op, command_error, initial_revision
+
+SMALL_TABLE_ROWS: Final = 50_000
+SMALL_TABLE_BYTES: Final = 32 * 2**20
+"""Up to both limits, an index is built within tens of milliseconds, so its table may be locked meanwhile."""
 
 # The first lock blocks neither reads nor writes. It may take long enough for PostgreSQL to cancel an autovacuum, which
 # the short waits would not. Their timeout applies to each table, while the locks of the previous ones are held.
@@ -43,6 +53,13 @@ BEGIN
     PERFORM set_config('lock_timeout', original, true);
 END
 $brooq$"""
+# The row type identifies the table without its name in a string, which would need different escaping.
+_IF_INVALID: Final = """\
+IF EXISTS (
+                SELECT FROM pg_index, pg_class AS i, pg_class AS t
+                WHERE NOT indisvalid AND i.oid = indexrelid AND i.relname = '{index}'
+                    AND t.oid = indrelid AND t.reltype = pg_typeof(CAST(NULL AS {table}))
+            ) THEN {statement}; END IF"""
 
 
 class AddColumn(ExecutableDDLElement):
@@ -59,15 +76,64 @@ class DropColumn(ExecutableDDLElement):
         self.column = column
 
 
+class DropInvalidIndex(ExecutableDDLElement):
+    """Drops *index* if a concurrent build has left it incomplete."""
+
+    def __init__(self, index: Index) -> None:
+        self.index = index
+
+
 class OnlineDDL(ExecutableDDLElement):
-    """Runs all of *statements* or none, without blocking other queries for long. None of them may read a whole table.
+    """Runs all of *statements* or none, without blocking other queries for long. None of them may read a large table.
 
     It keeps trying for the session's ``lock_timeout``, or for a minute if there is none, and then fails as a lock
     timeout does. The locks are held until the transaction ends.
     """
 
-    def __init__(self, *statements: AddColumn | DropColumn | SetTableComment) -> None:
+    def __init__(self, *statements: ExecutableDDLElement) -> None:
         self.statements = statements
+
+
+def extend_tables(op: Op, changes: Sequence[ExecutableDDLElement], indexes: Sequence[Index], since: str) -> None:
+    """Apply *changes* with `OnlineDDL`, and build *indexes*. Running it again completes an interrupted call.
+
+    If the table of the indexes may be large, this commits the migration's transaction to build them concurrently.
+
+    Args:
+        op: Alembic's ``op``.
+        changes: Statements that can be repeated.
+        indexes: New indexes of one existing table.
+        since: The revision that is being upgraded.
+
+    Raises:
+        alembic.util.CommandError: The transaction has to be committed, but does not belong to alembic.
+    """
+    changes = [*changes, *map(DropInvalidIndex, indexes)]
+    builds = [CreateIndex(index, if_not_exists=True) for index in indexes]
+    if not indexes or not _may_be_large(op, _table_of(indexes[0]), since):
+        op.execute(OnlineDDL(*changes, *builds))
+        return
+    for index in indexes:
+        index.dialect_options["postgresql"]["concurrently"] = True
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(op.get_context().autocommit_block())
+        except (AssertionError, AttributeError):  # alembic has no way to ask; the second is raised under `python -O`
+            raise command_error(
+                "table job is large, so its new indexes are built concurrently, which cannot be done in the "
+                "transaction that env.py has begun. Give context.configure() a connection without a transaction "
+                "(engine.connect() instead of engine.begin(), and commit() after any SET). Or first run `brooq-worker "
+                "migrate --stamp`, `brooq-worker migrate` and `brooq-worker migrate --stamp --to base`"
+            ) from None
+        for statement in (OnlineDDL(*changes), *builds):
+            op.execute(statement)
+
+
+def _may_be_large(op: Op, table: Table, since: str) -> bool:
+    context = op.get_context()
+    if context.as_sql:  # a script that starts from an earlier revision has created the table, or locks it anyway
+        return initial_revision(context) == since
+    return bool(op.get_bind().scalar(exceeds_size(table, SMALL_TABLE_ROWS, SMALL_TABLE_BYTES)))
 
 
 @compiles(AddColumn)
@@ -82,13 +148,22 @@ def _compile_drop_column(drop: DropColumn, compiler: DDLCompiler, **_: Any) -> s
     return f"ALTER TABLE {table} DROP COLUMN IF EXISTS {compiler.preparer.format_column(drop.column)}"
 
 
+@compiles(DropInvalidIndex)
+def _compile_drop_invalid_index(drop: DropInvalidIndex, compiler: DDLCompiler, **_: Any) -> str:
+    table = compiler.preparer.format_table(_table_of(drop.index))
+    statement = compiler.process(DropIndex(drop.index)).strip()
+    return _IF_INVALID.format(index=drop.index.name, table=table, statement=statement)
+
+
 @compiles(OnlineDDL)
 def _compile_online_ddl(ddl: OnlineDDL, compiler: DDLCompiler, **_: Any) -> str:
-    tables = dict.fromkeys(compiler.preparer.format_table(_table_of(statement)) for statement in ddl.statements)
-    statements = ";\n            ".join(compiler.process(statement) for statement in ddl.statements)
-    return _BLOCK.format(tables=", ".join(tables), statements=statements)
+    tables = [each.column.table for each in ddl.statements if isinstance(each, AddColumn | DropColumn)]
+    tables += [each.element for each in ddl.statements if isinstance(each, SetTableComment)]
+    names = dict.fromkeys(map(compiler.preparer.format_table, tables))
+    statements = ";\n            ".join(compiler.process(statement).strip() for statement in ddl.statements)
+    return _BLOCK.format(tables=", ".join(names), statements=statements)
 
 
-def _table_of(statement: Any) -> Table:
-    table: Table = statement.element if isinstance(statement, SetTableComment) else statement.column.table
+def _table_of(index: Any) -> Table:
+    table: Table = index.table
     return table

@@ -21,6 +21,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.schema import DropTable
 
+from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import configure_session
 from sqlalchemy_brooq.db.errors import INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
@@ -32,6 +33,7 @@ from sqlalchemy_brooq.db.schema import (
     translated_schema,
 )
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, revision_index
 from sqlalchemy_brooq.models import JOB, VERSION_MARK
@@ -53,7 +55,7 @@ _alembic_lock = threading.Lock()
 
 
 class MigrationBlocked(BrooqError, TimeoutError):  # noqa: N818
-    """Another migration, or a transaction that uses the table, did not finish in time. Nothing was changed."""
+    """Another migration, or a transaction that uses the table, did not finish in time. The call can be repeated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +250,9 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
                 holders = catalog_sql.advisory_lock_holders(LOCK_KEY)
                 raise _blocked_error(connection, "another migration is running", holders, timeout)
             time.sleep(_RETRY_SECONDS)
+        # For the statements outside the migration's transaction. Zero would disable the timeout.
+        limit = f"{max(server_timeout(timeout), 1)}ms"
+        original = connection.scalar(set_lock_timeout(local=False), {"limit": limit})
         try:
             connection.commit()
             yield connection
@@ -256,6 +261,8 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
                 if not connection.invalidated:
                     connection.rollback()
                     connection.scalar(catalog_sql.advisory_unlock(LOCK_KEY))
+                    connection.execute(set_lock_timeout(local=False), {"limit": original})
+                    connection.commit()
             except DBAPIError:
                 connection.invalidate()  # disconnecting releases the lock too
 
@@ -264,7 +271,7 @@ def _blocked_error(connection: Connection, reason: str, holders: sa.Executable, 
     pids = connection.scalars(holders).all()
     return MigrationBlocked(
         f"{reason} (backend pid {', '.join(map(str, pids)) or 'unknown'}); timed out after {format_duration(timeout)} "
-        f"and nothing was changed. Try again later, or run SELECT pg_terminate_backend({pids[0] if pids else 'pid'})"
+        f"at the old revision. Try again later, or run SELECT pg_terminate_backend({pids[0] if pids else 'pid'})"
     )
 
 

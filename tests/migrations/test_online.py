@@ -64,13 +64,6 @@ def test_waiting_upgrade_lets_queries_through(empty_engine: Engine, tmp_path: Pa
     assert_current(empty_engine)
 
 
-def test_transaction_that_writes_jobs_does_not_delay_upgrade(empty_engine: Engine) -> None:
-    migrate(empty_engine, to=PREVIOUS)
-
-    with long_transaction(empty_engine, "INSERT INTO job (topic) VALUES ('t')"):
-        assert migrate(empty_engine, lock_timeout=timedelta(0)).changed
-
-
 def test_blocked_upgrade_changes_nothing_and_can_be_repeated(empty_engine: Engine) -> None:
     migrate(empty_engine, to=PREVIOUS)
     before = definition(empty_engine)

@@ -18,6 +18,7 @@ from sqlalchemy_brooq.models import library_tables
 from tests.support.alembic_chains import CONVENTION, EMPTY, MERGE, Chain
 from tests.support.alembic_projects import NEWEST
 from tests.support.catalogs import catalog, drift, list_objects, run_sql, tables
+from tests.support.psql import psql
 from tests.support.rows import insert_jobs
 
 Steps = tuple[Callable[[], Any], Callable[[], Any]]
@@ -60,7 +61,7 @@ def standalone(engine: Engine, directory: Path, start: str) -> Steps:
 
 def offline(engine: Engine, directory: Path, start: str) -> Steps:
     def apply(options: str) -> None:
-        run_sql(engine, CliRunner().invoke(migrate_command, f"--sql {options}", catch_exceptions=False).stdout)
+        psql(engine.url, CliRunner().invoke(migrate_command, f"--sql {options}", catch_exceptions=False).stdout)
 
     apply(f"--to {start}")
     return lambda: apply(f"--from {start}"), lambda: apply(f"--from {NEWEST} --to {start}")

@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import and_, any_, bindparam, cast, column, exists, func, literal, select, table, text
+from sqlalchemy import Table, and_, any_, bindparam, cast, column, exists, func, literal, or_, select, table, text
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import ClauseElement, ColumnElement, Executable, TableClause, TextClause, literal_column
@@ -75,6 +75,12 @@ def table_identity(schema: str | None) -> AnySelect:
     """Select a row that identifies the table across servers, databases and schemas."""
     oid = _select_table_info(schema, _PG_CLASS.c.oid).scalar_subquery()
     return select(func.pg_postmaster_start_time(), func.current_database(), oid)
+
+
+def exceeds_size(job: Table, rows: int, size: int) -> AnySelect:
+    """Select whether the table *job* has more than *size* bytes or *rows* rows. On Citus, only the rows are known."""
+    is_larger = _select_table_info(job.schema, func.pg_relation_size(_PG_CLASS.c.oid) > size).scalar_subquery()
+    return select(or_(is_larger, exists(select(literal(1)).select_from(job).offset(rows).limit(1))))
 
 
 def definitions(schema: str | None, table_name: str) -> TextClause:

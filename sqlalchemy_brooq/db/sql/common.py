@@ -341,13 +341,13 @@ def set_statement_timeout() -> Executable:
 
 
 @cache
-def set_lock_timeout() -> Executable:
-    """Set ``lock_timeout`` for the current transaction; returns the previous value as ``before``.
+def set_lock_timeout(*, local: bool = True) -> Executable:
+    """Set ``lock_timeout`` for the transaction, or else for the session; returns the previous value as ``before``.
 
     Parameter: ``limit``, such as ``500ms``; ``0`` disables it.
     """
     before = func.current_setting("lock_timeout").label("before")
-    return select(before, func.set_config("lock_timeout", bindparam("limit", type_=Text), True))
+    return select(before, func.set_config("lock_timeout", bindparam("limit", type_=Text), local))
 
 
 def has_mark() -> ColumnElement[bool]:

@@ -1,6 +1,6 @@
-"""Add the position of a job's parents, and the unfinished jobs of a schedule.
+"""Add the columns, indexes and tables of version 0.2.0.
 
-It only adds columns without a default, so no table is read or rewritten, and version 0.1.0 can still use them all.
+It only adds, so version 0.1.0 can still use the tables. The new columns have no default, so no table is rewritten.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from alembic import op
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from sqlalchemy_brooq.migrations.helpers import begin, is_applied, is_skipped
-from sqlalchemy_brooq.migrations.online import AddColumn, DropColumn, OnlineDDL
+from sqlalchemy_brooq.migrations.online import AddColumn, DropColumn, OnlineDDL, extend_tables
 
 revision = "brooq0003"
 down_revision = "brooq0002"
@@ -23,28 +23,50 @@ COLUMNS: list[tuple[str, str, Any]] = [
     ("brooq_dependency", "position", sa.Integer()),
     ("brooq_schedule", "earlier_job_ids", ARRAY(sa.Uuid())),
 ]
+INDEXES: list[tuple[str, list[str], str, bool]] = []
+"""The partial indexes of ``job``: name, columns, condition, and whether it is unique. Each uses a new column."""
 
 
 def upgrade() -> None:
-    """Add the columns."""
+    """Add everything. The comment comes last, so that an interrupted upgrade is not taken for a complete one."""
     if is_skipped(op.get_context()) or is_applied(op, revision):
         return
     schema = begin(op, since=down_revision)
-    mark = _set_mark(schema, f"{revision} (compatible with {down_revision})")
-    op.execute(OnlineDDL(*map(AddColumn, _columns(schema)), mark))
+    tables = _tables(sa.MetaData(schema))
+    changes = [
+        *map(AddColumn, _columns(schema)),
+        *(sa.schema.CreateTable(table, if_not_exists=True) for table in tables),
+        *(sa.schema.CreateIndex(index, if_not_exists=True) for table in tables for index in table.indexes),
+    ]
+    extend_tables(op, changes, _indexes(schema), since=down_revision)
+    op.execute(OnlineDDL(_set_mark(schema, f"{revision} (compatible with {down_revision})")))
 
 
 def downgrade() -> None:
-    """Drop the columns."""
+    """Drop the tables, and the columns with their indexes."""
     if is_skipped(op.get_context()):
         return
     schema = begin(op, since=revision)
-    op.execute(OnlineDDL(*map(DropColumn, _columns(schema)), _set_mark(schema, down_revision)))
+    drop_tables = [sa.schema.DropTable(table, if_exists=True) for table in _tables(sa.MetaData(schema))]
+    op.execute(OnlineDDL(*map(DropColumn, _columns(schema)), *drop_tables, _set_mark(schema, down_revision)))
+
+
+def _tables(metadata: sa.MetaData) -> list[sa.Table]:
+    return list(metadata.tables.values())
 
 
 def _columns(schema: str | None) -> list[sa.Column[Any]]:
     tables = (sa.Table(table, sa.MetaData(schema), sa.Column(name, type_)) for table, name, type_ in COLUMNS)
     return [table.c[0] for table in tables]
+
+
+def _indexes(schema: str | None) -> list[sa.Index]:
+    indexes = [
+        sa.Index(name, *map(sa.text, columns), unique=is_unique, postgresql_where=sa.text(condition))
+        for name, columns, condition, is_unique in INDEXES
+    ]
+    sa.Table("job", sa.MetaData(schema), *indexes)
+    return indexes
 
 
 def _set_mark(schema: str | None, mark: str) -> sa.schema.SetTableComment:
