@@ -61,11 +61,17 @@ def init_command(config: Path | None) -> None:
     load_dotenv(config.parent if config else Path())
     try:
         config = config or project.find_config()
-        added = project.add_revision(config)
+        added = config is not None and project.add_revision(config)
     except alembic.util.CommandError as error:
         raise CommandError(str(error)) from None
     except Exception as error:  # noqa: BLE001 - alembic runs the application's revisions and hooks
         raise CommandError(f"the alembic project raised {type(error).__name__}: {first_line(error)}") from None
+    if config is None:
+        raise CommandError(
+            "found no alembic.ini: pass your configuration with -c, or run `brooq-worker migrate` without alembic. "
+            "If your project configures alembic in Python, create an empty revision as usual, and paste this into it:",
+            example=project.revision_text(),
+        )
     status = "added a revision" if added else "nothing to do: the project already has the revision"
     option = "" if str(config) in {"alembic.ini", "pyproject.toml"} else f" -c {config}"
     click.echo(f"{status}; apply it with `alembic{option} upgrade head` or `flask db upgrade`")

@@ -30,19 +30,22 @@ _MIN_SECRET_LENGTH: Final = 6
 
 
 class CommandError(click.ClickException):
-    """The command failed. Each of *problems* is printed on its own line."""
+    """The command failed. Each of *problems* is printed on its own line, followed by *example* as it is."""
 
     exit_code: ClassVar[int] = EXIT_FAILURE
 
-    def __init__(self, *problems: str) -> None:
+    def __init__(self, *problems: str, example: str | None = None) -> None:
         super().__init__("; ".join(problems))
         self.problems = problems
+        self.example = example
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the problems to stderr."""
         for problem in self.problems:
             line = escape_line(mask_secrets(" ".join(problem.split())))
             click.echo(f"Error: {line}", file=file, err=file is None)
+        if self.example:
+            click.echo(f"\n{self.example}", file=file, err=file is None)
 
 
 class UsageError(CommandError):

@@ -10,6 +10,7 @@ import re
 import sys
 from contextlib import chdir
 from pathlib import Path
+from typing import Final
 from uuid import uuid4
 
 from alembic.config import Config
@@ -20,17 +21,36 @@ from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
 from sqlalchemy_brooq.models import REVISION
 from sqlalchemy_brooq.util.compat import resolve_version_location
 
+_REVISION_TEXT: Final = """\
+import sqlalchemy_brooq as brooq
+from alembic import op
 
-def find_config() -> Path:
+PREVIOUS = "base"  # or the revision that your project already has, such as "{previous}"
+
+
+def upgrade():
+    brooq.migrations.upgrade(op, to="{revision}", since=PREVIOUS if op.get_context().as_sql else None)
+
+
+def downgrade():
+    brooq.migrations.downgrade(op, to=PREVIOUS, since="{revision}")"""
+
+
+def revision_text() -> str:
+    """Return the code to paste into a revision, for a project that configures alembic in Python."""
+    return _REVISION_TEXT.format(revision=REVISION, previous=REVISIONS[-2])
+
+
+def find_config() -> Path | None:
     """Return the alembic configuration file in the current directory, or else the only one in its subdirectories."""
     if Path("alembic.ini").exists():
         return Path("alembic.ini")
     if Config(toml_file="pyproject.toml").get_alembic_option("script_location"):
         return Path("pyproject.toml")
-    if len(paths := sorted(Path().glob("*/alembic.ini"))) == 1:
-        return paths[0]
-    found = " and ".join(map(str, paths)) or "no alembic.ini"
-    raise CommandError(f"found {found}: pass your configuration with -c, or run `brooq-worker migrate` without alembic")
+    paths = sorted(Path().glob("*/alembic.ini"))
+    if len(paths) > 1:
+        raise CommandError(f"found {' and '.join(map(str, paths))}: choose one with -c")
+    return paths[0] if paths else None
 
 
 def add_revision(config_file: Path) -> bool:

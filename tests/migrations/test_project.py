@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine
 
-from sqlalchemy_brooq.db.schema import VERSIONS
+from sqlalchemy_brooq.db.schema import VERSIONS, schema_state
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.alembic_chains import add_jobs
+from tests.support.alembic_chains import Chain, add_jobs
 from tests.support.alembic_projects import HAS_PLUGINS, NEWEST, Project, run_alembic
-from tests.support.catalogs import LIBRARY_TABLES, tables
+from tests.support.catalogs import LIBRARY_TABLES, drift, tables
 from tests.support.commands import invoke
 from tests.support.processes import ROOT
 from tests.support.queues import count_by_state
@@ -225,8 +225,25 @@ def test_multidb_template_is_rejected(tmp_path: Path) -> None:
 
 def test_missing_or_ambiguous_configuration(tmp_path: Path) -> None:
     write(tmp_path / "pyproject.toml", "[project]")
-    assert "`brooq-worker migrate`" in invoke("init", cwd=tmp_path).error
+    assert "`brooq-worker migrate`" in invoke("init", cwd=tmp_path).err
 
     write(tmp_path / "a/alembic.ini", INI)
     write(tmp_path / "b/alembic.ini", INI)
     assert "found a/alembic.ini and b/alembic.ini" in invoke("init", cwd=tmp_path).error
+
+
+@pytest.mark.parametrize("previous", ["base", "brooq0002"])
+def test_revision_in_the_error_works_without_ini_file(tmp_path: Path, empty_engine: Engine, previous: str) -> None:
+    result = invoke("init", cwd=tmp_path)
+    assert result.code == 1
+    code = result.err.partition("\n\n")[2].replace('PREVIOUS = "base"', f"PREVIOUS = {previous!r}")
+    chain = Chain(tmp_path / "db", empty_engine, f"revision, down_revision = 'a1', None\n{code}", locations=())
+    migrate(empty_engine, to=previous)
+
+    assert NEWEST in chain.sql()
+    chain.upgrade()
+    with empty_engine.connect() as connection:
+        assert drift(connection) == []
+        connection.rollback()
+        chain.downgrade()
+        assert (schema_state(connection).revision or "base") == previous
