@@ -34,10 +34,13 @@ from typing import (
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import MAX_DURATION, DurationLike, format_duration, parse_bounded_duration
+from sqlalchemy_brooq.util.signatures import get_signature
 from sqlalchemy_brooq.util.ticks import validate_cron, validate_timezone
 
 MAX_INTEGER: Final = 2**31 - 1
 """The largest value of PostgreSQL's ``integer`` type."""
+NEVER: Final = timedelta.max
+"""The value of a timeout that was given as ``"never"``. No attempt reaches it, so it needs no special case."""
 SCHEDULE_OPTIONS: Final = ("cron", "every", "timezone", "missed", "catch_up", "overlap")
 """The handler options that are also arguments of `Schedule`."""
 ENV_PREFIX: Final = "QUEUE_"
@@ -66,6 +69,7 @@ Interrupt: TypeAlias = Literal["cooperative", "raise"]
 OnInvalid: TypeAlias = Literal["retry", "dead"]
 Missed: TypeAlias = Literal["latest", "all"]
 Overlap: TypeAlias = Literal["allow", "skip"]
+RetryOn: TypeAlias = type[BaseException] | tuple[type[BaseException], ...] | Callable[[Any], bool]
 
 _T = TypeVar("_T")
 _Stored = TypeVar("_Stored")
@@ -119,20 +123,37 @@ def _check_integer_or_auto(value: object) -> object:
     return _check_integer(value)
 
 
-def _check_exceptions(value: object) -> object:
+def _check_timeout(value: Any) -> timedelta:
+    return NEVER if value in ("never", NEVER) else parse_bounded_duration(value)
+
+
+def format_timeout(duration: timedelta) -> str:
+    """Like `format_duration`, for a value that may be `NEVER`."""
+    return "never" if duration == NEVER else format_duration(duration)
+
+
+def _is_sync_function(value: Any, *arguments: str) -> bool:
+    try:
+        get_signature(value).bind(*arguments)
+    except (TypeError, ValueError):
+        return False
+    return not inspect.iscoroutinefunction(value)
+
+
+def _check_retry_on(value: object) -> object:
     classes = value if isinstance(value, tuple) else (value,)
-    if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
-        raise ValueError(f"must be an exception class or a tuple of them, got {short_repr(value)}")
-    return value
+    if all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
+        return value
+    if not isinstance(value, type) and _is_sync_function(value, "error"):
+        return value
+    raise ValueError(f"must be an exception class, a tuple of them or a sync function (error), got {short_repr(value)}")
 
 
 def _check_backoff(value: Any) -> object:
     if isinstance(value, list | tuple) and value:
         return tuple(map(parse_bounded_duration, value))
-    with contextlib.suppress(TypeError):
-        inspect.signature(value).bind("attempt", "error")
-        if not inspect.iscoroutinefunction(value):
-            return value
+    if _is_sync_function(value, "attempt", "error"):
+        return value
     raise ValueError(f"must be a list like ['10s', '5m'] or a sync function (attempt, error), got {short_repr(value)}")
 
 
@@ -189,9 +210,10 @@ def _default_retention_period(values: Mapping[str, Any]) -> timedelta:
 INTEGER: Final = Kind("integer", _check_integer, lambda text: int(text) if re.fullmatch(r"[+-]?[0-9]+", text) else text)
 INTEGER_OR_AUTO: Final = Kind("integer or auto", _check_integer_or_auto, INTEGER.parse)
 DURATION: Final = Kind("duration", parse_bounded_duration, display=format_duration)
+TIMEOUT: Final = Kind("duration or never", _check_timeout, display=format_timeout)
 BOOLEAN: Final = Kind("boolean", _check_boolean, lambda text: _BOOLEANS.get(text.lower(), text))
 STRING: Final = Kind("string", _check_string)
-EXCEPTIONS: Final = Kind("exception class or tuple", _check_exceptions)
+RETRY_ON: Final = Kind("exception class, tuple or function", _check_retry_on)
 BACKOFF: Final = Kind("list or function", _check_backoff)
 RATE: Final = Kind("rate", _check_rate)
 ADDRESS: Final = Kind("address", _check_address)
@@ -272,7 +294,6 @@ _DerivedDuration = Setting[timedelta, DurationLike | None]
 _OptionalInt = Setting[int | None, int | None]
 _OptionalStr = Setting[str | None, str | None]
 _OptionalDuration = Setting[timedelta | None, DurationLike | None]
-_Exceptions = type[BaseException] | tuple[type[BaseException], ...]
 _BackoffFunction = Callable[[int, Any], DurationLike]
 _Backoff = Sequence[DurationLike] | _BackoffFunction
 
@@ -306,7 +327,8 @@ class Config(_Settings):
     """The settings of a queue, given as keyword arguments. Instances are immutable.
 
     A duration is a ``timedelta`` or a string with a unit, such as ``"30s"`` or ``"1h30m"``; the attribute is always a
-    ``timedelta``. Defaults that derive from other settings are recomputed by ``dataclasses.replace``.
+    ``timedelta``, which is ``timedelta.max`` for a timeout of ``"never"``. Defaults that derive from other settings are
+    recomputed by ``dataclasses.replace``.
 
     Raises:
         ConfigError: Some settings are invalid. All problems are listed.
@@ -334,10 +356,13 @@ class Config(_Settings):
         DURATION, "2m", _POSITIVE, help="How long a worker holds a job without renewing the lease."
     )
     attempt_timeout: _Duration = Setting(
-        DURATION, "1m", _POSITIVE, help="How long a handler may run before it is interrupted."
+        TIMEOUT,
+        "1m",
+        _POSITIVE,
+        help="How long a handler may run before it is interrupted; never turns both limits off.",
     )
     max_execution_timeout: _Duration = Setting(
-        DURATION, "5m", _POSITIVE, help="How long until an attempt fails, even if its handler is still running."
+        TIMEOUT, "5m", _POSITIVE, help="How long until an attempt fails, even if its handler is still running."
     )
     backoff_base: _Duration = Setting(
         DURATION, "1s", _POSITIVE, help="The delay after the first failure; it doubles with each further failure."
@@ -435,6 +460,10 @@ class Config(_Settings):
             if setting.derived and values[name] == setting.validate(setting.default):
                 values[name] = setting.derived.compute(values)
                 derived.append(name)
+        if "max_execution_timeout" not in given:
+            derived.append("max_execution_timeout")
+            if values["attempt_timeout"] == NEVER:
+                values["max_execution_timeout"] = NEVER
         return values | {"_derived": frozenset(derived)}
 
 
@@ -448,8 +477,8 @@ class _HandlerOnlyOptions(_Settings):
     transactional: _Bool = Setting(BOOLEAN, False, help="Whether the outcome commits with the handler's own changes.")
     keep_result: _Bool = Setting(BOOLEAN, False, help="Whether the handler's return value is stored with the job.")
     keep_payload: _Bool = Setting(BOOLEAN, True, help="Whether a done job keeps its payload, which a replay needs.")
-    retry_on: Setting[_Exceptions | None, _Exceptions | None] = Setting(
-        EXCEPTIONS, help="The exceptions to retry, by default all; any other makes the job dead."
+    retry_on: Setting[RetryOn | None, RetryOn | None] = Setting(
+        RETRY_ON, help="The exceptions to retry, by default all; any other makes the job dead."
     )
     backoff: Setting[tuple[timedelta, ...] | _BackoffFunction | None, _Backoff | None] = Setting(
         BACKOFF, help="The exact retry delays, of which the last repeats, or a function of the attempt and the error."
@@ -528,7 +557,9 @@ class HandlerOptions(_HandlerOnlyOptions):
         values = {name: getattr(config, name) for name in SETTINGS} | own
         if self.backoff_max is None:
             values["backoff_max"] = max(config.backoff_max, values["backoff_base"])
-        if self.max_execution_timeout is None and values["attempt_timeout"] > config.max_execution_timeout:
+        if self.max_execution_timeout is None and values["attempt_timeout"] == NEVER:
+            values["max_execution_timeout"] = NEVER
+        elif self.max_execution_timeout is None and values["attempt_timeout"] > config.max_execution_timeout:
             # Keep the time that an interrupted handler has to return.
             grace = config.max_execution_timeout - config.attempt_timeout
             values["max_execution_timeout"] = min(values["attempt_timeout"] + grace, MAX_DURATION)
@@ -562,7 +593,7 @@ class CallKeywords(TypedDict, total=False):
     max_requeues: int | None
     keep_result: bool
     keep_payload: bool
-    retry_on: _Exceptions | None
+    retry_on: RetryOn | None
     backoff: _Backoff | None
     interrupt: Interrupt
     on_invalid: OnInvalid
@@ -625,9 +656,11 @@ def _find_conflicts(
     """Yield a message for each conflict between *values*. *fallback* is the source of those that were not *given*."""
 
     def describe(name: str) -> str:
-        return format_duration(values[name]) + ("" if name in given else f" ({fallback})")
+        return format_timeout(values[name]) + ("" if name in given else f" ({fallback})")
 
     for name, bound in _UPPER_BOUNDS.items():
+        if values.get(name) == NEVER and bound not in given:
+            continue  # it turns the bound off too
         if values.get(name) and values.get(bound) and values[name] > values[bound]:
             yield f"{label(name)}: {describe(name)} must not exceed {label(bound)}, which is {describe(bound)}"
 

@@ -149,13 +149,13 @@ class Signal(Exception):
 
 
 class RetryLater(Signal):
-    """Fail the attempt and retry after *delay*.
+    """Fail the attempt and retry after *delay*, whatever ``retry_on`` says.
 
     The delay is limited to the handler's ``backoff_max``. If this was the last attempt, the job is dead. `Snooze`
     has neither limit.
 
     Args:
-        delay: A ``timedelta``, or a string such as ``"30s"``.
+        delay: A ``timedelta``, or a string such as ``"30s"``. By default, the handler's usual backoff.
         message: The message for ``last_error`` and the log. By default it names the delay.
 
     Raises:
@@ -163,11 +163,11 @@ class RetryLater(Signal):
         ValueError: *delay* is negative, or the string is not a duration.
     """
 
-    def __init__(self, delay: timedelta | str, message: str | None = None) -> None:
-        if not isinstance(delay, timedelta | str):
+    def __init__(self, delay: timedelta | str | None = None, message: str | None = None) -> None:
+        if not isinstance(delay, timedelta | str | None):
             raise TypeError(f"delay must be a timedelta or a string such as '30s', got {short_repr(delay)}")
-        self.delay = parse_duration(delay)
-        super().__init__(message or f"retry in {self.delay}")
+        self.delay = None if delay is None else parse_duration(delay)
+        super().__init__(message or describe_retry(self.delay))
 
     def __eq__(self, other: object) -> bool:
         if type(other) is not type(self):
@@ -239,10 +239,15 @@ class Suspended(BaseException):
 def delay_of(error: BaseException) -> timedelta | None:
     """Return the delay (a ``timedelta``) of the first `RetryLater` among *error*, its causes and its group members.
 
-    Returns ``None`` if there is none.
+    Returns ``None`` if there is none, or if it has no delay.
     """
     found = find_exception(error, RetryLater)
     return found.delay if found else None
+
+
+def describe_retry(delay: timedelta | None) -> str:
+    """Return the default message of a `RetryLater`."""
+    return "retry after the usual backoff" if delay is None else f"retry in {delay}"
 
 
 def find_exception(error: BaseException, kind: type[E]) -> E | None:

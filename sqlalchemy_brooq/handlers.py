@@ -5,12 +5,11 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, Final, Protocol, TypeVar, get_type_hints, overload
+from typing import Any, Final, NoReturn, Protocol, TypeVar, get_type_hints, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -20,12 +19,20 @@ from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
 from sqlalchemy_brooq.payload import ReturnType, is_payload_type, union_classes
 from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
+from sqlalchemy_brooq.util import suggest
+from sqlalchemy_brooq.util.signatures import get_signature
 from sqlalchemy_brooq.worker.attempt import Handler
 from sqlalchemy_brooq.worker.middleware import Middleware
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 TASK_HINT: Final = "for a function with ordinary arguments, use @queue.task"
 _PAYLOAD_HINT: Final = "for typed arguments, use @queue.task, or call Model.model_validate(claim.payload)"
+
+
+class _TasksByTopic(dict[str, Any]):
+    def __missing__(self, topic: str) -> NoReturn:
+        hint = suggest(str(topic), self) or ": import the module that declares it with @queue.task"
+        raise KeyError(f"no task has the topic {topic!r}{hint}")
 
 
 class Registry:
@@ -39,6 +46,8 @@ class Registry:
         self._middleware: list[tuple[Middleware, str]] = []  # with its topic pattern
         self.handlers: Mapping[str, Handler] = MappingProxyType({})
         """The handlers by topic. The mapping is replaced, never mutated."""
+        self.tasks = _TasksByTopic()
+        """The `Task` of each handler that has one."""
         self.schedules: dict[str, Declaration] = {}
         """The schedules that are declared in code, by name."""
 
@@ -51,6 +60,7 @@ class Registry:
         """Return an independent registry with the same contents."""
         other = copy.copy(self)  # the remaining attributes are replaced, never mutated
         other.session_classes, other.schedules = set(self.session_classes), dict(self.schedules)
+        other.tasks = _TasksByTopic(self.tasks)
         return other
 
     def add(
@@ -231,15 +241,6 @@ def check_session_type(hints: dict[str, Any], function: Callable[..., Any]) -> N
     for name, hint in hints.items():
         if is_subclass(hint, wrong):
             raise TypeError(f"parameter {name!r} of {kind} handler must be {expected.__name__}, got {hint.__name__}")
-
-
-def get_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of *function*, even if its annotations cannot be evaluated."""
-    if sys.version_info >= (3, 14):  # by default, a name imported under TYPE_CHECKING would raise NameError
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
 
 
 def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:

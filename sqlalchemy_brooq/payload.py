@@ -525,10 +525,23 @@ class _PydanticAdapter:
         """Return what the annotation makes of the Python object *value*, or raise `PayloadMismatch`."""
         return self._validate(self._object_adapter.validate_python, [value])
 
+    def validate_json_form(self, value: Any, text: str) -> Any:
+        """Like `validate`, for a *value* of which some or all parts are in their JSON form. *text* is its JSON."""
+        loaded = self._validate(self._object_adapter.validate_json, f"[{text}]")
+        if json.loads(text) == value:
+            return loaded
+        # The other parts must fit as they are: a UUID is not a str, although its JSON is.
+        validate = partial(self._validate, partial(self._object_adapter.validate_python, strict=False), [value])
+        expected = validate()
+        change = find_change(expected, loaded, _json_forms)
+        if change and not find_change(expected, validate(), _json_forms):  # unless a default differs each time
+            raise _changed(f"argument {self._root!r}", change)
+        return expected
+
     @cached_property
     def _object_adapter(self) -> Any:
-        """The adapter for Python objects. It rejects the unknown keys of a TypedDict, which a worker would drop."""
-        if "typed-dict" not in self._declared:
+        """The adapter for producers. It rejects unknown keys of a TypedDict or dataclass, which a worker would drop."""
+        if self._declared.isdisjoint(("typed-dict", "dataclass")):
             return self._adapter
         annotation, config = self._annotation, self._config | {"extra": "forbid"}
         return type(self._adapter)(list[annotation], config=config)  # type: ignore[valid-type]
@@ -686,25 +699,59 @@ class ArgumentCodec:
                 pass  # the adapter describes the error without quoting the value
         return self._adapter.load(value)
 
-    def dump(self, value: Any) -> Any:
-        """Return *value* as JSON, or raise `PayloadError` if a worker would not restore it."""
+    def convert(self, value: Any) -> tuple[Any, Any]:
+        """Return *value* as JSON and as a value of the annotation. It may be given in either form, or in a mixture.
+
+        Raises:
+            PayloadError: It is invalid, or a worker would not restore it.
+        """
         if type(value) is self._scalar_type:
-            return _dump_scalar(value)
+            return _dump_scalar(value), value
         objects = self._find_objects(value)
         if any(map(_is_mapped, objects)):
             raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")
         try:
-            expected = self._adapter.validate(value)  # not stored, because validators run again in the worker
-            if objects and isinstance(self._adapter, _PydanticAdapter):
-                return self._dump_objects(self._adapter, value, expected).stored
-            trip = self._round_trip(value)
-            if objects or not is_equal(trip.loaded, expected):  # without models, equality is enough
-                self._check(trip, value, expected)
+            try:
+                expected = self._adapter.validate(value)  # not stored, because validators run again in the worker
+            except PayloadMismatch as mismatch:
+                expected = self._validate_json_form(value, mismatch)
+                return self._normalize(self._round_trip(value), expected), expected
+            trip = self._dump(value, objects, expected)
+            if _has_built_models(value, expected):
+                return self._normalize(trip, expected), expected
         except PayloadMismatch as error:
             raise PayloadError(f"invalid argument {error}") from None
         except RecursionError:
             raise _too_deep(self._what) from None
+        return trip.stored, expected
+
+    def _validate_json_form(self, value: Any, mismatch: PayloadMismatch) -> Any:
+        """Return the argument whose JSON form is *value*. If it is no JSON at all, raise the earlier *mismatch*."""
+        is_json = type(value) in JSON_SCALARS or isinstance(value, dict | list | tuple)
+        if not (is_json and isinstance(self._adapter, _PydanticAdapter)):
+            raise mismatch
+        try:
+            text = _convert_and_encode(value, None, self._what, _dump_payload_model)
+        except PayloadError:
+            raise mismatch from None
+        _check_keys(text, self._what)
+        return self._adapter.validate_json_form(value, text)
+
+    def _normalize(self, trip: _RoundTrip, expected: Any) -> Any:
+        """Return the JSON that is stored for *expected* itself, if a worker gets the same from it as from *trip*."""
+        with contextlib.suppress(Exception):  # a validator need not accept its own result
+            normal = self._dump(expected, self._find_objects(expected), self._adapter.validate(expected))
+            if _is_identical(normal.loaded, trip.loaded):
+                return normal.stored
         return trip.stored
+
+    def _dump(self, value: Any, objects: list[Any], expected: Any) -> _RoundTrip:
+        if objects and isinstance(self._adapter, _PydanticAdapter):
+            return self._dump_objects(self._adapter, value, expected)
+        trip = self._round_trip(value)
+        if objects or not is_equal(trip.loaded, expected):  # without models, equality is enough
+            self._check(trip, value, expected)
+        return trip
 
     def _dump_objects(self, adapter: _PydanticAdapter, value: Any, expected: Any) -> _RoundTrip:
         """Convert *value* without the unset fields that make no difference to what the worker rebuilds."""
@@ -761,6 +808,13 @@ class _RoundTrip(NamedTuple):
     stored: Any
     loaded: Any
     """What a worker rebuilds from `stored`."""
+
+
+def _has_built_models(value: Any, validated: Any) -> bool:
+    """Return whether validation has built a model from its JSON form, which a model's own rules may allow."""
+    if validated is value or is_equal(value, validated):
+        return False
+    return any(_is_model(type(part)) for part in walk(validated))
 
 
 def _is_identical(first: Any, second: Any) -> bool:

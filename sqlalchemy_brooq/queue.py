@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from functools import partial
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 from wsgiref.types import WSGIApplication
@@ -159,6 +160,14 @@ class Queue:
         """The topics that have a handler in this queue."""
         return frozenset(self._state.registry.handlers)
 
+    @property
+    def tasks(self) -> Mapping[str, Task[..., Any]]:
+        """A read-only mapping from topic to `Task`, which also shows tasks that are declared later.
+
+        Topics of `handler` and `register` are not in it.
+        """
+        return MappingProxyType(self._state.registry.tasks)
+
     @overload
     def task(self, topic: Callable[P, R], /, **options: Unpack[TaskKeywords]) -> Task[P, R]: ...
     @overload
@@ -180,14 +189,16 @@ class Queue:
             topic: By default the function's name in lower case, without leading underscores.
             options: The options of `HandlerOptions`, and defaults for the keywords of `Job`, except ``available_at``,
                 ``headers``, ``depends_on`` and ``after``. A key is a format string over the arguments, such as
-                ``"{account_id}"``.
+                ``"{account_id}"``, or a function that takes them as keywords and returns a string or ``None``.
+                ``injected`` names one or several parameters that a decorator below this one supplies. They are not
+                arguments of the job, and their annotations are not evaluated.
 
         Raises:
             InvalidJob: The topic is invalid.
             ConfigError: An option or a default is invalid.
             RegistrationError: The topic already has a handler, the queue was started, or the function has ``*args`` or
                 a parameter whose type cannot be loaded from JSON. A periodic task has required arguments, or a key
-                that merges duplicates, such as ``idempotency_key``.
+                that merges duplicates, such as ``idempotency_key``. ``injected`` names an unknown parameter.
         """
         if callable(topic):
             return self.task(**options)(topic)
@@ -199,6 +210,7 @@ class Queue:
             with self._state.registering(f"the handler for {task.topic!r}") as registry:
                 handler = task.parameters.make_handler()
                 registry.add(task.topic, handler, task.options, self.config, is_task=True, **tick_keywords(task))
+                registry.tasks[task.topic] = task
             return task
 
         return register

@@ -6,7 +6,8 @@ import functools
 import inspect
 import re
 import string
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
@@ -24,27 +25,30 @@ from sqlalchemy_brooq.payload import ArgumentCodec
 from sqlalchemy_brooq.topics import HasTopic
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
+from sqlalchemy_brooq.util.signatures import find_decorated, get_signature, unpack_keywords, unresolved_annotation
 
 P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S", bound=Session | AsyncSession)
 
+_Key = str | Callable[..., str | None] | None
+
 
 class JobDefaults(TypedDict, total=False):
-    """The keyword arguments of `Job` for which a task can have defaults."""
+    """The keyword arguments of `Job`, other than keys, for which a task can have defaults."""
 
     priority: int
     delay: DurationLike | None
     max_delay: DurationLike | None
     expires: DurationLike | datetime | None
-    idempotency_key: str | None
-    concurrency_key: str | None
-    debounce_key: str | None
 
 
 class JobKeywords(JobDefaults, total=False):
     """All keyword arguments of `Job`."""
 
+    idempotency_key: str | None
+    concurrency_key: str | None
+    debounce_key: str | None
     available_at: datetime | None
     headers: Mapping[str, str] | None
     depends_on: Iterable[Job | UUID | str] | None
@@ -53,6 +57,11 @@ class JobKeywords(JobDefaults, total=False):
 
 class TaskKeywords(CallKeywords, JobDefaults, total=False):
     """The keyword arguments of `Queue.task`, except for ``transactional``."""
+
+    injected: str | Sequence[str]
+    idempotency_key: _Key
+    concurrency_key: _Key
+    debounce_key: _Key
 
 
 _CHECKED_LATER: Final = ("debounce_key", "max_delay", "depends_on", "after")
@@ -73,25 +82,27 @@ class JobFactory(HasTopic, Generic[P]):
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
         """Return a `Job` that calls the task with these arguments. Add it to a session to enqueue it.
 
-        Only the given arguments are stored, so the worker's code decides the defaults of the others.
+        Only the given arguments are stored, so the worker's code decides the defaults of the others. An argument
+        may also be given in its JSON form, such as a string for a ``UUID``.
 
         Raises:
             TypeError: An argument is missing or unknown.
             PayloadError: A value does not match its annotation, would not arrive unchanged, or is an ORM instance.
             InvalidJob: A key or another keyword of the job is invalid.
         """
-        arguments = self.parameters.bind(args, kwargs)
-        payload = self.parameters.dump(arguments)
+        payload, arguments = self.parameters.convert(self.parameters.bind(args, kwargs))
         keywords: dict[str, Any] = {
-            name: value.render(arguments) if isinstance(value, KeyTemplate) else value
+            name: value.render(arguments) if isinstance(value, DefaultKey) else value
             for name, value in self.keywords.items()
         }
+        if self.keywords.get("debounce_key") and not keywords["debounce_key"]:
+            keywords.pop("max_delay", None)  # the key's function has exempted this job from debouncing
         return Job(self.topic, payload, **keywords)
 
     def using(self, **keywords: Unpack[JobKeywords]) -> JobFactory[P]:
         """Return a factory whose jobs have these keyword arguments of `Job`. The task itself is not changed.
 
-        They override the defaults of the decorator, and ``None`` removes one. Keys are not format strings here.
+        They override the defaults of the decorator, and ``None`` removes one. Keys are plain strings here.
 
         Raises:
             TypeError: `Job` has no such keyword.
@@ -118,15 +129,17 @@ class Task(JobFactory[P], Generic[P, R]):
     __wrapped__: Callable[P, R]
 
     def __init__(self, function: Callable[P, R], topic: str | None, keywords: Mapping[str, Any]) -> None:
+        injected = _validate_injected(keywords.get("injected", ()))
+        _complete_wrapper(function, injected)
         functools.update_wrapper(self, function, _FUNCTION_ATTRIBUTES)
         topic = _default_topic(function) if topic is None else validate_topic(topic)
         self.options, defaults = _split_keywords(keywords)
         try:
-            parameters = Parameters(function, transactional=self.options.transactional)
+            parameters = Parameters(function, injected, transactional=self.options.transactional)
         except TypeError as error:
             raise RegistrationError(f"invalid task {topic!r}: {error}") from error.__cause__
-        templates = {name: KeyTemplate(name, defaults[name], parameters) for name in KEY_COLUMNS if defaults.get(name)}
-        super().__init__(topic, parameters, defaults | templates)
+        keys = {name: DefaultKey(name, defaults[name], parameters) for name in KEY_COLUMNS if defaults.get(name)}
+        super().__init__(topic, parameters, defaults | keys)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function."""
@@ -158,11 +171,15 @@ def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
     for name, value in keywords.items():
         if name in CONFLICT_COLUMNS or isinstance(value, datetime):
             raise RegistrationError(f"periodic task {task.topic!r}: this {name} would drop ticks; remove it")
-        if isinstance(value, KeyTemplate):
-            keywords[name] = value.render({})
+        if isinstance(value, DefaultKey):
+            try:
+                keywords[name] = value.render({})
+                _validate({name: keywords[name]})
+            except InvalidJob as error:
+                raise RegistrationError(f"periodic task {task.topic!r}: {error}") from None
         elif isinstance(value, timedelta):
             keywords[name] = format_duration(value)
-    return keywords
+    return {name: value for name, value in keywords.items() if value}
 
 
 def _default_topic(function: Callable[..., Any]) -> str:
@@ -177,15 +194,33 @@ def _validate(keywords: Mapping[str, Any]) -> None:
         Job("task", **keywords)
 
 
+def _validate_injected(injected: object) -> frozenset[str]:
+    names = [injected] if isinstance(injected, str) else injected
+    if not isinstance(names, list | tuple | set | frozenset) or not all(isinstance(name, str) for name in names):
+        raise ConfigError([f"injected: must be the name of a parameter or a list of them, got {short_repr(injected)}"])
+    return frozenset(names)
+
+
+def _complete_wrapper(function: Callable[..., Any], injected: frozenset[str]) -> None:
+    """Apply ``functools.wraps`` to a wrapper such as ``(*args, **kwargs)`` whose decorator has not done so."""
+    if not (injected and inspect.isfunction(function)):
+        return
+    parameters = get_signature(function).parameters
+    is_variadic = any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters.values())
+    if is_variadic and not injected <= parameters.keys() and (decorated := find_decorated(function, injected)):
+        functools.update_wrapper(function, decorated)
+
+
 def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[str, Any]]:
     """Validate the keywords of the decorator, and return the handler options and the job defaults."""
     if problems := find_unknown(keywords, OPTIONS.keys() | TaskKeywords.__optional_keys__, "option"):
         raise ConfigError(problems)
     given: dict[str, Any] = {"keep_result": True, **keywords}
-    defaults = {name: given.pop(name) for name in keywords if name in JobDefaults.__optional_keys__}
+    given.pop("injected", None)
+    defaults = {name: given.pop(name) for name in keywords if name in JobKeywords.__optional_keys__}
     options = HandlerOptions(**given)
     try:
-        _validate(defaults)
+        _validate(defaults | {name: "key" for name in KEY_COLUMNS if callable(defaults.get(name))})
     except InvalidJob as error:
         raise ConfigError([str(error)]) from None
     if defaults.get("concurrency_key") and not any(getattr(options, name) for name in KEY_LIMITS):
@@ -194,24 +229,44 @@ def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[s
 
 
 class Parameters:
-    """The parameters of a task, without its session. Converts between their arguments and a payload.
+    """The parameters of a task, without its session and the *injected* ones. Converts arguments to a payload and back.
 
     Raises:
         TypeError: A worker could not call *function* with the arguments in a payload.
     """
 
-    def __init__(self, function: Callable[..., Any], *, transactional: bool) -> None:
+    def __init__(self, function: Callable[..., Any], injected: frozenset[str], *, transactional: bool) -> None:
         handlers.check_callable(function)
-        parameters = list(handlers.get_signature(function).parameters.values())
+        self._function, self._injected = function, injected
+        self._call_signature = _remove_injected(function, injected)
+        parameters = list(self._call_signature.parameters.values())
+        self._session_keyword = None
         if transactional:
-            _check_session(parameters.pop(0) if parameters else None, function)
-        self._function = function
+            _check_session(parameters[0] if parameters else None, function)
+            self._session_keyword = _find_session_keyword(parameters.pop(0), function)
         self._signature = inspect.Signature(parameters)
-        self._codecs = {each.name: _make_codec(each, function) for each in parameters}
-        self._kwargs = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
-        self._kwargs_codec = self._codecs.pop(self._kwargs, None)
+        kwargs = parameters.pop() if parameters and parameters[-1].kind is Parameter.VAR_KEYWORD else None
+        self._kwargs = kwargs.name if kwargs else ""
+        self._kwargs_codec: ArgumentCodec | None = None
+        self._codecs = {each.name: _make_codec(each.name, _evaluate(each, function)) for each in parameters}
         self.defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self.required = self._codecs.keys() - self.defaults
+        if kwargs:
+            self._add_keywords(_evaluate(kwargs, function))
+        self.names = frozenset(self._codecs)
+        """The names of the parameters, and the keys of an unpacked ``TypedDict``."""
+        self.accepts_other_names = self._kwargs_codec is not None
+
+    def _add_keywords(self, hint: Any) -> None:
+        if (keywords := unpack_keywords(hint)) is None:
+            self._kwargs_codec = _make_codec(self._kwargs, hint)
+            return
+        for name, keyword in keywords.items():
+            if name in self._call_signature.parameters.keys() - {self._kwargs} or name in self._injected:
+                raise TypeError(f"{name!r} is both a parameter and a key of **{self._kwargs}: remove one")
+            self._codecs[name] = _make_codec(name, keyword.annotation)
+            if keyword.is_required:
+                self.required.add(name)
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the given arguments by name, or raise `TypeError` as a call would."""
@@ -220,14 +275,20 @@ class Parameters:
             arguments = self._signature.bind_partial(*args, **kwargs).arguments
         except TypeError as error:
             raise self._call_error(str(error)) from None
-        if missing := self.required - arguments.keys():
-            raise self._call_error(f"missing the argument {min(missing)!r}")
         extra = arguments.pop(self._kwargs, {})
+        for name in extra:
+            if self._find_codec(name) is None:
+                raise self._call_error(f"got an unexpected keyword argument {name!r}{suggest(name, self.names)}")
+        if missing := self.required.difference(arguments, extra):
+            raise self._call_error(f"missing the argument {min(missing)!r}")
         return dict(**arguments, **extra)
 
-    def dump(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the payload for *arguments*, or raise `PayloadError`."""
-        return {name: self._codec(name).dump(value) for name, value in arguments.items()}
+    def convert(self, given: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the payload, and the *given* arguments as values of their annotations, or raise `PayloadError`."""
+        payload, arguments = {}, {}
+        for name, value in given.items():
+            payload[name], arguments[name] = self._codec(name).convert(value)
+        return payload, arguments
 
     def load(self, payload: Any) -> dict[str, Any]:
         """Return the arguments in *payload*, or raise `PayloadMismatch`."""
@@ -247,7 +308,7 @@ class Parameters:
 
     def make_handler(self) -> Callable[..., Any]:
         """Return the handler that calls the task's function."""
-        function, load = self._function, self.load
+        function, load, session_keyword = self._function, self.load, self._session_keyword
         positional = [name for name, each in self._signature.parameters.items() if each.kind is each.POSITIONAL_ONLY]
 
         @functools.wraps(function, updated=())
@@ -257,20 +318,45 @@ class Parameters:
             except PayloadMismatch:
                 claim_state(claim).payload_rejected = True
                 raise
+            if session_keyword:
+                arguments[session_keyword], args = args[0], ()
             for name in positional:
                 args += (arguments.pop(name, self.defaults.get(name)),)
             return function(*args, **arguments)
 
+        vars(call)["__signature__"] = self._call_signature  # the registry looks for session classes in it
         return call
 
     def _call_error(self, problem: str) -> TypeError:
         return mark_misuse(TypeError(f"{handlers.qualified_name(self._function)}.job(): {problem}"))
 
+    def _find_codec(self, name: str) -> ArgumentCodec | None:
+        return None if name in self._injected else self._codecs.get(name, self._kwargs_codec)
+
     def _codec(self, name: str) -> ArgumentCodec:
-        if codec := self._codecs.get(name, self._kwargs_codec):
+        if codec := self._find_codec(name):
             return codec
         # A key that cannot be the name of a parameter is data, and may be a secret.
         raise PayloadMismatch(f"{name if name.isidentifier() else 'payload'}: unknown argument")
+
+
+def _remove_injected(function: Callable[..., Any], injected: frozenset[str]) -> inspect.Signature:
+    signature = get_signature(function)
+    # A wrapper with a signature of its own has left them out already.
+    if (unknown := injected - signature.parameters.keys()) and not find_decorated(function, injected):
+        name = min(unknown)
+        hint = suggest(name, signature.parameters) or ": if a decorator hides it, use functools.wraps there"
+        raise TypeError(f"injected names {name!r}, which is not a parameter{hint}")
+    return signature.replace(parameters=[each for each in signature.parameters.values() if each.name not in injected])
+
+
+def _find_session_keyword(session: Parameter, function: Callable[..., Any]) -> str | None:
+    """Return the name of *session* if, passed by position, it could take the place of an injected parameter."""
+    is_first = next(iter(get_signature(function).parameters)) == session.name
+    if is_first or session.kind is session.POSITIONAL_ONLY:
+        return None
+    wrapper_parameters = get_signature(function, follow_wrapped=False).parameters.values()
+    return None if any(each.kind in handlers.POSITIONAL for each in wrapper_parameters) else session.name
 
 
 def _check_session(parameter: Parameter | None, function: Callable[..., Any]) -> None:
@@ -282,15 +368,16 @@ def _check_session(parameter: Parameter | None, function: Callable[..., Any]) ->
     raise TypeError("the first parameter of a transactional task must receive the session")
 
 
-def _make_codec(parameter: Parameter, function: Callable[..., Any]) -> ArgumentCodec:
+def _evaluate(parameter: Parameter, function: Callable[..., Any]) -> Any:
     name, hint = parameter.name, handlers.evaluate_annotation(parameter.annotation, function)
     if parameter.kind is parameter.VAR_POSITIONAL:
         raise TypeError(f"*{name} cannot be stored by name: use a list, or functools.wraps if this is a decorator")
     if isinstance(hint, Exception):
-        raise TypeError(
-            f"cannot resolve the annotation of {name!r} ({hint}):"
-            " define or import the type at module level, outside `if TYPE_CHECKING`, before the function"
-        )
+        raise unresolved_annotation(name, hint)
+    return hint
+
+
+def _make_codec(name: str, hint: Any) -> ArgumentCodec:
     if hint is Claim:
         raise TypeError(f"parameter {name!r} is a Claim: call brooq.current_claim() in the task, or use @queue.handler")
     if handlers.is_subclass(hint, Session, AsyncSession):
@@ -301,18 +388,42 @@ def _make_codec(parameter: Parameter, function: Callable[..., Any]) -> ArgumentC
         raise TypeError(f"parameter {name!r}: {error}") from error.__cause__
 
 
-class KeyTemplate:
-    """A default key: a format string over the arguments of a task.
+class DefaultKey:
+    """A key in the decorator of a task: a format string over its arguments, or a function of them.
 
     Raises:
-        ConfigError: The string is malformed, or names something that is not a parameter.
+        ConfigError: The string is malformed or names something that is not a parameter, or the function cannot be
+            called with the arguments.
     """
 
-    def __init__(self, keyword: str, template: str, parameters: Parameters) -> None:
-        self._label = f"{keyword}: {short_repr(template)}"
-        self._template = template
-        self._defaults = parameters.defaults
-        known = {*parameters.required, *parameters.defaults}
+    def __init__(self, keyword: str, key: str | Callable[..., Any], parameters: Parameters) -> None:
+        self._key = key
+        if isinstance(key, str):
+            self._label = f"{keyword}: {short_repr(key)}"
+            self._check_template(key, parameters)
+        else:
+            self._label = f"{keyword}: the function {handlers.qualified_name(key)}"
+            self._check_function(key, parameters)
+        self._defaults = dict(parameters.defaults)
+        for name, default in parameters.defaults.items():
+            with suppress(Exception):  # a default need not be valid, as in `name: str = None`
+                self._defaults |= parameters.convert({name: default})[1]  # the same key as if it were given
+
+    def render(self, arguments: dict[str, Any]) -> str | None:
+        """Return the key for *arguments*, or raise `InvalidJob`. The exceptions of a function are not caught."""
+        arguments = self._defaults | arguments
+        if isinstance(self._key, str):
+            try:
+                return self._key.format_map(arguments)
+            except (AttributeError, LookupError, TypeError, ValueError) as error:
+                raise InvalidJob(f"{self._label} does not fit the arguments: {error!r}") from None
+        key = self._key(**arguments)
+        if not isinstance(key, str | None):
+            raise InvalidJob(f"{self._label} must return a string or None, got {type(key).__name__}")
+        return key
+
+    def _check_template(self, template: str, parameters: Parameters) -> None:
+        known = parameters.names
         try:
             fields = [field for _, field, _, _ in string.Formatter().parse(template) if field is not None]
         except ValueError as error:
@@ -321,12 +432,18 @@ class KeyTemplate:
             if (name := re.split(r"[.\[]", field)[0]) not in known:
                 raise ConfigError([f"{self._label} uses {name!r}, which is not a parameter{suggest(name, known)}"])
 
-    def render(self, arguments: dict[str, Any]) -> str:
-        """Return the key for *arguments*, or raise `InvalidJob`."""
+    def _check_function(self, function: Callable[..., Any], parameters: Parameters) -> None:
+        if inspect.iscoroutinefunction(function):
+            raise ConfigError([f"{self._label} must not be async"])
         try:
-            return self._template.format_map(self._defaults | arguments)
-        except (AttributeError, LookupError, TypeError, ValueError) as error:
-            raise InvalidJob(f"{self._label} does not fit the arguments: {error!r}") from None
+            signature = get_signature(function)
+            signature.bind_partial(**dict.fromkeys(parameters.names))
+            if not parameters.accepts_other_names:
+                signature.bind(**dict.fromkeys([*parameters.required, *parameters.defaults]))
+        except (TypeError, ValueError) as error:
+            names = ", ".join(sorted(parameters.names))
+            problem = f"{self._label} must accept the task's arguments ({names}) as keywords: {error}"
+            raise ConfigError([f"{problem}; add **_ for those it ignores, and a default for optional ones"]) from None
 
 
 # The static types of `Queue.task`

@@ -39,7 +39,7 @@ from sqlalchemy_brooq.cli.options import (
 )
 from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
-from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
+from sqlalchemy_brooq.config import NEVER, SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
@@ -264,6 +264,8 @@ def _setting_rows(config: Config, options: Mapping[str, str | None], target: str
             source = "option", SETTING_FLAGS[name][0]
         elif name in from_environment:
             source = from_environment[name]
+        elif name == "max_execution_timeout" and config.attempt_timeout == NEVER:
+            source = "default", "attempt_timeout"
         elif value != default:
             source = "application", target or ""
         else:

@@ -117,8 +117,8 @@ def _find_matches(jobs: list[Job], topic: TopicLike, payload: Any, key: str | No
     if isinstance(topic, JobFactory) and isinstance(payload, dict):
         payload = dict(payload)
         for name, value in payload.items():
-            with suppress(PayloadError, PayloadMismatch):  # it is ANY, or in its stored form already
-                payload |= topic.parameters.dump({name: value})
+            with suppress(PayloadError, PayloadMismatch):  # it contains ANY, or job() would reject it
+                payload |= topic.parameters.convert({name: value})[0]
     payload = copy_payload(payload)  # compare it in its stored form
     return [job for job in jobs if (topic_of(topic), payload, key) == (job.topic, job.payload, job.idempotency_key)]
 

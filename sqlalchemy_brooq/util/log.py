@@ -44,6 +44,7 @@ class LogEvent(StrEnum):
     HANDLER_ABANDONED = "HandlerAbandoned"
     DELAY_CAPPED = "DelayCapped"
     BACKOFF_FAILED = "BackoffFailed"
+    RETRY_ON_FAILED = "RetryOnFailed"
     JOB_REJECTED = "JobRejected"
     OUTCOME_REJECTED = "OutcomeRejected"
     RESULT_DROPPED = "ResultDropped"

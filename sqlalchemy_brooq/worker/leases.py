@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.config import Config, ResolvedOptions
+from sqlalchemy_brooq.config import Config, ResolvedOptions, format_timeout
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
 from sqlalchemy_brooq.outcomes import JOB_EXPIRED
@@ -282,4 +282,4 @@ class Watchdog(Service):
 
 def timeout_error(options: ResolvedOptions) -> AttemptTimeout:
     """Return the interruption for an attempt that has exceeded its ``attempt_timeout``."""
-    return AttemptTimeout(f"the attempt exceeded its attempt_timeout of {format_duration(options.attempt_timeout)}")
+    return AttemptTimeout(f"the attempt exceeded its attempt_timeout of {format_timeout(options.attempt_timeout)}")

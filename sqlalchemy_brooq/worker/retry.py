@@ -11,7 +11,7 @@ from typing import Final
 
 from sqlalchemy_brooq import errors
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.config import ResolvedOptions
+from sqlalchemy_brooq.config import ResolvedOptions, RetryOn
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
 from sqlalchemy_brooq.outcomes import Outcome
@@ -146,9 +146,10 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
         return snooze(delay)
     if find_exception(error, errors.PreserveAttempt):
         return preserved(attempts - requeues, options, error)
-    if (requested := errors.delay_of(error)) is not None:
-        outcome = failure(attempts, requeues, options, error, min(requested, options.backoff_max))
-        return replace(outcome, error=_state_delay(_describe_signal(error), requested, outcome.delay))
+    if (request := find_exception(error, errors.RetryLater)) is not None:
+        delay = None if request.delay is None else min(request.delay, options.backoff_max)
+        outcome = failure(attempts, requeues, options, error, delay)
+        return replace(outcome, error=_state_delay(_describe_signal(error), request.delay, outcome.delay))
     return None
 
 
@@ -162,12 +163,12 @@ def _with_cause(error: BaseException, cause: BaseException) -> str:
     return sanitize_text(f"{format_error(error)}; caused by {format_error(cause)}")
 
 
-def _state_delay(message: str, requested: timedelta, used: timedelta | None) -> str:
+def _state_delay(message: str, requested: timedelta | None, used: timedelta | None) -> str:
     """Correct the *message* of a `RetryLater` whose delay was not granted."""
-    default = f"retry in {requested}"
+    default = errors.describe_retry(requested)
     if used is None:
         message = message.replace(default, "no attempts left")
-    elif used < requested:
+    elif requested is not None and used < requested:
         actual = f"retry in {used} (backoff_max is {format_duration(used)})"
         message = message.replace(default, actual) if default in message else f"{message}; {actual}"
     return sanitize_text(message)
@@ -177,9 +178,21 @@ def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: boo
     """Return whether ``on_invalid`` or, unless the error is *exempt* from it, ``retry_on`` rules out a retry."""
     if isinstance(error, errors.PayloadMismatch):
         return options.on_invalid == "dead"
-    if exempt or options.retry_on is None or isinstance(error, options.retry_on) or is_interruption(error):
+    if exempt or options.retry_on is None or is_interruption(error):
         return False
-    return not (isinstance(error, BaseExceptionGroup) and error.subgroup(options.retry_on))
+    try:
+        return not _matches(error, options.retry_on)
+    except BaseException as problem:  # noqa: BLE001 - the attempt needs an outcome, whatever application code does
+        message = "the retry_on function failed, so the error counts as retryable: %s"
+        log.error(message, format_error(problem), exc_info=problem, extra={"event": LogEvent.RETRY_ON_FAILED.value})
+        return False
+
+
+def _matches(error: BaseException, retry_on: RetryOn) -> bool:
+    """Return whether *retry_on* selects *error*, or a member if it is a group."""
+    is_match = isinstance(error, retry_on) if isinstance(retry_on, type | tuple) else retry_on(error)
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return bool(is_match) or any(_matches(member, retry_on) for member in members)
 
 
 def _retry_delay(failures: int, options: ResolvedOptions, error: BaseException) -> timedelta:

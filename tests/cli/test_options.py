@@ -62,6 +62,15 @@ def test_every_variable_is_read() -> None:
     assert overrides().keys() == SETTINGS.keys()
 
 
+def test_config_shows_timeouts_that_are_off() -> None:
+    os.environ["QUEUE_ATTEMPT_TIMEOUT"] = "never"
+
+    lines = [" ".join(line.split()) for line in invoke("config").out.splitlines()]
+
+    assert any(line.startswith("QUEUE_ATTEMPT_TIMEOUT never environment") for line in lines)
+    assert any(line.startswith("QUEUE_MAX_EXECUTION_TIMEOUT never default") for line in lines)
+
+
 def test_token_from_file(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("t0k3n\n")
     os.environ["QUEUE_API_TOKEN_FILE"] = str(tmp_path / "token")

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from sqlalchemy_brooq.config import DURATION, INTEGER, MAX_INTEGER, SETTINGS, Config
+from sqlalchemy_brooq.config import DURATION, INTEGER, MAX_INTEGER, SETTINGS, TIMEOUT, Config
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util.durations import MAX_DURATION
 
 SECOND = timedelta(seconds=1)
-DURATIONS = [name for name, setting in SETTINGS.items() if setting.kind is DURATION]
+DURATIONS = [name for name, setting in SETTINGS.items() if setting.kind in (DURATION, TIMEOUT)]
 INTEGERS = [name for name, setting in SETTINGS.items() if setting.kind is INTEGER]
 
 #: The values that the constructor rejects, by setting.

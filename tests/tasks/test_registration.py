@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -41,6 +42,25 @@ def test_task_behaves_like_its_function() -> None:
     assert list(inspect.signature(_Double).parameters) == ["number"]
     assert pickle.loads(pickle.dumps(_Double)) is _Double  # noqa: S301
     assert inspect.iscoroutinefunction(_Double)
+
+
+def test_tasks_by_topic(engine: Engine) -> None:
+    queue = brooq.Queue()
+    tasks: Any = queue.tasks
+    task = queue.task(notify)
+    queue.register("low", takes_claim)
+    with pytest.raises(brooq.RegistrationError):
+        queue.task("notify")(takes_nothing)
+    other = queue.copy(engine)
+    added = other.task(takes_nothing)
+
+    assert tasks == {"notify": task}
+    assert other.tasks == {"notify": task, "takes_nothing": added}
+    assert tasks.get("low") is None
+    with pytest.raises(KeyError, match="did you mean notify"):
+        tasks["notfy"]
+    with pytest.raises(TypeError):
+        tasks["other"] = task
 
 
 def test_duplicate_names_both_functions() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections.abc import Callable
 from datetime import timedelta
@@ -58,6 +59,40 @@ def test_retry_on(run: Run) -> None:
     assert {error: run(error, retry_on=(OSError, KeyError)).state for error in expected} == expected
 
 
+def test_retry_on_function(run: Run) -> None:
+    expected = {
+        OSError(503, "busy"): "failed",
+        OSError(404, "gone"): "dead",
+        ExceptionGroup("tasks", [ValueError(), ExceptionGroup("inner", [OSError(503, "busy")])]): "failed",
+        ExceptionGroup("tasks", [OSError(404, "gone")]): "dead",
+        brooq.PayloadMismatch("n: missing"): "failed",
+        brooq.RetryLater(): "failed",
+    }
+
+    def is_temporary(error: BaseException) -> bool:
+        return isinstance(error, OSError) and error.errno == 503
+
+    assert {error: run(error, retry_on=is_temporary).state for error in expected} == expected
+
+
+def test_failing_retry_on_function_retries(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    job = run(OSError("own"), retry_on=lambda error: error.status >= 500)
+
+    assert (job.state, job.last_error) == ("failed", "OSError: own")
+    assert "the retry_on function failed" in caplog.text
+    assert run(OSError(), 2, retry_on=lambda error: error.status, max_attempts=2).state == "dead"
+
+
+def test_retry_later_without_delay_uses_the_backoff(run: Run) -> None:
+    job = run(brooq.RetryLater(), 2, backoff=["10s", "2h"])
+
+    assert (job.attempts, delay_of(job)) == (2, 7200 * SECOND)
+    assert job.last_error == "RetryLater: retry after the usual backoff"
+    assert 4 * SECOND <= delay_of(run(brooq.RetryLater(message="busy"), backoff_base="8s")) <= 8 * SECOND
+    assert run(brooq.RetryLater(), max_attempts=1).last_error == "RetryLater: no attempts left"
+    assert brooq.delay_of(brooq.RetryLater()) is None
+
+
 def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarness) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
     with harness.engine.begin() as connection:
@@ -103,7 +138,7 @@ def test_backoff_function(run: Run, caplog: pytest.LogCaptureFixture) -> None:
 
 def test_invalid_values() -> None:
     invalid: dict[str, list[Any]] = {
-        "retry_on": [OSError(), [OSError], (OSError, int), "OSError"],
+        "retry_on": [OSError(), [OSError], (OSError, int), "OSError", int, lambda: True, asyncio.sleep],
         "backoff": [[], "10s", [10], ["-1s"], 5, lambda _: "1s"],
         "keep_payload": [0, None],
     }

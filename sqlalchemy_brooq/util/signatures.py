@@ -1,0 +1,103 @@
+"""Inspection of the application's functions: their parameters, and the functions behind their decorators."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Annotated, Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+
+_QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly")
+
+
+def get_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of *function*, even if its annotations cannot be evaluated."""
+    if sys.version_info >= (3, 14):  # by default, a name imported under TYPE_CHECKING would raise NameError
+        from annotationlib import Format
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def find_decorated(wrapper: Callable[..., Any], names: Collection[str]) -> Callable[..., Any] | None:
+    """Return the function behind a decorator that does not use ``functools.wraps``.
+
+    That is the function with the parameters *names* in the closure of *wrapper*, or of the wrappers in that closure.
+    Returns ``None`` unless there is exactly one.
+    """
+    found, wrappers = [], [wrapper]
+    for current in wrappers:
+        for cell in getattr(inspect.unwrap(current), "__closure__", None) or ():
+            with suppress(ValueError):  # the variable has no value yet
+                value = cell.cell_contents
+                if inspect.isfunction(value) and value not in (*found, *wrappers):
+                    has_names = all(name in get_signature(value).parameters for name in names)
+                    (found if has_names else wrappers).append(value)
+    return found[0] if len(found) == 1 else None
+
+
+class Keyword(NamedTuple):
+    """A key of the ``TypedDict`` in ``**kwargs: Unpack[...]``."""
+
+    annotation: Any
+    is_required: bool
+
+
+def unpack_keywords(annotation: Any) -> dict[str, Keyword] | None:
+    """Return the keys of ``Unpack[SomeTypedDict]``, or ``None`` for another annotation.
+
+    Raises:
+        TypeError: Something else is unpacked, or the annotation of a key cannot be evaluated.
+    """
+    if not _has_origin(annotation, "Unpack"):
+        return None
+    (unpacked,) = get_args(annotation)
+    cls = get_origin(unpacked) or unpacked
+    if not hasattr(cls, "__required_keys__"):
+        raise TypeError(f"Unpack needs a TypedDict, got {unpacked!r}")
+    try:
+        hints = get_type_hints(cls, include_extras=True)
+    except Exception as error:  # noqa: BLE001 - an annotation can be any expression
+        raise unresolved_annotation(cls.__name__, error) from None
+    type_arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(unpacked), strict=False))
+    return {
+        name: _strip_qualifiers(_substitute(hint, type_arguments), is_required=name in cls.__required_keys__)
+        for name, hint in hints.items()
+    }
+
+
+def unresolved_annotation(name: str, error: Exception) -> TypeError:
+    """Return the error for an annotation of *name* whose evaluation has raised *error*."""
+    return TypeError(
+        f"cannot resolve the annotation of {name!r} ({error}):"
+        " define or import the type at module level, outside `if TYPE_CHECKING`, before the function"
+    )
+
+
+def _substitute(hint: Any, type_arguments: dict[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return type_arguments.get(hint, hint)
+    if type_arguments and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
+        return hint[tuple(type_arguments.get(variable, variable) for variable in variables)]
+    return hint
+
+
+def _strip_qualifiers(hint: Any, *, is_required: bool) -> Keyword:
+    """Let the qualifiers override *is_required*, because ``__required_keys__`` misses those in string annotations."""
+    if get_origin(hint) is Annotated:
+        inner, *metadata = get_args(hint)
+        keyword = _strip_qualifiers(inner, is_required=is_required)
+        return keyword._replace(annotation=Annotated[keyword.annotation, *metadata])
+    if not _has_origin(hint, *_QUALIFIERS):
+        return Keyword(hint, is_required)
+    if not _has_origin(hint, "ReadOnly"):
+        is_required = _has_origin(hint, "Required")
+    return _strip_qualifiers(get_args(hint)[0], is_required=is_required)
+
+
+def _has_origin(hint: Any, *names: str) -> bool:
+    """Return whether *hint* subscripts one of the special forms *names*, of which there may be two versions."""
+    modules = (sys.modules.get("typing"), sys.modules.get("typing_extensions"))
+    origin = get_origin(hint)
+    return origin is not None and any(origin is getattr(module, name, None) for module in modules for name in names)
