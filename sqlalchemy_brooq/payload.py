@@ -373,11 +373,14 @@ def _dump_payload_model(model: Any) -> Any:
 @lru_cache
 def _find_checking_loader(cls: Any) -> Loader | None:
     """Return the loader of a model, unless it has none, or a new instance would only copy the stored fields."""
-    has_unstored_fields = is_dataclass(cls) and not all(field.init for field in fields(cls))
-    if is_pydantic(cls) or has_unstored_fields or hasattr(cls, "__post_init__"):
+    if is_pydantic(cls) or _has_unstored_fields(cls) or hasattr(cls, "__post_init__"):
         with contextlib.suppress(TypeError):
             return make_loader(cls)
     return None
+
+
+def _has_unstored_fields(cls: Any) -> bool:
+    return is_dataclass(cls) and not all(field.init for field in fields(cls))
 
 
 @lru_cache
@@ -527,11 +530,16 @@ class _PydanticAdapter:
 
     def validate_json_form(self, value: Any, text: str) -> Any:
         """Like `validate`, for a *value* of which some or all parts are in their JSON form. *text* is its JSON."""
-        loaded = self._validate(self._object_adapter.validate_json, f"[{text}]")
+        loaded = self._validate(self._adapter.validate_json, f"[{text}]")
+        # The JSON of a dataclass may include its fields with init=False, which would count as unknown keys.
+        has_computed_fields = any(_has_unstored_fields(type(part)) for part in walk(loaded))
+        adapter = self._adapter if has_computed_fields else self._object_adapter
+        if adapter is not self._adapter:
+            self._validate(adapter.validate_json, f"[{text}]")
         if json.loads(text) == value:
             return loaded
         # The other parts must fit as they are: a UUID is not a str, although its JSON is.
-        validate = partial(self._validate, partial(self._object_adapter.validate_python, strict=False), [value])
+        validate = partial(self._validate, partial(adapter.validate_python, strict=False), [value])
         expected = validate()
         change = find_change(expected, loaded, _json_forms)
         if change and not find_change(expected, validate(), _json_forms):  # unless a default differs each time
