@@ -26,7 +26,8 @@ def find_decorated(wrapper: Callable[..., Any], names: Collection[str]) -> Calla
     That is the function with the parameters *names* in the closure of *wrapper*, or of the wrappers in that closure.
     Returns ``None`` unless there is exactly one.
     """
-    found, wrappers = [], [wrapper]
+    found: list[Callable[..., Any]] = []
+    wrappers = [wrapper]
     for current in wrappers:
         for cell in getattr(inspect.unwrap(current), "__closure__", None) or ():
             with suppress(ValueError):  # the variable has no value yet

@@ -63,9 +63,9 @@ def test_every_variable_is_read() -> None:
 
 
 def test_config_shows_timeouts_that_are_off() -> None:
-    os.environ["QUEUE_ATTEMPT_TIMEOUT"] = "never"
+    result = invoke("config", QUEUE_ATTEMPT_TIMEOUT="never")
 
-    lines = [" ".join(line.split()) for line in invoke("config").out.splitlines()]
+    lines = [" ".join(line.split()) for line in result.out.splitlines()]
 
     assert any(line.startswith("QUEUE_ATTEMPT_TIMEOUT never environment") for line in lines)
     assert any(line.startswith("QUEUE_MAX_EXECUTION_TIMEOUT never default") for line in lines)

@@ -60,7 +60,7 @@ async def apost(request: Request, session: AsyncSession, user_id: UUID) -> list[
 
 
 def test_injected_parameter_is_not_an_argument(make_harness: MakeHarness) -> None:
-    harness, jobs = make_harness(), []
+    harness, jobs = make_harness(), list[brooq.Job]()
     for function in (greet, agreet, post if harness.kind == "sync" else apost):
         for by_keyword, wraps in [(False, False), (False, True), (True, False), (True, True)]:
             options: dict[str, Any] = {"injected": "request", "transactional": function in (post, apost)}
@@ -145,7 +145,7 @@ def test_annotation_is_not_evaluated() -> None:
 
     function.__annotations__["request"] = "sys.exit('evaluated')"
 
-    assert brooq.Queue().task(injected="request", transactional=True)(function).job().payload == {}
+    assert brooq.Queue().task(injected="request", transactional=True)(supply("request")(function)).job().payload == {}
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")

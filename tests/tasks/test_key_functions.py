@@ -18,7 +18,7 @@ def sweep(region: str = "eu") -> None: ...
 async def async_key(**_: Any) -> None: ...
 
 
-def task_with(function: Any = sync, queue: brooq.Queue | None = None, **options: Any) -> Any:
+def task_with(function: Any = sync, queue: brooq.Queue | None = None, /, **options: Any) -> Any:
     return (queue or brooq.Queue()).task(key_concurrency=1, **options)(function)
 
 

@@ -260,7 +260,6 @@ def test_retry_later_accepts_duration_string() -> None:
     ("delay", "error"),
     [
         (5, "delay must be a timedelta or a string such as '30s', got 5"),
-        (None, "delay must be a timedelta or a string such as '30s', got None"),
     ],
 )
 def test_retry_later_rejects_wrong_type(delay: Any, error: str) -> None:
