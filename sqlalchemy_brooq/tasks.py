@@ -25,7 +25,7 @@ from sqlalchemy_brooq.payload import ArgumentCodec
 from sqlalchemy_brooq.topics import HasTopic
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
-from sqlalchemy_brooq.util.signatures import find_decorated, get_signature, unpack_keywords, unresolved_annotation
+from sqlalchemy_brooq.util.signatures import get_signature, unpack_keywords, unresolved_annotation
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -130,7 +130,6 @@ class Task(JobFactory[P], Generic[P, R]):
 
     def __init__(self, function: Callable[P, R], topic: str | None, keywords: Mapping[str, Any]) -> None:
         injected = _validate_injected(keywords.get("injected", ()))
-        _complete_wrapper(function, injected)
         functools.update_wrapper(self, function, _FUNCTION_ATTRIBUTES)
         topic = _default_topic(function) if topic is None else validate_topic(topic)
         self.options, defaults = _split_keywords(keywords)
@@ -199,16 +198,6 @@ def _validate_injected(injected: object) -> frozenset[str]:
     if not isinstance(names, list | tuple | set | frozenset) or not all(isinstance(name, str) for name in names):
         raise ConfigError([f"injected: must be the name of a parameter or a list of them, got {short_repr(injected)}"])
     return frozenset(names)
-
-
-def _complete_wrapper(function: Callable[..., Any], injected: frozenset[str]) -> None:
-    """Apply ``functools.wraps`` to a wrapper such as ``(*args, **kwargs)`` whose decorator has not done so."""
-    if not (injected and inspect.isfunction(function)):
-        return
-    parameters = get_signature(function).parameters
-    is_variadic = any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters.values())
-    if is_variadic and not injected <= parameters.keys() and (decorated := find_decorated(function, injected)):
-        functools.update_wrapper(function, decorated)
 
 
 def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[str, Any]]:
@@ -342,8 +331,7 @@ class Parameters:
 
 def _remove_injected(function: Callable[..., Any], injected: frozenset[str]) -> inspect.Signature:
     signature = get_signature(function)
-    # A wrapper with a signature of its own has left them out already.
-    if (unknown := injected - signature.parameters.keys()) and not find_decorated(function, injected):
+    if unknown := injected - signature.parameters.keys():
         name = min(unknown)
         hint = suggest(name, signature.parameters) or ": if a decorator hides it, use functools.wraps there"
         raise TypeError(f"injected names {name!r}, which is not a parameter{hint}")

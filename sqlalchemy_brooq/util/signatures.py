@@ -1,11 +1,10 @@
-"""Inspection of the application's functions: their parameters, and the functions behind their decorators."""
+"""Inspection of the application's functions and of their parameters."""
 
 from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable
 from typing import Annotated, Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly")
@@ -18,24 +17,6 @@ def get_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) 
 
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
     return inspect.signature(function, follow_wrapped=follow_wrapped)
-
-
-def find_decorated(wrapper: Callable[..., Any], names: Collection[str]) -> Callable[..., Any] | None:
-    """Return the function behind a decorator that does not use ``functools.wraps``.
-
-    That is the function with the parameters *names* in the closure of *wrapper*, or of the wrappers in that closure.
-    Returns ``None`` unless there is exactly one.
-    """
-    found: list[Callable[..., Any]] = []
-    wrappers = [wrapper]
-    for current in wrappers:
-        for cell in getattr(inspect.unwrap(current), "__closure__", None) or ():
-            with suppress(ValueError):  # the variable has no value yet
-                value = cell.cell_contents
-                if inspect.isfunction(value) and value not in (*found, *wrappers):
-                    has_names = all(name in get_signature(value).parameters for name in names)
-                    (found if has_names else wrappers).append(value)
-    return found[0] if len(found) == 1 else None
 
 
 class Keyword(NamedTuple):

@@ -62,9 +62,9 @@ async def apost(request: Request, session: AsyncSession, user_id: UUID) -> list[
 def test_injected_parameter_is_not_an_argument(make_harness: MakeHarness) -> None:
     harness, jobs = make_harness(), list[brooq.Job]()
     for function in (greet, agreet, post if harness.kind == "sync" else apost):
-        for by_keyword, wraps in [(False, False), (False, True), (True, False), (True, True)]:
+        for by_keyword in (False, True):
             options: dict[str, Any] = {"injected": "request", "transactional": function in (post, apost)}
-            decorated = supply("request", by_keyword=by_keyword, wraps=wraps)(function)
+            decorated = supply("request", by_keyword=by_keyword)(function)
             jobs.append(harness.queue.task(f"t{len(jobs)}", **options)(decorated).job(ID))
     ids = harness.add(*jobs)
 
@@ -75,14 +75,12 @@ def test_injected_parameter_is_not_an_argument(make_harness: MakeHarness) -> Non
         assert (row["last_error"], row["payload"], row["result"]) == (None, {"user_id": str(ID)}, ["REQUEST", 7, False])
 
 
-@pytest.mark.parametrize("inner_wraps", [True, False])
-@pytest.mark.parametrize("outer_wraps", [True, False])
-def test_several_decorators(engine: Engine, session: Session, inner_wraps: bool, outer_wraps: bool) -> None:
+def test_several_decorators(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
 
     @queue.task(injected=("self", "request"))
-    @supply("request", wraps=outer_wraps)
-    @supply("self", wraps=inner_wraps)
+    @supply("request")
+    @supply("self")
     def reindex(self: Any, request: Request, name: str, /) -> Any:
         return [self, request, name]
 
@@ -99,17 +97,10 @@ def test_wrapper_that_declares_its_parameters(engine: Engine, session: Session) 
     def uses_session(db: Session, /, **kwargs: Any) -> Any:
         return function(db.is_active, db, **kwargs)  # type: ignore[arg-type]
 
-    def explicit(db: Session, number: int) -> Any:
-        return function(None, db, UUID(int=number))  # type: ignore[arg-type]
+    job = queue.task(injected="request", transactional=True)(uses_session).job(user_id=ID)
+    testing.run_job(session, queue, job)
 
-    jobs = [
-        queue.task(injected="request", transactional=True)(uses_session).job(user_id=ID),
-        queue.task(injected="request", transactional=True)(explicit).job(7),
-    ]
-    session.add_all(jobs)
-    testing.drain(session, queue)
-
-    assert [job.result for job in jobs] == [[True, 7, False], [None, 7, False]]
+    assert job.result == [True, 7, False]
 
 
 def test_periodic_task(engine: Engine, session: Session) -> None:
@@ -163,7 +154,7 @@ def test_lazy_annotation() -> None:
     ("options", "wraps", "error", "message"),
     [
         ({"injected": "reqest"}, True, brooq.RegistrationError, "'reqest'.*did you mean request"),
-        ({"injected": ["request", "db"]}, False, brooq.RegistrationError, "'db'.*functools.wraps"),
+        ({"injected": "request"}, False, brooq.RegistrationError, "'request'.*functools.wraps"),
         ({"injected": [1]}, True, brooq.ConfigError, "injected: must be the name"),
         ({"injected": "request", "idempotency_key": "{request}"}, True, brooq.ConfigError, "not a parameter"),
     ],
