@@ -357,7 +357,10 @@ def current_claim() -> Claim:
     """
     claim = running_claim.get()
     if claim is None:
-        raise LookupError("current_claim() was called outside a job; it only works in code that a worker is running")
+        raise LookupError(
+            "current_claim() was called outside a job; it only works in code that a worker is running"
+            " and in testing.fake_claim()"
+        )
     return claim
 
 

@@ -61,6 +61,7 @@ _SYNONYMS: Final = {
     "autoretry_for": "retry_on",
     "countdown": "delay",
     "eta": "available_at",
+    **dict.fromkeys(("queue", "queue_name"), "pool"),
 }
 """Names from other queues, for which the closest spelling would be a misleading suggestion."""
 
@@ -222,6 +223,7 @@ TIME_ZONE: Final = Kind("time zone", lambda value: validate_timezone(_check_stri
 SECRET: Final = Kind("secret", _check_token, display=lambda _: "***")
 
 _UNCONSTRAINED: Final = Rule("", lambda _: True)
+_POOL_NAME: Final = Rule("a name of letters, digits and . - _", lambda name: bool(re.fullmatch(r"\w[\w.-]*", name)))
 _AT_LEAST_A_SECOND: Final = Rule("at least 1s", lambda value: value >= timedelta(seconds=1))
 _POSITIVE: Final = Rule("greater than 0", lambda value: value > timedelta(0))
 
@@ -502,6 +504,7 @@ class _HandlerOnlyOptions(_Settings):
     overlap: Setting[Overlap, Overlap] = Setting(
         STRING, "allow", _one_of(Overlap), help="Whether a tick fires while the previous job is unfinished."
     )
+    pool: _Str = Setting(STRING, "default", _POOL_NAME, help="The group of topics that run --pool selects.")
     local_concurrency: _OptionalInt = Setting(
         INTEGER, None, _at_least(1), help="How many slots the topic may occupy in each process.", limits="topic"
     )
@@ -603,6 +606,7 @@ class CallKeywords(TypedDict, total=False):
     missed: Missed
     catch_up: DurationLike
     overlap: Overlap
+    pool: str
     local_concurrency: int | None
     global_concurrency: int | None
     key_concurrency: int | None

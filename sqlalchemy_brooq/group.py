@@ -16,15 +16,16 @@ from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.db.connection import wait_for_database
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.lifecycle import QueueState
+from sqlalchemy_brooq.lifespans import Lifespans, StartCanceled
 from sqlalchemy_brooq.telemetry import server
-from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
+from sqlalchemy_brooq.telemetry.logs import current_queue_name, redact_tracebacks
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions, StopReason
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, ThreadFuture, running_loop
 from sqlalchemy_brooq.worker.signals import StopSignals
-from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT, Health, StopReport, Worker
+from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
 HEALTH_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks for hung handlers in all slots, and for databases that have become available."""
@@ -46,8 +47,11 @@ class QueueGroup:
     def __init__(self, queues: Mapping[QueueState, str]) -> None:
         self.queues = queues
         self.topics = frozenset(topic for queue in queues for topic in queue.registry.handlers)
+        self.pools = frozenset(each.options.pool for queue in queues for each in queue.registry.handlers.values())
         self.slots = sum(queue.config.workers for queue in queues)
         self.workers: dict[QueueState, Worker] = {}
+        self.lifespans = Lifespans(HandlerLoop(running_loop()))
+        """Copies of a queue share its lifespans, which are therefore left only when all workers have stopped."""
         self._drained: set[QueueState] = set()
         self._stopping = threading.Event()
         first, *others = queues
@@ -57,40 +61,51 @@ class QueueGroup:
             for queue, name in queues.items():
                 queue.metrics = self.metrics.add_queue(name)
 
+    def served_topics(self, options: RunOptions) -> frozenset[str]:
+        """Return the topics that at least one of the queues serves with *options*."""
+        return frozenset(topic for queue in self.queues for topic in options.select(queue.registry.handlers))
+
     def health_report(self) -> dict[str, Any]:
         """Return the JSON body of ``/healthz``."""
         reports = {name: describe_health(queue.health()) for queue, name in self.queues.items()}
-        if self._has_several:
-            for queue in self.queues.keys() - self.workers.keys():
+        for queue in self.queues.keys() - self.workers.keys():
+            if lifespan := self.lifespans.entering:
+                reports[self.queues[queue]].update(reason=f"waiting for lifespan {lifespan}")
+            elif self._has_several:
                 reports[self.queues[queue]].update(database=False, reason="waiting for the database")
+        if self._has_several:
             return {**server.combine_health(reports.values()), "queues": reports}
         return reports.popitem()[1]
 
     def run(self, options: RunOptions, ready: Callable[[], None] | None, signals: StopSignals) -> StopReport:
         """Run the queues as `Queue.run` describes, or until all of them have drained. Call this only once."""
         require_native_threads(LifecycleError)
-        loop, hung = HandlerLoop(running_loop()), 0
+        hung = 0
         with signals:
             try:
-                if self._has_several:
-                    loop.start()  # the queues may share an async pool or client, which works in only one event loop
+                if self._has_several:  # they may share an async pool or client, which works in only one event loop
+                    self.lifespans.loop.start()
                 checks = {queue: ThreadFuture(partial(self._check, queue, options), "connect") for queue in self.queues}
                 _wait_for_checks(checks.values(), signals)
                 while not signals.count and self._all_running() and not (hung := self._hung_slots()):
                     for queue in _pop_passed(checks):
                         on_drained = partial(self._on_drained, queue, options, signals)
-                        name = self.queues[queue] if self._has_several else None
-                        own_options = replace(options, queue_name=name, on_drained=on_drained)
-                        self.workers[queue] = queue.start(loop.loop, own_options, checked=True)
+                        own_options = replace(options, queue_name=self._log_name(queue), on_drained=on_drained)
+                        self.workers[queue] = queue.start_in_group(
+                            self.lifespans, own_options, lambda: signals.count > 0
+                        )
                     if ready is not None:
                         ready()
                         ready = None
                     for worker in self.workers.values():
                         worker.check_can_recover()
+                    if failure := self.lifespans.failure:
+                        raise LifecycleError(failure)
                     signals.wait(HEALTH_CHECK_INTERVAL)
+            except StartCanceled:
+                pass
             finally:
                 reports = self._stop(signals)
-                loop.close(JOIN_TIMEOUT)
         return StopReport(sum(each.abandoned for each in reports), sum(each.unwritten for each in reports), hung)
 
     def _check(self, queue: QueueState, options: RunOptions) -> None:
@@ -102,7 +117,7 @@ class QueueGroup:
             return self._has_several and isinstance(error, OperationalError)
 
         name = f"the database of {self.queues[queue]}" if self._has_several else "the database"
-        check = partial(check_startup, queue_name=self.queues[queue] if self._has_several else None)
+        check = partial(check_startup, queue_name=self._log_name(queue))
         with untraced(), queue.database.explain_connect_errors():
             wait_for_database(queue.worker_engine(), check, self._stopping, name, should_retry)
 
@@ -129,15 +144,24 @@ class QueueGroup:
             signals.stop()
 
     def _stop(self, signals: StopSignals) -> list[StopReport]:
-        """Stop the workers concurrently, and watch for a further signal."""
+        """Stop the workers concurrently, leave the lifespans, and watch for a further signal."""
         self._stopping.set()
         handled = min(signals.count, 1)  # 0 if they are stopping for another reason
-        stops = {queue: ThreadFuture(queue.stop, "stop") for queue in self.workers}
+        grace_ends_at = time.monotonic() + max(queue.config.shutdown_grace for queue in self.queues).total_seconds()
+        stops = {queue: ThreadFuture(partial(self._stop_queue, queue), "stop") for queue in self.workers}
         while wait(stops.values(), SIGNAL_POLL_INTERVAL).not_done:
             if signals.count > handled:
                 for worker in self.workers.values():
                     worker.force_stop()
-        return [stop.result() or queue.last_report for queue, stop in stops.items()]
+        self.lifespans.leave(grace_ends_at, lambda: signals.count > handled)
+        return [stop.result() for stop in stops.values()]
+
+    def _stop_queue(self, queue: QueueState) -> StopReport:
+        current_queue_name.set(self._log_name(queue))  # for the lines about abandoned handlers
+        return queue.stop() or queue.last_report
+
+    def _log_name(self, queue: QueueState) -> str | None:
+        return self.queues[queue] if self._has_several else None
 
 
 def _wait_for_checks(checks: Collection[Future[None]], signals: StopSignals) -> None:

@@ -50,6 +50,8 @@ class Registry:
         """The `Task` of each handler that has one."""
         self.schedules: dict[str, Declaration] = {}
         """The schedules that are declared in code, by name."""
+        self.lifespans: tuple[Callable[[], Any], ...] = ()
+        """The lifespan functions, in order of registration."""
 
     @property
     def has_transactional(self) -> bool:

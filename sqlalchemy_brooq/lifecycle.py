@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -19,14 +20,16 @@ from sqlalchemy_brooq.db.engines import Database, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import Registry
+from sqlalchemy_brooq.lifespans import Lifespans
 from sqlalchemy_brooq.models import use_tables
 from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
-from sqlalchemy_brooq.worker.eventloop import running_loop
+from sqlalchemy_brooq.worker.eventloop import HandlerLoop, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
@@ -63,6 +66,8 @@ class QueueState:
         self._worker_engine = worker_engine
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._lifespans: Lifespans | None = None  # unless they belong to a group
+        self._cancel_start: threading.Event | None = None  # while the queue is starting
         self._unsubscribe: Callable[[], object] = lambda: None
         register_after_fork(self._reset_after_fork)
 
@@ -111,9 +116,7 @@ class QueueState:
 
     def reconfigure(self, settings: dict[str, Any]) -> None:
         """Change *settings*, as `Queue.reconfigure` describes."""
-        with self._lock:
-            if self._was_started():
-                raise LifecycleError("reconfigure() must be called before start()")
+        with self._before_start(LifecycleError("reconfigure() must be called before start()")):
             config = replace(self.config, **settings)
             self.registry.reconfigure(config)
             self.config = config
@@ -121,15 +124,73 @@ class QueueState:
     @contextlib.contextmanager
     def registering(self, what: str) -> Iterator[Registry]:
         """Yield the registry for adding *what*, or raise `RegistrationError` if the queue was started."""
-        with self._lock:
-            if self._was_started():
-                raise RegistrationError(f"{what} must be registered before start()")
+        with self._before_start(RegistrationError(f"{what} must be registered before start()")):
             yield self.registry
 
-    def start(
-        self, loop: asyncio.AbstractEventLoop | None, options: RunOptions | None = None, *, checked: bool = False
-    ) -> Worker:
-        """Start the worker, with async handlers in *loop*. Unless the caller has *checked* the database, do that."""
+    def start(self, loop: asyncio.AbstractEventLoop | None, canceled: threading.Event | None = None) -> None:
+        """Check the database, enter the lifespans and start the worker, with async handlers in *loop*.
+
+        Setting *canceled*, or stopping the queue, ends the wait for a lifespan with a `LifecycleError`.
+        """
+        canceled = canceled or threading.Event()
+        with self._starting(canceled):
+            with (
+                untraced(),
+                self.database.explain_connect_errors(),
+                short_transaction(self.worker_engine()) as connection,
+            ):
+                check_startup(connection)
+            lifespans = Lifespans(HandlerLoop(loop))
+            try:
+                self._start_worker(lifespans, RunOptions(), canceled.is_set)
+            except BaseException:
+                lifespans.leave(self._grace_ends_at())
+                raise
+            self._lifespans = lifespans
+
+    def start_in_group(self, lifespans: Lifespans, options: RunOptions, is_canceled: Callable[[], bool]) -> Worker:
+        """Like `start`, for a caller that has checked the database, and that leaves *lifespans* in the end."""
+        canceled = threading.Event()
+        with self._starting(canceled):
+            return self._start_worker(lifespans, options, lambda: canceled.is_set() or is_canceled())
+
+    def health(self) -> Health | None:
+        """Return the health of the worker; ``None`` if no worker is running."""
+        worker, lifespans = self.worker, self._lifespans
+        if worker is None:
+            return None
+        return replace(worker.health(), healthy=False) if lifespans and lifespans.failure else worker.health()
+
+    def stop(self) -> StopReport | None:
+        """Stop the worker, as `Queue.stop` describes."""
+        self._prepare_to_stop()
+        with self._lock:
+            return self._stop()
+
+    def close(self) -> None:
+        """Stop the worker and close the queue's own connections."""
+        self._prepare_to_stop()
+        with self._lock:
+            self.is_closed = True
+            try:
+                self._stop()
+            finally:
+                if self._database is not None:
+                    self._database.close()
+
+    @contextlib.contextmanager
+    def _before_start(self, error: Exception) -> Iterator[None]:
+        """Hold the lock, or raise *error* if the queue was started."""
+        if self._cancel_start is not None:  # the caller may be a lifespan, for which the holder of the lock waits
+            raise error
+        with self._lock:
+            if self.worker is not None or self.is_closed:
+                raise error
+            yield
+
+    @contextlib.contextmanager
+    def _starting(self, canceled: threading.Event) -> Iterator[None]:
+        """Hold the lock, and check that the queue can start. Stopping it meanwhile sets *canceled*."""
         with self._lock:
             if self.is_closed:
                 raise LifecycleError("the queue is closed; create a new one")
@@ -139,69 +200,55 @@ class QueueState:
             use_tables(self.database.engine.dialect)
             self.database.check_pool()
             self.database.check_sessions(has_transactional=self.registry.has_transactional)
-            if not checked:
-                with (
-                    untraced(),
-                    self.database.explain_connect_errors(),
-                    short_transaction(self.worker_engine()) as connection,
-                ):
-                    check_startup(connection)
-            worker = Worker(
-                self.database,
-                self.config,
-                self.registry.handlers,
-                self.metrics,
-                loop=loop,
-                options=options,
-                schedules=self.registry.schedules,
-            )
-            worker.start()
-            self.worker, self._loop = worker, loop
-            self.metrics.workers.inc(self.config.workers)
-            self.metrics.init_topics(frozenset(self.registry.handlers))
-            self._unsubscribe = notify.subscribe(self._on_commit)
-            return worker
-
-    def health(self) -> Health | None:
-        """Return the health of the worker; ``None`` if no worker is running."""
-        worker = self.worker
-        return worker.health() if worker is not None else None
-
-    def stop(self) -> StopReport | None:
-        """Stop the worker, as `Queue.stop` describes."""
-        self._check_deadlock()
-        with self._lock:
-            return self._stop()
-
-    def close(self) -> None:
-        """Stop the worker and close the queue's own connections."""
-        self._check_deadlock()
-        with self._lock:
-            self.is_closed = True
+            self._cancel_start = canceled
             try:
-                self._stop()
+                yield
             finally:
-                if self._database is not None:
-                    self._database.close()
+                self._cancel_start = None
 
-    def _was_started(self) -> bool:
-        return self.worker is not None or self.is_closed
+    def _start_worker(self, lifespans: Lifespans, options: RunOptions, is_canceled: Callable[[], bool]) -> Worker:
+        context = lifespans.enter(self.registry.lifespans, is_canceled)
+        context.run(current_queue_name.set, options.queue_name)
+        loop = lifespans.loop.loop
+        worker = context.run(  # the handlers inherit the context in which the worker is created
+            Worker,
+            self.database,
+            self.config,
+            self.registry.handlers,
+            self.metrics,
+            loop=loop,
+            options=options,
+            schedules=self.registry.schedules,
+        )
+        worker.start()
+        self.worker, self._loop = worker, loop
+        self.metrics.workers.inc(self.config.workers)
+        self.metrics.init_topics(frozenset(self.registry.handlers))
+        self._unsubscribe = notify.subscribe(self._on_commit)
+        return worker
+
+    def _grace_ends_at(self) -> float:
+        return time.monotonic() + self.config.shutdown_grace.total_seconds()
 
     def _reset_after_fork(self) -> None:
         """Reset the queue in a forked child process: the worker and its connections belong to the parent."""
         self._lock = threading.Lock()
+        self._lifespans = self._cancel_start = None
         worker, self.worker, self._loop = self.worker, None, None
         if worker is not None:
             worker.detach_after_fork()
         if self._database is not None:
             self._database.detach_after_fork()
 
-    def _check_deadlock(self) -> None:
+    def _prepare_to_stop(self) -> None:
+        """Raise `LifecycleError` if stopping would deadlock, and end the wait of a start for its lifespans."""
         if self._loop is not None and running_loop() is self._loop:
             raise LifecycleError("stop() would block the handlers' event loop; use `await queue.astop()`")
         worker = self.worker
         if worker is not None and in_handler_of(worker.name):
             raise LifecycleError("stop() in a handler would deadlock; stop the queue from another thread")
+        if (canceled := self._cancel_start) is not None:
+            canceled.set()
 
     def _stop(self) -> StopReport | None:
         worker = self.worker
@@ -209,11 +256,14 @@ class QueueState:
             return None
         self._unsubscribe()
         try:
-            self.last_report = worker.stop()
+            with contextlib.ExitStack() as afterwards:
+                if self._lifespans is not None:
+                    afterwards.callback(self._lifespans.leave, self._grace_ends_at())
+                self.last_report = worker.stop()
             return self.last_report
         finally:
             # Only now, because health() must keep working while the handlers drain.
-            self.worker = self._loop = None
+            self.worker = self._loop = self._lifespans = None
             self.metrics.workers.dec(self.config.workers)
             self.database.close()  # idle connections; the engine stays usable
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -25,6 +26,7 @@ from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.group import QueueGroup, describe_health
 from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator, qualified_name
 from sqlalchemy_brooq.lifecycle import QueueState
+from sqlalchemy_brooq.lifespans import validate_lifespan
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.schedules import Schedule
@@ -42,6 +44,7 @@ from sqlalchemy_brooq.tasks import (
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthApp
 from sqlalchemy_brooq.topics import HasTopic, TopicLike, topic_of
+from sqlalchemy_brooq.util import describe_topics
 from sqlalchemy_brooq.util.compat import greenlet_spawn
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.log import late_logger
@@ -100,7 +103,7 @@ class Queue:
             status = "running"
         else:
             status = "idle" if self.is_bound else "unbound"
-        return f"<Queue {status} serving {', '.join(sorted(self.topics)) or 'no topic'}>"
+        return f"<Queue {status} serving {describe_topics(self.topics)}>"
 
     @property
     def config(self) -> Config:
@@ -140,7 +143,7 @@ class Queue:
     def copy(self, engine: Engine | AsyncEngine, config: Config | None = None, **options: Any) -> Queue:
         """Return a queue for another shard or schema. The arguments and errors are those of `bind`.
 
-        It has this queue's settings, and the tasks, handlers, schedules and middleware registered so far.
+        It has this queue's settings, and the tasks, handlers, schedules, middleware and lifespans registered so far.
         A *session_factory* or *worker_engine* is not copied, because it may connect to this queue's database.
         """
         queue = Queue(None, self.config, metrics_registry=self.metrics.chosen_registry)
@@ -314,6 +317,28 @@ class Queue:
             registry.add_middleware(function, topic_of(topics), outermost=outermost)
         return function
 
+    def lifespan(self, function: Function, /) -> Function:
+        """Decorate a generator function that runs up to its ``yield`` when a worker starts, and on when it stops.
+
+        Lifespans are entered in order of registration before the first claim, and left in reverse after the last
+        handler, in each worker process. An async one runs in the handlers' event loop, and a sync one in a thread of
+        its own. Handlers, middleware and later lifespans see the context variables that it sets.
+
+        An exception before the ``yield`` fails the start, after the earlier lifespans were left. One after the
+        ``yield`` is logged. Cleaning up may take the rest of ``shutdown_grace``, and at least five seconds.
+
+        Args:
+            function: A generator or async generator function without arguments that yields once. Registering it again
+                has no effect.
+
+        Raises:
+            RegistrationError: *function* is not such a generator, or the queue was started.
+        """
+        validate_lifespan(function)
+        with self._state.registering("a lifespan") as registry:
+            registry.lifespans += (function,)
+        return function
+
     def reconfigure(self, **settings: Any) -> None:
         """Change settings before the queue is started. Options set on individual handlers are kept.
 
@@ -409,9 +434,10 @@ class Queue:
     # -- running the worker
 
     def start(self) -> None:
-        """Start the worker, and return once it has connected and checked the schema.
+        """Start the worker, and return once it has connected, checked the schema and entered the lifespans.
 
-        If it is called in a running event loop, ``async def`` handlers run in that loop.
+        If it is called in a running event loop, ``async def`` handlers run in that loop. With an async `lifespan`, use
+        `astart` there. The exception of a lifespan is raised here.
 
         Raises:
             SchemaMismatch: The table is missing or has an incompatible revision.
@@ -423,11 +449,12 @@ class Queue:
     async def astart(self) -> None:
         """`start` without blocking the event loop. If the call is canceled, the worker is stopped again."""
         require_native_threads(LifecycleError)
-        loop = asyncio.get_running_loop()
-        starting = asyncio.ensure_future(run_in_thread(lambda: self._state.start(loop)))
+        loop, canceled = asyncio.get_running_loop(), threading.Event()
+        starting = asyncio.ensure_future(run_in_thread(lambda: self._state.start(loop, canceled)))
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
+            canceled.set()
             with contextlib.suppress(Exception):  # a failed start leaves nothing to stop
                 await starting
                 await self.astop()
@@ -437,7 +464,7 @@ class Queue:
         """Stop the worker gracefully.
 
         Running handlers have ``shutdown_grace`` to finish, and are then interrupted. If a handler ignores the
-        interruption, its job runs again after its lease expires.
+        interruption, its job runs again after its lease expires. Then the lifespans are left.
 
         Returns:
             A report of unfinished work, or ``None`` if no worker was running.

@@ -428,7 +428,7 @@ def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, ma
     ]
     yield _problem(
         f"jobs have {waiting}: {_join_topics(topics)}",
-        "if none are running: start a worker for the topic (workers log their topics at startup)",
+        "if none are running: start a worker for the topic, and check its --pool and --topic",
         "otherwise: check the workers' /healthz for hung handlers, or add workers",
         f"to watch the backlog: {_format_command(connection, 'stats')}",
     )

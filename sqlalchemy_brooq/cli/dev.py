@@ -7,7 +7,7 @@ import re
 import secrets
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +19,14 @@ from sqlalchemy.schema import CreateSchema
 
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, requires_extra
 from sqlalchemy_brooq.cli.logs import log_to_stderr
-from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE, Parsed, app_dir_option, log_options
+from sqlalchemy_brooq.cli.options import (
+    URL_FILE_VARIABLE,
+    URL_VARIABLE,
+    Parsed,
+    app_dir_option,
+    log_options,
+    pool_option,
+)
 from sqlalchemy_brooq.cli.web import DEFAULT_ADDRESS, bind_server, check_access, dashboard_banner
 from sqlalchemy_brooq.config import Config, host_and_port, is_loopback
 from sqlalchemy_brooq.db.engines import sync_engine
@@ -50,9 +57,15 @@ _DEMO_DATABASE: Final = "demo"
     help=f"Address of the dashboard. Defaults to {DEFAULT_ADDRESS}, or to a free port if that one is taken.",
 )
 @click.option("--schema", metavar="NAME", help="Schema of the job table, if the application sets one.")
+@pool_option
 @log_options
 def dev_command(
-    target: str | None, app_dir: Path, listen: tuple[str, int] | None, schema: str | None, **logs: str | None
+    target: str | None,
+    app_dir: Path,
+    listen: tuple[str, int] | None,
+    schema: str | None,
+    pools: Sequence[str],
+    **logs: str | None,
 ) -> None:
     """Run an embedded PostgreSQL server, a worker that restarts on code changes, and the dashboard.
 
@@ -76,6 +89,7 @@ def dev_command(
         log_to_stderr(logs["log_level"], logs["log_format"])
         _start_dashboard(engine, listen)
         command = _worker_command(target or _DEMO_TARGET, listen="off", app_dir=app_dir, **logs)
+        command += [f"--pool={pool}" for pool in pools]
         sys.exit(Supervisor(command, 1, watch=str(app_dir)).run())
 
 

@@ -113,11 +113,14 @@ class TextFormatter(logging.Formatter):
             record.exc_text = cached
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """Escape the message, and prefix it with the job's topic, ID and attempt unless it already contains the ID."""
+        """Escape the message, and prefix it with the job's queue, topic, ID and attempt unless it has them."""
         job_id = getattr(record, "job_id", None)
         if job_id is not None and str(job_id) not in record.message:
             topic, attempt = (getattr(record, name, "?") for name in ("topic", "attempt"))
             record.message = f"[{topic} {job_id} attempt {attempt}] {record.message}"
+        queue = getattr(record, "queue", None)
+        if job_id is not None and queue is not None and not record.message.startswith(f"[{queue}] "):
+            record.message = f"[{queue}] {record.message}"
         return escape_block(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:  # noqa: N802

@@ -118,6 +118,9 @@ app_dir_option: Final = click.option(
     default=".",
     help="Look for MODULE and .env in this directory instead of the current one.",
 )
+pool_option: Final = click.option(
+    "--pool", "pools", metavar="NAME", multiple=True, help="Serve only the topics of this pool. Repeatable."
+)
 log_options: Final = option_group(
     click.option(
         "--log-level",

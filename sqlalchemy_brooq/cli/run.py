@@ -10,6 +10,7 @@ import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from importlib import import_module
 from pathlib import Path
@@ -32,6 +33,7 @@ from sqlalchemy_brooq.cli.options import (
     load_queue,
     load_queues,
     log_options,
+    pool_option,
     resolve_url,
     secret_origin,
     setting_options,
@@ -44,7 +46,7 @@ from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
-from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
@@ -66,6 +68,7 @@ def _parse_size(text: str) -> int:
 @targets_argument(required=True)
 @app_dir_option
 @log_options
+@pool_option
 @click.option("--topic", "include", metavar="GLOB", multiple=True, help="Serve only matching topics. Repeatable.")
 @click.option("--exclude-topic", "exclude", metavar="GLOB", multiple=True, help="Skip matching topics. Repeatable.")
 @click.option("--burst", is_flag=True, help="Exit when no job is ready or running.")
@@ -79,6 +82,7 @@ def run_command(
     app_dir: Path,
     log_level: str | None,
     log_format: str | None,
+    pools: Sequence[str],
     include: Sequence[str],
     exclude: Sequence[str],
     burst: bool,
@@ -116,14 +120,19 @@ def run_command(
 
     with supervised.loading() if supervised else nullcontext():
         group = _load_application(targets, app_dir, log_level, log_format, settings)
-    excluded = _excluded_topics(group.topics, include, exclude)
-    options = RunOptions(excluded_topics=excluded, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+    selection = _select_topics(group, pools, include, exclude)
+    options = replace(selection, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()
     gc.freeze()
 
-    report = supervised.run(group, options) if supervised else _run_standalone(group, options)
+    try:
+        report = supervised.run(group, options) if supervised else _run_standalone(group, options)
+    except Exception:
+        if failure := group.lifespans.failure:  # its traceback is in the log
+            raise CommandError(failure) from None
+        raise
     if not report.clean:
         raise CommandError(*_shutdown_problems(report))
 
@@ -156,11 +165,27 @@ def _load_application(
     return QueueGroup({queue_state(queue): name for queue, name in queues.items()})
 
 
+def _select_topics(
+    group: QueueGroup, pools: Sequence[str], include: Sequence[str], exclude: Sequence[str]
+) -> RunOptions:
+    for pool in pools:
+        if pool not in group.pools:
+            raise UsageError(f"--pool {pool!r} is none of the pools: {', '.join(sorted(group.pools))}")
+    in_pools = RunOptions(pools=frozenset(pools) or None)
+    options = replace(in_pools, excluded_topics=_excluded_topics(group.topics, include, exclude))
+    if not group.served_topics(options):
+        flag = "--topic" if include else "--exclude-topic"
+        topics = describe_topics(group.served_topics(in_pools))
+        raise UsageError(f"--pool and {flag} leave no topic to serve: --pool selects {topics}")
+    return options
+
+
 def _excluded_topics(topics: frozenset[str], include: Sequence[str], exclude: Sequence[str]) -> frozenset[str]:
     def matching(flag: str, patterns: Sequence[str]) -> Iterator[str]:
         for pattern in patterns:
             if not (matches := [topic for topic in topics if fnmatchcase(topic, pattern)]):
-                raise UsageError(f"{flag} {pattern!r} matches none of the topics: {', '.join(sorted(topics))}")
+                known = f"({describe_topics(topics)}){suggest(pattern, topics)}"
+                raise UsageError(f"{flag} {pattern!r} matches none of the topics {known}")
             yield from matches
 
     served = set(matching("--topic", include or ["*"])) - set(matching("--exclude-topic", exclude))
@@ -194,7 +219,7 @@ def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
 
     def announce() -> None:
         workers = ",".join(worker.name for worker in group.workers.values())
-        topics = ", ".join(sorted(group.topics - options.excluded_topics))
+        topics = describe_topics(group.served_topics(options))
         print_banner(f"worker {workers} serves {topics} in {pluralize(group.slots, 'slot')}", server)
 
     with server or nullcontext():

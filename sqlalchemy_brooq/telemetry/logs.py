@@ -6,6 +6,7 @@ import inspect
 import logging
 import traceback
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final
 from uuid import UUID
@@ -20,12 +21,16 @@ _MAX_EXCEPTIONS: Final = 50
 _CHAIN_SEPARATOR: Final = "... which led to:"
 _PACKAGE: Final = __name__.partition(".")[0]
 
+current_queue_name: Final[ContextVar[str | None]] = ContextVar("brooq_queue_name", default=None)
+"""The queue for which a service or handler runs, if the process serves several."""
+
 
 class JobLogFilter(logging.Filter):
     """A logging filter that adds ``job_id``, ``topic`` and ``attempt`` to records logged while a handler runs.
 
     ``brooq-worker run`` installs it automatically. An application that configures its own logging should add it to a
-    logging *handler*; on a logger it would miss the records of child loggers.
+    logging *handler*; on a logger it would miss the records of child loggers. If the command serves several queues,
+    the filter also adds ``queue``.
 
     It never drops a record or overwrites a field. Records logged outside a job do not get the fields, so a formatter
     that uses them needs defaults.
@@ -36,6 +41,8 @@ class JobLogFilter(logging.Filter):
         if (claim := running_claim.get()) is not None:
             for name, value in job_fields(claim.id, claim.topic, claim.attempt).items():
                 record.__dict__.setdefault(name, value)
+            if queue := current_queue_name.get():
+                record.__dict__.setdefault("queue", queue)
         return True
 
 
@@ -53,6 +60,15 @@ def redact_tracebacks(logger: logging.Logger) -> logging.Logger:
     logger.addFilter(_set_exc_text)
     logger.addFilter(_escape_arguments)
     return logger
+
+
+def _name_queue(record: logging.LogRecord) -> bool:
+    """Add the field ``queue``. A line about jobs also begins with it, so that it appears with any formatter."""
+    if queue := current_queue_name.get():
+        record.queue = queue
+        if isinstance(record.args, tuple) and (hasattr(record, "job_id") or hasattr(record, "topic")):
+            record.msg, record.args = f"[%s] {record.msg}", (queue, *record.args)
+    return True
 
 
 def _escape_arguments(record: logging.LogRecord) -> bool:
@@ -134,4 +150,5 @@ def _skip_worker_frames(trace: TracebackType | None, handler_code: object) -> Tr
     return trace
 
 
+log.logger.addFilter(_name_queue)
 redact_tracebacks(log.logger)

@@ -13,6 +13,7 @@ from sqlalchemy_brooq.testing.assertions import (
     assert_not_enqueued,
     enqueued,
 )
+from sqlalchemy_brooq.testing.claims import fake_claim
 from sqlalchemy_brooq.testing.connection import arolled_back, rolled_back
 from sqlalchemy_brooq.testing.faults import Fault, interrupt
 from sqlalchemy_brooq.testing.idempotency import (
@@ -45,6 +46,7 @@ __all__ = [
     "crash_everywhere",
     "drain",
     "enqueued",
+    "fake_claim",
     "interrupt",
     "rolled_back",
     "run_job",

@@ -6,10 +6,13 @@ The async functions call the sync ones in SQLAlchemy's greenlet, where async han
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from fnmatch import fnmatchcase
 from functools import partial
-from typing import Final
+from inspect import isasyncgenfunction
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import Connection, inspect
@@ -17,28 +20,40 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.sql import testing as statements
-from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
+from sqlalchemy_brooq.lifespans import Lifespans
 from sqlalchemy_brooq.models import Job, parse_job_id
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.producer.session import get_connection
 from sqlalchemy_brooq.queue import Queue, queue_state
-from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
+from sqlalchemy_brooq.testing.schedules import fire_due, fire_skipped
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
+from sqlalchemy_brooq.topics import HasTopic, TopicLike, topic_of
+from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.util.compat import await_, in_greenlet
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 from sqlalchemy_brooq.util.platforms import new_event_loop
-from sqlalchemy_brooq.worker.eventloop import running_loop
+from sqlalchemy_brooq.worker.eventloop import HandlerLoop, running_loop
 
 _DEFAULT_LIMIT: Final = 1_000
+_LOOP_STEP: Final = 0.001
+"""Seconds for which the event loop runs between the checks on a lifespan."""
 
 WorkerFactory = Callable[[AttemptHook], InlineWorker]
 
 
 def drain(
-    session: SessionLike, queue: Queue, *, limit: int = _DEFAULT_LIMIT, engines: Sequence[AnyEngine] = ()
+    session: SessionLike,
+    queue: Queue,
+    *,
+    topics: Iterable[TopicLike] | TopicLike | None = None,
+    pools: Iterable[str] | None = None,
+    lifespan: bool = False,
+    limit: int = _DEFAULT_LIMIT,
+    engines: Sequence[AnyEngine] = (),
 ) -> list[AttemptRecord]:
     """Run all ready jobs, including those that become ready meanwhile, in the transaction of *session*.
 
@@ -53,6 +68,9 @@ def drain(
         session: The test's ``Session``, ``scoped_session`` or ``Connection``. A session is flushed first. Afterwards
             its objects are expired, so that they show what the handlers have written.
         queue: The queue with the handlers.
+        topics: Run only the jobs of these topics, tasks or shell-style patterns. All schedules still fire.
+        pools: Run only the jobs of these pools. With *topics*, a job must match both.
+        lifespan: Enter the queue's lifespans before the first job, and leave them after the last.
         limit: The maximum number of attempts, because a job that chains itself would never end.
         engines: Other engines that the handlers use for the same database.
 
@@ -61,27 +79,42 @@ def drain(
 
     Raises:
         TypeError: The queue's engine can't use the session's connection, because its driver is different.
-        LifecycleError: A worker of this queue is running, or an event loop is running and a handler is async.
+        LifecycleError: A worker of this queue is running, or an event loop is running and a handler or
+            lifespan is async.
+        RegistrationError: One of *topics* or *pools* has no handler, or the two have no topic in common.
         AssertionError: There were more than *limit* attempts.
     """
     target = api.resolve_session("drain", session)
-    with worker_factory(target, queue, engines) as make_worker:
-        schedules.fire_due(target, queue_state(queue).registry.schedules)
+    with worker_factory(target, queue, engines, _select_topics(queue, topics, pools), lifespan=lifespan) as make_worker:
+        fire_due(target, queue_state(queue).registry.schedules)
         return make_worker(apply_faults).drain(limit)
 
 
 async def adrain(
-    session: AsyncSessionLike, queue: Queue, *, limit: int = _DEFAULT_LIMIT, engines: Sequence[AnyEngine] = ()
+    session: AsyncSessionLike,
+    queue: Queue,
+    *,
+    topics: Iterable[TopicLike] | TopicLike | None = None,
+    pools: Iterable[str] | None = None,
+    lifespan: bool = False,
+    limit: int = _DEFAULT_LIMIT,
+    engines: Sequence[AnyEngine] = (),
 ) -> list[AttemptRecord]:
     """Like `drain`, for an async session. Async handlers run in the running event loop.
 
     The loaded attributes of the session's objects are refreshed immediately.
     """
-    return await api.run_sync("adrain", session, lambda target: drain(target, queue, limit=limit, engines=engines))
+    run = partial(drain, queue=queue, topics=topics, pools=pools, lifespan=lifespan, limit=limit, engines=engines)
+    return await api.run_sync("adrain", session, run)
 
 
 def run_job(
-    session: SessionLike, queue: Queue, job: Job | UUID | str, *, engines: Sequence[AnyEngine] = ()
+    session: SessionLike,
+    queue: Queue,
+    job: Job | UUID | str,
+    *,
+    lifespan: bool = False,
+    engines: Sequence[AnyEngine] = (),
 ) -> AttemptRecord:
     """Run one attempt of *job* in the transaction of *session*, even if it is not ready, paused or limited.
 
@@ -91,6 +124,7 @@ def run_job(
         session: As for `drain`.
         queue: The queue with the handler.
         job: A new `Job`, which is enqueued first, a stored one, or its ID.
+        lifespan: As for `drain`.
         engines: As for `drain`.
 
     Returns:
@@ -102,18 +136,24 @@ def run_job(
         LifecycleError: The job has finished, is blocked by a parent or is locked. Other errors are those of `drain`.
     """
     target = api.resolve_session("run_job", session)
-    with worker_factory(target, queue, engines) as make_worker:
+    with worker_factory(target, queue, engines, lifespan=lifespan) as make_worker:
         return make_worker(apply_faults).run_job(ensure_enqueued(target, job))
 
 
 async def arun_job(
-    session: AsyncSessionLike, queue: Queue, job: Job | UUID | str, *, engines: Sequence[AnyEngine] = ()
+    session: AsyncSessionLike,
+    queue: Queue,
+    job: Job | UUID | str,
+    *,
+    lifespan: bool = False,
+    engines: Sequence[AnyEngine] = (),
 ) -> AttemptRecord:
     """Like `run_job`, for an async session."""
-    return await api.run_sync("arun_job", session, lambda target: run_job(target, queue, job, engines=engines))
+    run = partial(run_job, queue=queue, job=job, lifespan=lifespan, engines=engines)
+    return await api.run_sync("arun_job", session, run)
 
 
-def advance(session: SessionLike, by: DurationLike) -> None:
+def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -> None:
     """Advance time for all jobs: those scheduled within *by* become ready, sleeps end, and leases expire.
 
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
@@ -126,6 +166,7 @@ def advance(session: SessionLike, by: DurationLike) -> None:
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``.
         by: A ``timedelta``, or a string with a unit such as ``"90s"``.
+        schedules: If false, no time passes for schedules, so the ticks within *by* fire neither now nor later.
 
     Raises:
         ValueError: *by* is negative or not a duration.
@@ -134,17 +175,25 @@ def advance(session: SessionLike, by: DurationLike) -> None:
     duration = parse_duration(by)
     with _synchronized(target) as connection:
         connection.execute(statements.advance_time(), {"by": duration})
-        schedules.fire_skipped(target, connection, duration)
+        if schedules:
+            fire_skipped(target, connection, duration)
         connection.execute(statements.advance_steps(), {"by": duration})
 
 
-async def aadvance(session: AsyncSessionLike, by: DurationLike) -> None:
+async def aadvance(session: AsyncSessionLike, by: DurationLike, *, schedules: bool = True) -> None:
     """Like `advance`, for an async session."""
-    await api.run_sync("aadvance", session, lambda target: advance(target, by))
+    await api.run_sync("aadvance", session, lambda target: advance(target, by, schedules=schedules))
 
 
 @contextmanager
-def worker_factory(target: Session | Connection, queue: Queue, engines: Sequence[AnyEngine]) -> Iterator[WorkerFactory]:
+def worker_factory(
+    target: Session | Connection,
+    queue: Queue,
+    engines: Sequence[AnyEngine],
+    topics: Collection[str] | None = None,
+    *,
+    lifespan: bool = False,
+) -> Iterator[WorkerFactory]:
     """Route the engines to the connection of *target*, and yield a factory of workers that run on it."""
     engine = get_engine(queue)
     if queue.health() is not None:
@@ -153,11 +202,59 @@ def worker_factory(target: Session | Connection, queue: Queue, engines: Sequence
     has_async_handlers = any(handler.is_async for handler in queue_state(queue).registry.handlers.values())
     if has_async_handlers and not in_greenlet() and running_loop() is not None:
         raise LifecycleError("cannot run async handlers from a running event loop: use the async test helpers")
+    functions = queue_state(queue).registry.lifespans if lifespan else ()
+    has_async_lifespans = any(map(isasyncgenfunction, functions))
+    if has_async_lifespans and not in_greenlet() and running_loop() is not None:
+        raise LifecycleError("cannot enter async lifespans from a running event loop: use the async test helpers")
     with _synchronized(target) as connection:
         shared, routes = route_engines([connection.engine, engine, *engines], connection)
         # With closing(), the runner creates its event loop only if a handler needs one.
         with routes, closing(asyncio.Runner(loop_factory=new_event_loop)) as runner:
-            yield partial(InlineWorker, queue, shared, await_ if in_greenlet() else runner.run)
+            run: Callable[[Any], Any] = await_ if in_greenlet() else runner.run
+            if has_async_lifespans:
+                loop = HandlerLoop(running_loop() or runner.get_loop())
+                lifespans = Lifespans(loop, lambda: run(asyncio.sleep(_LOOP_STEP)))
+            else:
+                lifespans = Lifespans(HandlerLoop())
+            try:
+                context = lifespans.enter(functions)
+                # The handlers inherit the context in which the worker is created.
+                yield lambda hook: context.run(InlineWorker, queue, shared, run, hook, topics)
+            finally:
+                lifespans.leave(time.monotonic() + queue.config.shutdown_grace.total_seconds())
+
+
+def _select_topics(
+    queue: Queue, topics: Iterable[TopicLike] | TopicLike | None, pools: Iterable[str] | None
+) -> set[str] | None:
+    """Return the topics that `drain` runs, or ``None`` for all."""
+    if topics is None and pools is None:
+        return None
+    get_engine(queue)  # checks its type
+    selections = []
+    if topics is not None:
+        patterns = [topics] if isinstance(topics, str | HasTopic) else topics
+        selections.append({topic for pattern in patterns for topic in _match_topics(queue, topic_of(pattern))})
+    if pools is not None:
+        names = [pools] if isinstance(pools, str) else pools
+        selections.append({topic for pool in names for topic in _topics_of_pool(queue, pool)})
+    selected = set.intersection(*selections)
+    if all(selections) and not selected:
+        raise RegistrationError("topics and pools leave no topic to run: none of these topics is in these pools")
+    return selected
+
+
+def _match_topics(queue: Queue, pattern: str) -> list[str]:
+    if matches := [topic for topic in queue.topics if fnmatchcase(topic, pattern)]:
+        return matches
+    raise RegistrationError(f"{queue!r} has no handler for {pattern!r}{suggest(pattern, queue.topics)}")
+
+
+def _topics_of_pool(queue: Queue, pool: str) -> list[str]:
+    pools = {topic: handler.options.pool for topic, handler in queue_state(queue).registry.handlers.items()}
+    if pool not in pools.values():
+        raise RegistrationError(f"{pool!r} is none of the pools: {', '.join(sorted(set(pools.values())))}")
+    return [topic for topic in pools if pools[topic] == pool]
 
 
 def ensure_enqueued(target: Session | Connection, job: Job | UUID | str) -> UUID:

@@ -12,7 +12,7 @@ import os
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -97,16 +97,23 @@ class InlineWorker:
         shared: The test's connection, to which the queue's engine is routed.
         run_coroutine: Runs a coroutine to completion.
         hook: Wraps each attempt, to inject faults.
+        topics: The only topics whose jobs it claims; by default, all.
     """
 
     def __init__(
-        self, queue: Queue, shared: SharedConnection, run_coroutine: Callable[[Any], None], hook: AttemptHook
+        self,
+        queue: Queue,
+        shared: SharedConnection,
+        run_coroutine: Callable[[Any], None],
+        hook: AttemptHook,
+        topics: Collection[str] | None = None,
     ) -> None:
         self.engine = sync_engine(queue_state(queue).database.engine)
         self.shared = shared
         self._queue = queue
         self._run_coroutine = run_coroutine
         self._hook = hook
+        self._topics = topics
         self._has_crashed = False
         self._records: list[AttemptRecord] = []
 
@@ -133,7 +140,8 @@ class InlineWorker:
             expects_deployments=False,
         )
         self._executor = _InlineExecutor(self.tracker, runner)
-        self._planner = _SingleJobPlanner(handlers, self._executor)
+        served = {topic: handler for topic, handler in handlers.items() if topics is None or topic in topics}
+        self._planner = _SingleJobPlanner(served, self._executor)
         group = DispatcherGroup(
             handlers, self._planner, self.tracker, self._executor, runner, wakeups, lease.total_seconds()
         )
@@ -148,6 +156,8 @@ class InlineWorker:
                     f"jobs are still ready after {limit} attempts: check whether {self._records[-1].topic!r} chains"
                     " itself, or pass a higher limit"
                 )
+        if self._topics is not None:  # the test expects other jobs to stay
+            return self._records
         unhandled = self._connection.fetch_all(statements.unhandled_counts(), {"served": list(self._queue.topics)})
         for topic, count in unhandled:
             log.warning("drain: skipped %s of %s: %r has no handler", pluralize(count, "ready job"), topic, self._queue)

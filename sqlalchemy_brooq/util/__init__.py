@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 _MAX_REPR_LENGTH: Final = 80
+_MAX_LISTED_TOPICS: Final = 5
 
 
 def short_repr(value: object) -> str:
@@ -22,6 +23,14 @@ def pluralize(number: int, noun: str) -> str:
     """Return a number with a noun, such as ``1 job`` or ``2 jobs``."""
     plural = f"{noun}es" if noun.endswith("s") else f"{noun}s"
     return f"{number:,} {noun if number == 1 else plural}"
+
+
+def describe_topics(topics: Collection[str]) -> str:
+    """Return the names of a few *topics*, or else their number."""
+    names = ", ".join(sorted(topics)) or "no topic"
+    if len(topics) <= _MAX_LISTED_TOPICS and len(names) <= _MAX_REPR_LENGTH:
+        return names
+    return pluralize(len(topics), "topic")
 
 
 def suggest(name: str, known: Iterable[str], prefix: str = "") -> str:

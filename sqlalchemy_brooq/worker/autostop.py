@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final, Literal
 
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.scheduler import Scheduler
@@ -42,6 +42,8 @@ class RunOptions:
     """Identifies the queue in the log, if the process serves several."""
     excluded_topics: frozenset[str] = frozenset()
     """Topics that have a handler, but whose jobs this worker leaves to others."""
+    pools: frozenset[str] | None = None
+    """The only pools whose jobs this worker claims; by default, all."""
     burst: bool = False
     """Fire due schedules only once, and stop when no work is left."""
     schedules: bool = True
@@ -61,6 +63,14 @@ class RunOptions:
     """Tells the worker's owner its name, before it claims a job."""
     exited_workers: Callable[[], Collection[str]] = tuple
     """Returns the names of workers whose process the owner has seen die, and whose leases may not have expired yet."""
+
+    def select(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
+        """Return those of *handlers* that the worker serves."""
+        return {
+            topic: handler
+            for topic, handler in handlers.items()
+            if topic not in self.excluded_topics and (self.pools is None or handler.options.pool in self.pools)
+        }
 
 
 class AutoStop(Service):

@@ -16,6 +16,7 @@ from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions, reconnect_delays
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.sql.common import configure_transaction
+from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import LogEvent, escape_block, log
 from sqlalchemy_brooq.worker.wakeup import Wakeup
@@ -143,6 +144,7 @@ class Service(ABC):
             self._temporary_connection.drop()
 
     def _run(self) -> None:
+        current_queue_name.set(self._queue_name)
         while not self._stopping.is_set():
             # Reset first, so that a wake() during the iteration is not lost.
             if self._wakeup.consume():

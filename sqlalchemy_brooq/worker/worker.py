@@ -18,7 +18,7 @@ from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, Shutdown
 from sqlalchemy_brooq.schedules import Declaration
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.util import forks, pluralize
+from sqlalchemy_brooq.util import describe_topics, forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
@@ -92,7 +92,7 @@ class Worker:
         self._queue_name = options.queue_name
         self._label = f"{self.name} of {options.queue_name}" if options.queue_name else self.name
         self._all_handlers = handlers
-        handlers = {topic: handler for topic, handler in handlers.items() if topic not in options.excluded_topics}
+        handlers = options.select(handlers)
         self._handlers = handlers
         self._metrics = metrics
         self._exited_workers = options.exited_workers
@@ -182,7 +182,7 @@ class Worker:
         except BaseException:
             self._close(ABANDONED_JOIN_TIMEOUT)
             raise
-        self._log(LogEvent.WORKER_STARTED, f"serves {', '.join(sorted(self._handlers)) or 'no topic'}")
+        self._log(LogEvent.WORKER_STARTED, f"serves {describe_topics(self._handlers)}")
 
     def stop(self) -> StopReport:
         """Stop claiming, drain the handlers, write the remaining outcomes and stop all services."""

@@ -118,7 +118,7 @@ class SupervisedWorker:
         )
 
         def report_ready() -> None:
-            self._channel.send("ready", topics=sorted(group.topics - options.excluded_topics), slots=group.slots)
+            self._channel.send("ready", topics=sorted(group.served_topics(options)), slots=group.slots)
 
         pusher = threading.Thread(target=self._push_metrics, name="brooq-metrics", daemon=True)
         pusher.start()

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, STANDBY_INDEX, Message, Replica, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
-from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util import describe_topics, pluralize
 from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW, STOP_SIGNALS
 
 log = logging.getLogger("sqlalchemy_brooq.supervisor")
@@ -123,7 +123,8 @@ class Supervisor:
                 log.error("%r did not stop in time; killing it, its leases will expire", process)
                 process.kill()
             elif process.silence > process.max_silence:
-                log.error("%r has been silent for a whole lease; killing it", process)
+                hint = "" if process.ready else " while starting, perhaps in a lifespan that holds the GIL"
+                log.error("%r has been silent for a whole lease%s; killing it", process, hint)
                 process.exit_reason = "kill"
                 process.kill()
         for replica in self._vacant_replicas():
@@ -324,7 +325,7 @@ class Supervisor:
         if is_new and len(self._slots) == count:
             subject = "1 process serves" if count == 1 else f"{count} processes serve"
             slots = pluralize(sum(self._slots.values()), "slot")
-            print_banner(f"{subject} {', '.join(message['topics'])} in {slots}", self._server)
+            print_banner(f"{subject} {describe_topics(message['topics'])} in {slots}", self._server)
 
     # Exited workers
 
