@@ -88,12 +88,7 @@ class QueueGroup:
                 checks = {queue: ThreadFuture(partial(self._check, queue, options), "connect") for queue in self.queues}
                 _wait_for_checks(checks.values(), signals)
                 while not signals.count and self._all_running() and not (hung := self._hung_slots()):
-                    for queue in _pop_passed(checks):
-                        on_drained = partial(self._on_drained, queue, options, signals)
-                        own_options = replace(options, queue_name=self._log_name(queue), on_drained=on_drained)
-                        self.workers[queue] = queue.start_in_group(
-                            self.lifespans, own_options, lambda: signals.count > 0
-                        )
+                    self._start(_pop_passed(checks), options, signals)
                     if ready is not None:
                         ready()
                         ready = None
@@ -120,6 +115,18 @@ class QueueGroup:
         check = partial(check_startup, queue_name=self._log_name(queue))
         with untraced(), queue.database.explain_connect_errors():
             wait_for_database(queue.worker_engine(), check, self._stopping, name, should_retry)
+
+    def _start(self, queues: Collection[QueueState], options: RunOptions, signals: StopSignals) -> None:
+        def is_signaled() -> bool:
+            return signals.count > 0
+
+        if self._has_several:  # no queue may claim a job while a lifespan of the next one can still fail the start
+            for queue in queues:
+                self.lifespans.enter(queue.registry.lifespans, is_signaled)
+        for queue in queues:
+            on_drained = partial(self._on_drained, queue, options, signals)
+            own_options = replace(options, queue_name=self._log_name(queue), on_drained=on_drained)
+            self.workers[queue] = queue.start_in_group(self.lifespans, own_options, is_signaled)
 
     def _all_running(self) -> bool:
         """Return false if the application has stopped a queue."""

@@ -69,6 +69,8 @@ shards = {"eu": eu, "us": us}
 @us.lifespan
 def set_region():
     region.set("us")
+    time.sleep(0.2)  # the other queue must not run its job meanwhile
+    note("region")
     yield
 """
 
@@ -126,8 +128,9 @@ def test_several_queues(engine: Engine, url: str, tmp_path: Path, log_format: st
 
     result = brooq_worker("run", "shop:shards", *arguments, cwd=tmp_path, DATABASE_URL=url)
 
-    ((first, *jobs, last),) = notes(tmp_path)
-    assert (first, sorted(jobs), last) == ("open", ["export client us", "mail.send client none"], "close")
+    ((first, second, *jobs, last),) = notes(tmp_path)
+    assert (first, second, last) == ("open", "region", "close")
+    assert sorted(jobs) == ["export client us", "mail.send client none"]
     assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})
     if log_format == "text":
         for line in ("[eu] JobDone: mail.send", "[us] JobDone: export", "[eu] [mail.send", "[us] [export"):
@@ -175,14 +178,14 @@ def test_second_signal_ends_a_stuck_handler_and_a_hanging_exit(engine: Engine, u
     create_tenant(engine)
     add_jobs(engine, Job("stuck"))
     with RunningWorker("shop:shards", "--shutdown-grace=10m", cwd=tmp_path, DATABASE_URL=url, TROUBLE="exit") as worker:
-        eventually(lambda: notes(tmp_path) == [["open", "stuck"]])
+        eventually(lambda: notes(tmp_path) == [["open", "region", "stuck"]])
         worker.announcement()
         worker.process.terminate()
         eventually(lambda: "is stopping" in worker.err)
         time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
 
         assert worker.end(signal.SIGINT, timeout=WAIT_TIMEOUT) == 1
-        assert notes(tmp_path) == [["open", "stuck", "hanging", "close"]]
+        assert notes(tmp_path) == [["open", "region", "stuck", "hanging", "close"]]
         assert ": [eu] stuck " in worker.err
         assert "lifespan shop.trouble has not finished" in worker.err
 
