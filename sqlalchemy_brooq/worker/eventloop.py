@@ -53,7 +53,7 @@ class HandlerLoop:
                 raise
             self.loop, self._thread = loop, thread
 
-    def call(self, function: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+    def call(self, function: Callable[[asyncio.AbstractEventLoop], object]) -> None:
         """Schedule ``function(loop)`` in the loop's thread.
 
         Raises:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any
@@ -48,7 +48,7 @@ def gate() -> Iterator[threading.Event]:
 def recording(kind: str, name: str, events: list[str], fail: str = "") -> Callable[[], Any]:
     """Return a lifespan that adds *name* to `TRAIL`, and raises before or after its yield."""
 
-    def sync() -> Iterator[None]:
+    def sync() -> Generator[None, None, None]:
         thread = threading.current_thread()
         if fail == "entry":
             raise KeyError(name)
