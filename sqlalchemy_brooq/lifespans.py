@@ -18,10 +18,11 @@ from typing import Any, Final
 
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.handlers import get_signature, qualified_name
+from sqlalchemy_brooq.handlers import qualified_name
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util import forks
 from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.util.signatures import get_signature
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, running_loop
 from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT
 

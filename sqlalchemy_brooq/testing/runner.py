@@ -50,7 +50,6 @@ def drain(
     queue: Queue,
     *,
     topics: Iterable[TopicLike] | TopicLike | None = None,
-    pools: Iterable[str] | None = None,
     lifespan: bool = False,
     limit: int = _DEFAULT_LIMIT,
     engines: Sequence[AnyEngine] = (),
@@ -69,7 +68,6 @@ def drain(
             its objects are expired, so that they show what the handlers have written.
         queue: The queue with the handlers.
         topics: Run only the jobs of these topics, tasks or shell-style patterns. All schedules still fire.
-        pools: Run only the jobs of these pools. With *topics*, a job must match both.
         lifespan: Enter the queue's lifespans before the first job, and leave them after the last.
         limit: The maximum number of attempts, because a job that chains itself would never end.
         engines: Other engines that the handlers use for the same database.
@@ -81,11 +79,11 @@ def drain(
         TypeError: The queue's engine can't use the session's connection, because its driver is different.
         LifecycleError: A worker of this queue is running, or an event loop is running and a handler or
             lifespan is async.
-        RegistrationError: One of *topics* or *pools* has no handler, or the two have no topic in common.
+        RegistrationError: One of *topics* has no handler.
         AssertionError: There were more than *limit* attempts.
     """
     target = api.resolve_session("drain", session)
-    with worker_factory(target, queue, engines, _select_topics(queue, topics, pools), lifespan=lifespan) as make_worker:
+    with worker_factory(target, queue, engines, _select_topics(queue, topics), lifespan=lifespan) as make_worker:
         fire_due(target, queue_state(queue).registry.schedules)
         return make_worker(apply_faults).drain(limit)
 
@@ -95,7 +93,6 @@ async def adrain(
     queue: Queue,
     *,
     topics: Iterable[TopicLike] | TopicLike | None = None,
-    pools: Iterable[str] | None = None,
     lifespan: bool = False,
     limit: int = _DEFAULT_LIMIT,
     engines: Sequence[AnyEngine] = (),
@@ -104,7 +101,7 @@ async def adrain(
 
     The loaded attributes of the session's objects are refreshed immediately.
     """
-    run = partial(drain, queue=queue, topics=topics, pools=pools, lifespan=lifespan, limit=limit, engines=engines)
+    run = partial(drain, queue=queue, topics=topics, lifespan=lifespan, limit=limit, engines=engines)
     return await api.run_sync("adrain", session, run)
 
 
@@ -224,37 +221,19 @@ def worker_factory(
                 lifespans.leave(time.monotonic() + queue.config.shutdown_grace.total_seconds())
 
 
-def _select_topics(
-    queue: Queue, topics: Iterable[TopicLike] | TopicLike | None, pools: Iterable[str] | None
-) -> set[str] | None:
+def _select_topics(queue: Queue, topics: Iterable[TopicLike] | TopicLike | None) -> set[str] | None:
     """Return the topics that `drain` runs, or ``None`` for all."""
-    if topics is None and pools is None:
+    if topics is None:
         return None
     get_engine(queue)  # checks its type
-    selections = []
-    if topics is not None:
-        patterns = [topics] if isinstance(topics, str | HasTopic) else topics
-        selections.append({topic for pattern in patterns for topic in _match_topics(queue, topic_of(pattern))})
-    if pools is not None:
-        names = [pools] if isinstance(pools, str) else pools
-        selections.append({topic for pool in names for topic in _topics_of_pool(queue, pool)})
-    selected = set.intersection(*selections)
-    if all(selections) and not selected:
-        raise RegistrationError("topics and pools leave no topic to run: none of these topics is in these pools")
-    return selected
+    patterns = [topics] if isinstance(topics, str | HasTopic) else topics
+    return {topic for pattern in patterns for topic in _match_topics(queue, topic_of(pattern))}
 
 
 def _match_topics(queue: Queue, pattern: str) -> list[str]:
     if matches := [topic for topic in queue.topics if fnmatchcase(topic, pattern)]:
         return matches
     raise RegistrationError(f"{queue!r} has no handler for {pattern!r}{suggest(pattern, queue.topics)}")
-
-
-def _topics_of_pool(queue: Queue, pool: str) -> list[str]:
-    pools = {topic: handler.options.pool for topic, handler in queue_state(queue).registry.handlers.items()}
-    if pool not in pools.values():
-        raise RegistrationError(f"{pool!r} is none of the pools: {', '.join(sorted(set(pools.values())))}")
-    return [topic for topic in pools if pools[topic] == pool]
 
 
 def ensure_enqueued(target: Session | Connection, job: Job | UUID | str) -> UUID:

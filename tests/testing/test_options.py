@@ -38,16 +38,11 @@ def test_drain_selects_topics(engine: Engine, session: Session, caplog: pytest.L
 
     assert run(topics=[send]) == run(topics=send) == run(topics="mail.send") == ["mail.send"]
     assert run(topics=[send, "report"]) == ["mail.send", "report"]
-    assert run(topics=["mail.*"]) == run(pools=["mail"]) == ["mail.bulk", "mail.send"]
-    assert run(topics=["*.bulk", "report"], pools=["mail"]) == ["mail.bulk"]
+    assert run(topics=["mail.*"]) == ["mail.bulk", "mail.send"]
     assert run(topics=[]) == []
     assert "no handler" not in caplog.text
     with pytest.raises(brooq.RegistrationError, match="did you mean report"):
         run(topics=["reprot"])
-    with pytest.raises(brooq.RegistrationError, match="none of the pools: default, mail"):
-        run(pools=["mial"])
-    with pytest.raises(brooq.RegistrationError, match="no topic to run"):
-        run(topics=["report"], pools=["mail"])
 
 
 def add_lifespans(queue: brooq.Queue) -> list[str]:
