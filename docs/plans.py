@@ -89,7 +89,8 @@ def plans(connection: Connection) -> Iterator[Plan]:
         ),
         ("job_ready_topic", "claim", claim_sql.claim(), claim_parameters(8)),
         ("job_ready", "search for ready jobs", claim_sql.search(), {"topics": TOPICS, "since": None}),
-        ("job_idempotency", "find jobs by their idempotency keys", enqueue_sql.find_jobs(), key_parameters(keys)),
+        ("job_idempotency", "find jobs by their idempotency keys", *key_lookup("idempotency_key", keys)),
+        ("job_unique", "find jobs by their unique keys", *key_lookup("unique_key", keys)),
         (
             "job_leased",
             "requeue jobs with an expired lease",
@@ -146,9 +147,9 @@ def debounce_parameters() -> dict[str, Any]:
     }
 
 
-def key_parameters(keys: list[Any]) -> dict[str, Any]:
+def key_lookup(column: str, keys: list[Any]) -> tuple[Executable, dict[str, Any]]:
     topics, names = zip(*keys, strict=True)
-    return {"id": [uuid4() for _ in keys], "topic": list(topics), "idempotency_key": list(names)}
+    return enqueue_sql.find_jobs(column), {"id": [uuid4() for _ in keys], "topic": list(topics), column: list(names)}
 
 
 def generic_plan(connection: Connection, statement: Executable, parameters: dict[str, Any]) -> str:

@@ -196,6 +196,8 @@ class Job(Base):
             models are written as JSON, also within lists and dicts. A ``UUID``, ``datetime``, ``date`` or ``Decimal``
             becomes a string, and an ``Enum`` its value.
         idempotency_key: No two jobs of a topic can have the same key, as long as their rows exist. ``""`` means none.
+        unique_key: No two unfinished jobs of a topic can have the same key. It is free again once its job is ``done``,
+            ``dead`` or ``canceled``. A job can have only one of *idempotency_key*, *unique_key* and *debounce_key*.
         available_at: The job does not run before this time: a ``datetime`` with a time zone.
         delay: The job does not run before this time has passed since its row was written, by the database's clock: a
             ``timedelta``, or a string with a unit such as ``"30s"``.
@@ -263,6 +265,7 @@ class Job(Base):
     awaited: Mapped[bool | None]
     errors: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
     progress: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
+    unique_key: Mapped[str | None]
 
     max_delay: timedelta | None = None
     """The ``max_delay`` argument. It applies when the job is enqueued, and is not stored."""
@@ -275,6 +278,7 @@ class Job(Base):
         payload: Any = payloads.EMPTY,
         *,
         idempotency_key: str | None = None,
+        unique_key: str | None = None,
         available_at: datetime | None = None,
         delay: timedelta | str | None = None,
         priority: int = 0,
@@ -295,6 +299,9 @@ class Job(Base):
         values["priority"] = validate_priority(priority)
         if idempotency_key is not None:
             values["idempotency_key"] = _validate_key(idempotency_key)
+        if unique_key is not None:
+            values["unique_key"] = _validate_key(unique_key, "unique_key")
+            validate_keys(values)
         if parents or available_at is not None or delay is not None:
             values["available_at"] = _validate_start(available_at, delay, parents)
         if expires is not None:
@@ -304,7 +311,7 @@ class Job(Base):
         if debounce_key is not None or max_delay is not None:
             values["debounce_key"] = _validate_key(debounce_key, "debounce_key")
             values["max_delay"] = None if max_delay is None else _validate_delay(max_delay, "max_delay")
-            validate_debounce(values)
+            validate_keys(values)
         if headers is not None:
             self.headers = headers
         if _enqueue_hooks and _hooks_enabled.get():
@@ -399,6 +406,10 @@ DEBOUNCING: Final = text("debounce_key IS NOT NULL AND state = 'pending' AND cla
 """Nothing resets ``claimed_at``, so a requeued job cannot collide with its successor."""
 Index("job_debounce", Job.topic, Job.debounce_key, unique=True, postgresql_where=DEBOUNCING)
 
+# A row never enters this index through an update, so no statement of a worker can conflict with a producer's insert.
+_HOLDS_UNIQUE_KEY: Final = text("unique_key IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')")
+Index("job_unique", Job.topic, Job.unique_key, unique=True, postgresql_where=_HOLDS_UNIQUE_KEY)
+
 _BLOCKED: Final = "waits_for IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')"
 Index("job_waiting", Job.waits_for, Job.id, postgresql_where=text(_BLOCKED))
 Index("job_awaited", Job.id, postgresql_where=text(f"awaited AND {_state_in(TERMINAL)}"))
@@ -417,7 +428,7 @@ KEY_COLUMNS: Final = tuple(name for name in OPTION_COLUMNS if name.endswith("_ke
 CONFLICT_COLUMNS: Final = tuple(
     name for name in OPTION_COLUMNS if any(index.unique and name in index.columns for index in JOB.indexes)
 )
-"""The options that have a unique index. A replay does not copy them, and a periodic task cannot have them."""
+"""The options that have a unique index. A job has at most one; a replay drops it, and a periodic task has none."""
 
 # The supporting tables have no foreign keys, which would slow down settling and deleting every job.
 LIMIT: Final = _MovableTable(
@@ -584,11 +595,10 @@ def validate_topic(topic: TopicLike) -> str:
     )
 
 
-def validate_debounce(values: Mapping[str, Any]) -> None:
-    """Raise `InvalidJob` if the debounce options among a job's *values* conflict with the others."""
+def validate_keys(values: Mapping[str, Any]) -> None:
+    """Raise `InvalidJob` if the keys among a job's *values* conflict with each other, or with its other options."""
+    _require_single_key(values)
     key = values.get("debounce_key")
-    if key and values.get("idempotency_key"):
-        raise InvalidJob("debounce_key and idempotency_key are mutually exclusive; pass only one")
     if key and isinstance(values.get("available_at"), AfterParents):
         raise InvalidJob("depends_on and after cannot be combined with debounce_key; pass only one")
     if not key and values.get("max_delay") is not None:
@@ -620,10 +630,23 @@ def is_plain(job: Job) -> bool:
 
 def conflict_key(job: Job) -> str | None:
     """Return the key on which writing the new *job* may have to wait for another transaction."""
+    identity = key_identity(job)
+    return identity[1] if identity else None
+
+
+def key_identity(job: Job) -> tuple[str, str, str] | None:
+    """Return (topic, key, column) for the `conflict_key` of the new *job*. It is equal for jobs that are duplicates."""
+    values = job.__dict__
     for name in CONFLICT_COLUMNS:
-        if key := job.__dict__.get(name):
-            return str(key)
+        if key := values.get(name):
+            return values.get("topic", ""), str(key), name
     return None
+
+
+def _require_single_key(values: Mapping[str, Any]) -> None:
+    names = sorted(name for name in CONFLICT_COLUMNS if isinstance(values.get(name), str))
+    if len(names) > 1:
+        raise InvalidJob(f"{' and '.join(names)} are mutually exclusive; pass only one, or set the other to None")
 
 
 def _validate_start(available_at: Any, delay: Any, parents: AfterParents | None) -> datetime | NowPlus | AfterParents:
@@ -738,7 +761,12 @@ def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None
             is_computed = isinstance(value, sa.ClauseElement)
         else:
             is_computed = column in ("available_at", "expires_at") and isinstance(value, NowPlus | None)
-        return value if is_computed else validate(value)
+        if is_computed:
+            return value
+        value = validate(value)
+        if column in CONFLICT_COLUMNS:
+            _require_single_key({**job.__dict__, column: value})
+        return value
 
 
 _validate_on_assignment("topic", validate_topic)

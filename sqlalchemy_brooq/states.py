@@ -61,7 +61,7 @@ CANCELABLE: Final = TRANSITIONS[Event.CANCELED][0]
 
 PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
-"""The maximum length of a topic or an idempotency key."""
+"""The maximum length of a topic or a key."""
 MAX_ERROR_LENGTH: Final = 4_000
 """The maximum length of ``last_error``, a stored traceback or a progress message."""
 MAX_ERRORS: Final = 10
@@ -86,9 +86,9 @@ class Enqueued(NamedTuple):
     """The result of enqueuing a job."""
 
     id: UUID
-    """The id of the job's row. If the idempotency key already existed, it is that of the existing job."""
+    """The id of the job's row. If its key already existed, it is that of the existing job."""
     created: bool
-    """False if a job with this topic and idempotency key already existed."""
+    """False if a job with this topic and key already existed."""
 
 
 class Parent(NamedTuple):

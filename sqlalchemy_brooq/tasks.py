@@ -47,6 +47,7 @@ class JobKeywords(JobDefaults, total=False):
     """All keyword arguments of `Job`."""
 
     idempotency_key: str | None
+    unique_key: str | None
     concurrency_key: str | None
     debounce_key: str | None
     available_at: datetime | None
@@ -60,6 +61,7 @@ class TaskKeywords(CallKeywords, JobDefaults, total=False):
 
     injected: str | Sequence[str]
     idempotency_key: _Key
+    unique_key: _Key
     concurrency_key: _Key
     debounce_key: _Key
 

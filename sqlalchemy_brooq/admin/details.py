@@ -126,6 +126,7 @@ class JobDetails(JobView):
     expires_at: datetime | None
     concurrency_key: str | None
     debounce_key: str | None
+    unique_key: str | None
     schedule: str | None
     scheduled_at: datetime | None
     payload_cleared: bool

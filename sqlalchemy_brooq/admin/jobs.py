@@ -60,7 +60,7 @@ class JobQuery:
     topics: tuple[str, ...] = ()
     states: frozenset[JobState] = frozenset()
     key: str | None = None
-    """The exact idempotency key."""
+    """The exact idempotency key, or the unique key of an unfinished job."""
     created_since: TimeBound | None = None
     created_until: TimeBound | None = None
     ended_since: TimeBound | None = None

@@ -94,7 +94,7 @@ _filter_options: Final = option_group(
         type=click.Choice([state.value for state in JobState]),
         help="Only jobs in this state. Repeatable.",
     ),
-    click.option("--key", help="Only jobs with this idempotency key."),
+    click.option("--key", help="Only jobs that hold this idempotency or unique key."),
     click.option("--error-type", metavar="NAME", help="Only jobs whose last error has this type, such as KeyError."),
     duration_option("--older-than", "created_until", help="Only jobs enqueued more than this long ago, such as 2h."),
     duration_option("--newer-than", "created_since", help="Only jobs enqueued less than this long ago."),
@@ -418,6 +418,7 @@ def resume_command(topic: str, url: str | None, schema: str | None) -> None:
 @duration_option("--delay", help="Do not start the job before this time has passed.")
 @click.option("--priority", type=int, default=0, metavar="N", help="From -2 to 2; higher runs first.")
 @click.option("--idempotency-key", metavar="KEY", help="If the topic has a job with this key, print its ID instead.")
+@click.option("--unique-key", metavar="KEY", help="Like --idempotency-key, but finished jobs do not count.")
 @click.option("--concurrency-key", metavar="KEY", help="Key for the topic's per-key limits.")
 @database_options
 def enqueue_command(topic: str, payload: str, url: str | None, schema: str | None, **options: Any) -> None:

@@ -56,13 +56,12 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     """Enqueue *job* in the transaction of *session*.
 
     Afterwards the object is persistent in the session; during a flush it may stay pending until the flush ends. If a
-    job with the same topic and idempotency key exists, the object represents that job. If the session already has an
+    job of the topic already holds its key, the object represents that job. If the session already has an
     object for that job, the new object only receives its id and stays transient. With a ``Connection`` the object
     always stays transient.
 
-    With autoflush, the session is flushed before a job with a debounce key is written, and for an idempotency key
-    if stored objects have changed. In an
-    ``after_commit`` listener, the job is enqueued in a transaction of its own.
+    With autoflush, the session is flushed before a job with a debounce key is written, and for an idempotency or unique
+    key if stored objects have changed. In an ``after_commit`` listener, the job is enqueued in its own transaction.
 
     Args:
         session: A ``Session``, ``scoped_session`` or ``Connection``. The job exists once its transaction commits.
@@ -73,6 +72,7 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
 
     Raises:
         InvalidJob: The job is invalid; no SQL was sent. This is a `PayloadError` if ``jsonb`` cannot store the payload.
+            It is also raised, before anything is written, if a handler enqueues the ``unique_key`` of its own job.
         JobNotFound: One of the job's parents does not exist. Nothing was written.
         TypeError: *session* or *job* has the wrong type.
     """
@@ -192,7 +192,7 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
-    headers, ``concurrency_key`` and ``scheduled_at``, but not ``expires``, ``debounce_key``, steps, errors or progress.
+    headers, ``concurrency_key`` and ``scheduled_at``, but not other keys, ``expires``, steps, errors or progress.
 
     The new job has the same parents, and takes over the blocked children. Descendants that were canceled with
     ``DependencyFailed`` are replayed too, once they have no failed parent left.

@@ -12,10 +12,11 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import Column, Connection
+from sqlalchemy import Column, Connection, Executable
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 
+from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.db.connection import is_autocommit
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
@@ -34,7 +35,8 @@ from sqlalchemy_brooq.models import (
     Job,
     NowPlus,
     conflict_key,
-    validate_debounce,
+    key_identity,
+    validate_keys,
     validate_topic,
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
@@ -117,8 +119,9 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
         raise InvalidJob(f"id must be a UUID, got {job_id!r}")
     meta = values.get("meta")
     extra = {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values)
-    if "debounce_key" in extra and job.created is False and instance_state(job).key is None:
-        # It has the id of the job that it updated, and would be skipped if it is enqueued again after a rollback.
+    is_key_reusable = "debounce_key" in extra or "unique_key" in extra
+    if is_key_reusable and job.created is False and instance_state(job).key is None:
+        # It has the id of the job that had its key, and would be skipped if it is enqueued again after a rollback.
         job_id = values["id"] = new_id()
     return InsertParams(
         job,
@@ -140,11 +143,12 @@ def insert_graph(
         Each of *rows* with its result, followed by the ancestors.
 
     Raises:
-        InvalidJob: An ancestor is invalid, or there is a cycle. Nothing was written.
+        InvalidJob: An ancestor is invalid, there is a cycle, or a handler is enqueuing the unique key of its own job.
+            Nothing was written.
         JobNotFound: A parent does not exist. Nothing was written.
     """
-    if any("waits_for" in row.extra for row in rows):
-        rows = complete_graph(connection, rows)
+    rows = complete_graph(connection, rows)
+    if _has_children(rows):
         results = _insert_parents_first(connection, rows, options)
         changes.has_blocked = True
     else:
@@ -167,12 +171,33 @@ def _needs_no_wakeup(row: InsertParams) -> bool:
     return delay is not None and delay >= _MIN_SCHEDULED_DELAY
 
 
-def complete_graph(connection: Connection, rows: Sequence[InsertParams]) -> list[InsertParams]:
+def complete_graph(connection: Connection, rows: Sequence[InsertParams]) -> Sequence[InsertParams]:
     """Return *rows* and their new ancestors, or raise the errors of `insert_graph`. Nothing is written."""
-    ancestors = graph.cascade(connection, [row.job for row in rows])
-    rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
-    graph.reject_cycles(row.job for row in rows)
+    if _has_children(rows):
+        ancestors = graph.cascade(connection, [row.job for row in rows])
+        rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
+        graph.reject_cycles(row.job for row in rows)
+    _reject_own_key(connection, rows)
     return rows
+
+
+def _has_children(rows: Sequence[InsertParams]) -> bool:
+    return any("waits_for" in row.extra for row in rows)
+
+
+def _reject_own_key(connection: Connection, rows: Sequence[InsertParams]) -> None:
+    """Raise `InvalidJob` if one of *rows* would be dropped as a duplicate of the job whose handler is enqueuing it.
+
+    The claim cannot tell: its job may have ended by now, or be in another schema than *connection* writes to.
+    """
+    if (claim := running_claim.get()) is None:
+        return
+    keys = {row.extra["unique_key"] for row in rows if row.topic == claim.topic and "unique_key" in row.extra}
+    if keys and connection.scalar(sql.find_held_key(), {"job_id": claim.id}) in keys:
+        raise InvalidJob(  # without the key, which a mask could not hide in last_error
+            f"the new job of topic {claim.topic} has the unique_key of the running job, and would be dropped as its"
+            " duplicate; to run this job again, raise brooq.Snooze(delay)"
+        )
 
 
 def insert_rows(
@@ -240,7 +265,7 @@ def _extra_values(values: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(extra.get("available_at"), AfterParents):
         extra.update(available_at=BLOCKED_UNTIL, waits_for=UNRESOLVED)
     if "debounce_key" in extra:
-        validate_debounce(values)
+        validate_keys(values)
         extra["max_delay"] = values.get("max_delay")
         if extra["max_delay"] is None and "available_at" not in extra:
             extra["max_delay"] = DEFAULT_MAX_DELAY_FACTOR * extra.get("delay", timedelta(0))
@@ -285,9 +310,8 @@ def _insert_and_keep(
 
 
 def _lock_order(row: InsertParams) -> tuple[str, ...]:
-    """Sort the rows that have a conflict key last, by topic and key."""
-    key = row.extra and conflict_key(row.job)
-    return (row.topic, key) if key else ()
+    """Sort the rows that have a conflict key last, by topic, key and the kind of key."""
+    return (key_identity(row.job) or ()) if row.extra else ()
 
 
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
@@ -341,18 +365,30 @@ def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertP
 def _insert_or_find(
     connection: Connection, rows: Sequence[InsertParams], timestamps: bool, load_existing: bool
 ) -> dict[UUID, InsertResult]:
-    """Insert *rows* and look up the conflicting ones. Retry if a conflicting row is deleted in between."""
+    """Insert *rows* and look up the conflicting ones. Retry if a conflicting row gives up its key in between.
+
+    Jobs with a unique key may end so quickly that this happens in every try. And after other rows were inserted, a
+    retry would lock keys out of order, and could deadlock. In these cases the result is the job that has ended, of
+    which the row was a duplicate when its insert was skipped.
+    """
     results: dict[UUID, InsertResult] = {}
-    for _ in range(MAX_TRIES):
+
+    def find(lookup: Executable, skipped: Sequence[InsertParams], keys: Sequence[str]) -> None:
+        for old in connection.execute(lookup, _to_arrays(skipped, ("id", "topic", *keys))):
+            results[old[0]] = InsertResult(old[1], False, existing=old._asdict() if load_existing else None)
+
+    for tries in range(MAX_TRIES):
         if "debounce_key" in rows[0].extra:
             results.update(_debounce(connection, rows[0]))
         else:
             for new in _execute_insert(connection, rows, timestamps):
                 results[new[0]] = InsertResult(new[0], True, *new[1:])
         if rows := [row for row in rows if row.id not in results]:
-            lookup = sql.find_jobs(all_columns=load_existing)
-            for old in connection.execute(lookup, _to_arrays(rows, sql.LOOKUP_COLUMNS)):
-                results[old[0]] = InsertResult(old[1], False, existing=old._asdict() if load_existing else None)
+            keys = [key for key in sql.LOOKUP_KEYS if any(key in row.extra for row in rows)]
+            find(sql.find_jobs(*keys, all_columns=load_existing), rows, keys)
+            ended = [row for row in rows if row.id not in results and "unique_key" in row.extra]
+            if ended and (tries or any(result.created for result in results.values())):
+                find(sql.find_ended_jobs(all_columns=load_existing), ended, ["unique_key"])
             rows = [row for row in rows if row.id not in results]
         if not rows:
             return results
@@ -434,8 +470,9 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
     if len(basic) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
         return {}
     # A graph is validated before anything is written, and of several rows with one id, the first has to be inserted.
-    if any("waits_for" in row.extra for row in rows) or len({row.id.int for row in rows}) < len(rows):
+    if _has_children(rows) or len({row.id.int for row in rows}) < len(rows):
         return {}
+    _reject_own_key(connection, rows)
     import psycopg
 
     try:

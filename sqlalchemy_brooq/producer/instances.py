@@ -10,14 +10,14 @@ from sqlalchemy.orm import Mapper, Session, make_transient, make_transient_to_de
 from sqlalchemy.orm.attributes import flag_dirty, flag_modified, instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
-from sqlalchemy_brooq.db.sql.enqueue import LOOKUP_COLUMNS
+from sqlalchemy_brooq.db.sql.enqueue import LOOKUP_KEYS
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, JOB, LAST_TOPIC, MAPPER, UNRESOLVED, Job, NowPlus, parents_of
 from sqlalchemy_brooq.producer.insert import InsertResult
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly, original_values, revalidate_collection
 
 _COLUMNS: Final = frozenset(JOB.c.keys())
-_NON_KEY_COLUMNS: Final = list(_COLUMNS.difference(LOOKUP_COLUMNS))
+_NON_KEY_COLUMNS: Final = list(_COLUMNS.difference(("id", "topic", *LOOKUP_KEYS)))
 _NULL_DEFAULTS: Final = {column.name: None for column in JOB.c if column.nullable}
 _SERVER_DEFAULTS: Final = {**_NULL_DEFAULTS, "state": JobState.PENDING.value, "attempts": 0, "requeues": 0}
 
@@ -49,7 +49,7 @@ def attach_existing(session: Session, job: Job, result: InsertResult) -> None:
     if result.existing is None:
         session.expire(job, _NON_KEY_COLUMNS)
     else:
-        for name in _NON_KEY_COLUMNS:
+        for name in (*_NON_KEY_COLUMNS, *LOOKUP_KEYS):
             set_committed_value(job, name, result.existing[name])
 
 

@@ -4,8 +4,8 @@ If the flush inserted the jobs, a duplicate idempotency key would abort the appl
 inserted just before the flush, with ``ON CONFLICT DO NOTHING``, and their objects are made persistent. A rollback makes
 them transient again. An invalid job stays pending and fails every flush, so the other changes cannot commit without it.
 
-A job with an idempotency or debounce key can wait for another transaction, so it is written just after the flush. All
-transactions then lock the application's rows first, whether or not they autoflush, and cannot deadlock on the job.
+A job with an idempotency, unique or debounce key can wait for another transaction, so it is written after the flush.
+All transactions then lock the application's rows first, whether or not they autoflush, and cannot deadlock on the job.
 
 The listeners are registered on the `sqlalchemy.orm.Session` class, so they work in every session without setup. A
 session without jobs pays one ``isinstance()`` per added or changed object, and one dictionary lookup per event.
@@ -302,7 +302,7 @@ def _find_related(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
 def _defer(session: Session, jobs: Collection[Job]) -> None:
     """Leave the pending *jobs* to the end of the flush. They are checked now: a later error would roll it back."""
     rows = dict(enumerate(map(get_preparer(session), jobs)))
-    if any(map(parents_of, jobs)):
+    if any(parents_of(job) or job.unique_key for job in jobs):
         for connection, group in group_by_connection(session, rows).items():
             insert.complete_graph(connection, list(group.values()))
     for job in jobs:

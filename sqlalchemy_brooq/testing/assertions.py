@@ -59,7 +59,7 @@ def assert_enqueued(
         topic: The job's topic, or its task.
         payload: The job's payload; for a task, the given arguments by name.
             ``unittest.mock.ANY`` matches any value, also inside the payload.
-        key: The job's idempotency key; ``None`` if it must not have one.
+        key: The job's idempotency or unique key; ``None`` if it must have neither.
         count: The exact number of such jobs. By default, at least one.
 
     Raises:
@@ -120,7 +120,11 @@ def _find_matches(jobs: list[Job], topic: TopicLike, payload: Any, key: str | No
             with suppress(PayloadError, PayloadMismatch):  # it contains ANY, or job() would reject it
                 payload |= topic.parameters.convert({name: value})[0]
     payload = copy_payload(payload)  # compare it in its stored form
-    return [job for job in jobs if (topic_of(topic), payload, key) == (job.topic, job.payload, job.idempotency_key)]
+    return [job for job in jobs if (topic_of(topic), payload, key) == (job.topic, job.payload, _key_of(job))]
+
+
+def _key_of(job: Job) -> str | None:
+    return job.unique_key or job.idempotency_key
 
 
 def _describe(topic: TopicLike, payload: Any, key: str | None) -> str:
@@ -133,7 +137,7 @@ def _format_jobs(jobs: Sequence[Job]) -> Iterator[str]:
     short.maxstring = short.maxother = _MAX_VALUE_LENGTH
     short.maxdict = short.maxlist = _MAX_LISTED
     for job in jobs[:_MAX_LISTED]:
-        key = f"  key {job.idempotency_key!r}" if job.idempotency_key is not None else ""
+        key = f"  key {_key_of(job)!r}" if _key_of(job) is not None else ""
         yield f"  {job.topic}  {short.repr(job.payload)}{key}  {job.state}"
     if len(jobs) > _MAX_LISTED:
         yield f"  and {len(jobs) - _MAX_LISTED} more"

@@ -241,7 +241,7 @@ class Backend:
 
     def _reject_masked_search(self, query: JobQuery) -> None:
         """Prevent users from guessing a masked value by searching for it, or for an object that contains it."""
-        if query.key is not None and self._redactor.covers(["idempotency_key"]):
+        if query.key is not None and any(self._redactor.covers([name]) for name in ("idempotency_key", "unique_key")):
             raise InvalidQuery("key: Masked fields cannot be searched")
         for path, value in query.payload:
             if self._redactor.covers(["payload", *path.split(".")]):

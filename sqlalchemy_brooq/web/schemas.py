@@ -117,7 +117,7 @@ class RequestModel(BaseModel):
 class _JobFilter(RequestModel):
     topics: list[_Name] = Field([], min_length=1, description="Only jobs with one of these topics. Omit it for all.")
     states: list[Any] = []
-    key: _Name | None = Field(None, description="Only jobs with this idempotency key.")
+    key: _Name | None = Field(None, description="Only jobs that hold this idempotency or unique key.")
     error_type: _Name | None = Field(None, description="Only jobs whose last error has this exception type.")
     created_since: _TimeBound | None = Field(None, description="Only jobs enqueued since this timestamp or age.")
     created_until: _TimeBound | None = Field(None, description="Only jobs enqueued before this timestamp or age.")

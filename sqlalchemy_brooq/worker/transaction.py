@@ -224,7 +224,7 @@ class AttemptTransaction:
         self._guarded.check_other_binds()
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
-        """Enqueue jobs whose idempotency or debounce keys another transaction may be writing.
+        """Enqueue jobs whose idempotency, unique or debounce keys another transaction may be writing.
 
         Each try waits briefly, then releases its locks by rolling back to a savepoint. This resolves a deadlock before
         PostgreSQL detects it and aborts one of the transactions.

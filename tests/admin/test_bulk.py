@@ -235,6 +235,7 @@ def test_single_and_bulk_replay_copy_the_same_columns(engine: Engine) -> None:
     copied = {"headers": {"tenant": "a"}, "scheduled_at": "2030-01-01T00:00:00+00:00"}
     meta = json.dumps({**copied, "chained_by": "x", "replays": "y"})
     dropped: dict[str, Any] = {"expires_at": "now()", "debounce_key": "'d'", "errors": "'[]'", "progress": "'{}'"}
+    dropped["unique_key"] = "'u'"
     ids = insert_jobs(engine, "dead", count=2, meta=f"'{meta}'", concurrency_key="'k'", **dropped)
     cleared = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
     with engine.begin() as connection:

@@ -226,6 +226,7 @@ def test_queries_use_indexes(engine: Engine) -> None:
             (select_page(JobQuery(states=frozenset({JobState.PROCESSING}))), "job_leased"),
             (select_page(JobQuery(("email.send",), key="key-10")), "job_idempotency"),
             (select_page(JobQuery(key="key-10")), "job_idempotency"),
+            (select_page(JobQuery(key="key-10")), "job_unique"),
             (select_page(JobQuery(ended_since=timedelta(minutes=5)), limit=5_000), "job_terminal"),
             (jobs_sql.matching(JobQuery(states=CANCELABLE).conditions()), "job_leased"),
             (jobs_sql.job_statuses().params(job_id=[UUID(int=5)]), "job_pkey"),

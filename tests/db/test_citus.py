@@ -127,13 +127,16 @@ def test_enqueue_debounce_and_cancel(engine: Engine, session: Session) -> None:
     for n in range(REPEATS):
         keyed = brooq.enqueue(session, Job("t", idempotency_key="k"))
         debounced = brooq.enqueue(session, Job("t", {"n": n}, debounce_key="k", delay="1h", max_delay="1m"))
+        unique = [brooq.enqueue(session, Job("t", unique_key="k")) for _ in range(2)]
+        assert unique == [(unique[0].id, True), (unique[0].id, False)]
+        assert brooq.cancel(session, unique[0].id)
         assert keyed.created == debounced.created == (n == 0)
         assert brooq.cancel(session, keyed.id) == (n == 0)
         session.commit()
 
     row = job_row(engine, debounced.id)
     assert (row["payload"], (row["available_at"] - row["created_at"]).total_seconds()) == ({"n": REPEATS - 1}, 60)
-    assert count_by_state(engine) == {"pending": 2_001, "canceled": 1}
+    assert count_by_state(engine) == {"pending": 2_001, "canceled": 1 + REPEATS}
 
 
 def test_steps_errors_and_results(engine: Engine, queue: brooq.Queue) -> None:

@@ -256,7 +256,7 @@ def add_with_referenced_job(session: Session, job: Job) -> None:
     session.add_all([job, Order(id=2, job=Job("other"))])
 
 
-@pytest.mark.parametrize("key", ["debounce_key", "idempotency_key"])
+@pytest.mark.parametrize("key", ["debounce_key", "idempotency_key", "unique_key"])
 @pytest.mark.parametrize(
     "enqueue",
     [

@@ -117,7 +117,7 @@ def test_parents_precede_their_children_in_fifo_order(engine: Engine) -> None:
     assert [job.payload for job in sorted(committed_jobs(engine), key=lambda job: job.created_at)] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("key", ["idempotency_key", "debounce_key"])
+@pytest.mark.parametrize("key", ["idempotency_key", "unique_key", "debounce_key"])
 def test_child_waits_for_the_existing_job_with_its_parents_key(engine: Engine, session: Session, key: str) -> None:
     keyed: dict[str, Any] = {key: "k"}
     (existing,) = add_jobs(engine, Job("t", **keyed))

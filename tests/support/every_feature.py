@@ -101,7 +101,7 @@ def workload() -> list[brooq.Job]:
         echo.using(expires="1ms", delay="1h").job(),
         total.using(depends_on=[stepped.job(), echo.job(10)]).job(),
         total.using(depends_on=[fail_until_replayed.job()]).job(),
-        report.job(),
+        *(report.using(unique_key="key").job() for _ in range(2)),
         *(ordered.using(concurrency_key="key", priority=position).job(position) for position in range(3)),
         *(limited.using(concurrency_key=key).job() for key in ("key", None)),
     ]

@@ -29,6 +29,7 @@ COLUMNS: dict[str, Any] = {
     "result.card.number": {"result": sql_json({"card": {"number": VALUE}})},
     "card.number": {"payload": sql_json({"card.number": VALUE})},
     "idempotency_key": {"idempotency_key": f"'{VALUE}'"},
+    "unique_key": {"unique_key": f"'{VALUE}'"},
     "errors": FAILURE,
     "errors.error": FAILURE,
     "last_error": FAILURE,
@@ -46,7 +47,9 @@ def test_masked_value_appears_nowhere(engine: Engine, mask: str) -> None:
         assert VALUE not in client.get_page(path), path
 
 
-@pytest.mark.parametrize(("mask", "query"), [("payload.password", "payload.password"), ("idempotency_key", "key")])
+@pytest.mark.parametrize(
+    ("mask", "query"), [("payload.password", "payload.password"), ("idempotency_key", "key"), ("unique_key", "key")]
+)
 def test_masked_value_cannot_be_guessed(engine: Engine, mask: str, query: str) -> None:
     assert "cannot be searched" in ApiClient(engine, masks=[mask]).get_error(f"jobs?{query}={VALUE}")
 

@@ -253,7 +253,7 @@ def test_successful_jobs_write_nothing_for_unused_features(engine: Engine, make_
     with queue:
         eventually(lambda: all(job_row(engine, job_id)["state"] == "done" for job_id in ids))
 
-    columns = "errors, progress, result, expires_at, concurrency_key, debounce_key, waits_for, awaited"
+    columns = "errors, progress, result, expires_at, concurrency_key, debounce_key, unique_key, waits_for, awaited"
     size = text("SELECT pg_relation_size(CAST(:name AS regclass))")  # unlike a count, this includes deleted rows
     with engine.connect() as connection:
         assert connection.scalars(text(f"SELECT num_nonnulls({columns}) FROM job")).all() == [0, 0, 0]

@@ -224,6 +224,11 @@ def blocked() -> ColumnElement[bool]:
     return and_(JOB.c.waits_for.is_not(None), ~in_states(TERMINAL))
 
 
+def holds_unique_key() -> ColumnElement[bool]:
+    """Match unfinished jobs with a unique key, using the predicate of the ``job_unique`` index and of no other."""
+    return and_(JOB.c.unique_key.is_not(None), ~in_states(TERMINAL))
+
+
 def state_literal(state: JobState) -> ColumnClause[str]:
     """Return *state* as a SQL literal. With a bound parameter, a generic plan cannot use the partial indexes."""
     return literal_column(f"'{state}'")

@@ -20,6 +20,7 @@ from sqlalchemy.sql.selectable import TableValuedAlias
 from sqlalchemy_brooq.db.sql.common import (
     INTEGER_ARRAY,
     JOB_ID,
+    SECOND,
     TEXT_ARRAY,
     TIMESTAMP,
     TOPIC_ARRAY,
@@ -27,6 +28,8 @@ from sqlalchemy_brooq.db.sql.common import (
     UUID_ARRAY,
     AnySelect,
     cancel_where,
+    holds_unique_key,
+    in_states,
     leaving,
     materialized,
     not_paused,
@@ -35,7 +38,7 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import BASIC_COLUMNS, DEBOUNCING, JOB, KEY_COLUMNS, OPTION_COLUMNS
-from sqlalchemy_brooq.states import CHANNEL, Event
+from sqlalchemy_brooq.states import CHANNEL, TERMINAL, Event
 
 #: The parameters of an insert. ``payload`` and ``meta`` are JSON text. All but the first three are optional.
 PARAMETER_TYPES: Final[dict[str, Any]] = {
@@ -67,8 +70,8 @@ NOTIFY_LOCK_TIMEOUT: Final = "100ms"
 _TABLE_OID: Final = sa.literal_column("tableoid", OID).label("table_oid")
 _TIMESTAMPS: Final = (JOB.c.available_at, JOB.c.created_at, JOB.c.updated_at, JOB.c.expires_at)
 _STATEMENT_TIME: Final = func.statement_timestamp(type_=TIMESTAMP)
-LOOKUP_COLUMNS: Final = ("id", "topic", "idempotency_key")
-"""The parameters of `find_jobs`."""
+LOOKUP_KEYS: Final = ("idempotency_key", "unique_key")
+"""The keys that make an insert skip a duplicate, and by which `find_jobs` finds the existing row."""
 
 
 @cache
@@ -167,21 +170,42 @@ def delete_unclaimed() -> Executable:
 
 
 @cache
-def find_jobs(*, all_columns: bool = False) -> Executable:
+def find_jobs(*keys: str, all_columns: bool = False) -> Executable:
     """Select the existing rows that prevented an insert: (given, id), the id that was given and the id of the row.
 
     This can't be part of the insert, which doesn't see rows that were committed after it began. There is one lookup for
-    each row, so that no plan reads the whole table. Parameters: the arrays ``id``, ``topic`` and ``idempotency_key``.
+    each row, so that no plan reads the whole table. Parameters: the arrays ``id`` and ``topic``, and *keys*.
 
     Args:
+        keys: Those of the `LOOKUP_KEYS` that the given jobs have.
         all_columns: Whether to select the other columns of the rows as well.
     """
-    given = _unnest(LOOKUP_COLUMNS)
-    columns = JOB.c if all_columns else [JOB.c.id]
-    by_key = select(*columns).where(JOB.c.topic == given.c.topic, JOB.c.idempotency_key == given.c.idempotency_key)
-    by_id = select(*columns).where(JOB.c.id == given.c.id)
-    existing = by_key.union_all(by_id).limit(1).lateral("there")
-    return select(given.c.id.label("given"), *existing.c).select_from(given.join(existing, sa.true()))
+    given = _unnest(("id", "topic", *keys))
+    jobs = select(JOB if all_columns else JOB.c.id)
+    lookups = {key: jobs.where(JOB.c.topic == given.c.topic, JOB.c[key] == given.c[key]) for key in keys}
+    if "unique_key" in lookups:
+        # A snapshot of REPEATABLE READ may still show the predecessor of a job that this transaction has inserted.
+        lookups["unique_key"] = lookups["unique_key"].where(holds_unique_key()).order_by(JOB.c.created_at.desc())
+    return _first_for_each(given, sa.union_all(*lookups.values(), jobs.where(JOB.c.id == given.c.id)))
+
+
+@cache
+def find_ended_jobs(*, all_columns: bool = False) -> Executable:
+    """Like `find_jobs` for ``unique_key``, but select the last job with the key that has ended.
+
+    Finished jobs are not indexed by their key, so this reads ``job_terminal`` back to the start of the transaction.
+    """
+    given = _unnest(("id", "topic", "unique_key"))
+    has_key = JOB.c.topic == given.c.topic, JOB.c.unique_key == given.c.unique_key
+    is_recent = JOB.c.updated_at >= func.now() - SECOND  # the statement that ended it may have begun a little earlier
+    jobs = select(JOB if all_columns else JOB.c.id).where(*has_key, in_states(TERMINAL), is_recent)
+    return _first_for_each(given, jobs.order_by(JOB.c.updated_at.desc()))
+
+
+@cache
+def find_held_key() -> Executable:
+    """Select the unique key of the job ``job_id``, unless it has ended."""
+    return select(JOB.c.unique_key).where(JOB.c.id == JOB_ID, holds_unique_key().is_(sa.true()))  # not via job_unique
 
 
 @cache
@@ -249,6 +273,11 @@ def default_isolation() -> Executable:
 def statement_time() -> Executable:
     """Select the current time, which unlike ``now()`` advances within a transaction."""
     return select(_STATEMENT_TIME)
+
+
+def _first_for_each(given: TableValuedAlias, jobs: sa.GenerativeSelect) -> Executable:
+    existing = jobs.limit(1).lateral("there")
+    return select(given.c.id.label("given"), *existing.c).select_from(given.join(existing, sa.true()))
 
 
 def _constant(value: str | int) -> ColumnElement[Any]:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.db.sql.common import (
     cancel_where,
     clamp_nullable,
     clamp_timestamp,
+    holds_unique_key,
     in_array,
     in_states,
     json_object,
@@ -57,6 +58,11 @@ IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(
 SHOWN_OPTIONS: Final = tuple(name for name in OPTION_COLUMNS if name not in PRIVATE_FIELDS.values())
 """The columns that the details of a job add for its options."""
 
+_SEARCHED_KEYS: Final[Mapping[str, ColumnElement[bool]]] = {
+    "idempotency_key": JOB.c.idempotency_key.is_not(None),
+    "unique_key": holds_unique_key(),
+}
+"""The columns in which `match_topics` looks for a key, with the predicates of their indexes."""
 _COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in CONFLICT_COLUMNS))
 _COPIED_META: Final = ("headers", "scheduled_at")
 _REPLAY: Final = JOB.alias("replay")
@@ -64,22 +70,25 @@ _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
 _IS_REPLAY: Final = and_(_REPLAY.c.topic == JOB.c.topic, _REPLAY.c.idempotency_key == _REPLAY_KEY)
 
 
-def distinct_topics(indexed: ColumnElement[bool]) -> CTE:
+def distinct_topics(indexed: ColumnElement[bool], name: str = "topics") -> CTE:
     """Return the topics in the partial index with the predicate *indexed*, and then a NULL, with one lookup each."""
     first = select(JOB.c.topic).where(indexed).order_by(JOB.c.topic).limit(literal_column("1"))
-    topics = select(first.scalar_subquery().label("topic")).cte("topics", recursive=True)
+    topics = select(first.scalar_subquery().label("topic")).cte(name, recursive=True)
     following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
     return topics.union_all(select(following).where(topics.c.topic.is_not(None)))
 
 
 def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
-    """Match jobs of *topics* (any topic if empty) and, if given, with the idempotency key *key*."""
+    """Match jobs of *topics* (any topic if empty) that hold *key*, if given, as their idempotency or unique key."""
     conditions: Conditions = [JOB.c.topic.in_(topics)] if topics else []
     if key is None:
         return conditions
-    # The index starts with the topic, so before PostgreSQL 18 a search by key alone would scan all of it.
-    keyed_topics = select(distinct_topics(JOB.c.idempotency_key.is_not(None)))
-    return [*(conditions or [in_array(JOB.c.topic, keyed_topics)]), JOB.c.idempotency_key == key]
+    alternatives = []
+    for name, indexed in _SEARCHED_KEYS.items():
+        # The index starts with the topic, so before PostgreSQL 18 a search by key alone would scan all of it.
+        in_topics = conditions or [in_array(JOB.c.topic, select(distinct_topics(indexed, f"{name}_topics")))]
+        alternatives.append(and_(*in_topics, indexed, JOB.c[name] == key))
+    return [or_(*alternatives)]
 
 
 def match_states(states: frozenset[JobState], if_finished: Conditions) -> Conditions:

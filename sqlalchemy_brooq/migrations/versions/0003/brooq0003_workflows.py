@@ -22,8 +22,16 @@ depends_on = None
 COLUMNS: list[tuple[str, str, Any]] = [
     ("brooq_dependency", "position", sa.Integer()),
     ("brooq_schedule", "earlier_job_ids", ARRAY(sa.Uuid())),
+    ("job", "unique_key", sa.Text()),
 ]
-INDEXES: list[tuple[str, list[str], str, bool]] = []
+INDEXES: list[tuple[str, list[str], str, bool]] = [
+    (
+        "job_unique",
+        ["topic", "unique_key"],
+        "unique_key IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')",
+        True,
+    ),
+]
 """The partial indexes of ``job``: name, columns, condition, and whether it is unique. Each uses a new column."""
 
 
