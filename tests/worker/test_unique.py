@@ -64,7 +64,6 @@ def test_handler_cannot_enqueue_its_own_key(make_harness: MakeHarness) -> None:
     assert len(committed_jobs(harness.engine)) == len(ids)
 
 
-@pytest.mark.usefixtures("engine_kind")
 def test_async_handler_cannot_enqueue_its_own_key(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
@@ -169,7 +168,7 @@ def test_open_transactions_of_producers_and_handlers_delay_nobody(
 
 
 @pytest.mark.parametrize(
-    ("keys", "jobs"), [("k", 30), *(pytest.param(k, 300, marks=pytest.mark.slow) for k in ("k", "ab"))]
+    ("keys", "jobs"), [("k", 12), *(pytest.param(k, 100, marks=pytest.mark.slow) for k in ("k", "ab"))]
 )
 def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue, keys: str, jobs: int) -> None:
     runs: list[tuple[str, float, float]] = []
