@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from alembic.util import CommandError
 from sqlalchemy import Connection, Engine, NullPool, create_engine, text
 from sqlalchemy.exc import DBAPIError
 
@@ -18,6 +19,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.schema import VERSIONS, schema_state
 from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, stamp
+from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
 from tests.migrations.test_project import init, revision
 from tests.migrations.test_upgrade import PATHS, MigrationPath, definition
 from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
@@ -94,6 +96,71 @@ def test_upgrade_is_part_of_the_callers_transaction(empty_engine: Engine, tmp_pa
         assert connection.scalar(text("SHOW lock_timeout")) == "7s"
 
     assert definition(empty_engine) == before
+
+
+def fill_table(engine: Engine) -> None:
+    """Make the table too large for building an index inside the migration's transaction."""
+    run_sql(engine, f"INSERT INTO job (topic, state) SELECT 'old', 'done' FROM generate_series(0, {SMALL_TABLE_ROWS})")
+
+
+@contextmanager
+def old_snapshot(engine: Engine) -> Iterator[Connection]:
+    """Hold a snapshot without a lock on any table. A concurrent index build waits for it."""
+    with long_transaction(engine.execution_options(isolation_level="REPEATABLE READ"), "SELECT 1") as connection:
+        yield connection
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", PATHS)
+def test_interrupted_index_build_is_completed(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
+    upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)
+    fill_table(empty_engine)
+    building = "pg_stat_progress_create_index WHERE datname = current_database() AND phase LIKE 'waiting for old%%'"
+
+    with ThreadPoolExecutor(1) as pool, old_snapshot(empty_engine):
+        migration = pool.submit(upgrade)
+        eventually(lambda: count_rows(empty_engine, building))
+        run_sql(empty_engine, "SET lock_timeout = '1s'; INSERT INTO job (topic) VALUES ('t')")
+        run_sql(empty_engine, f"SELECT pg_terminate_backend(pid) FROM {building}")
+        assert migration.exception(timeout=WAIT_TIMEOUT)
+    assert current_revision(empty_engine) == PREVIOUS
+
+    upgrade()
+
+    assert_current(empty_engine)
+
+
+def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
+    migrate(empty_engine, to=PREVIOUS)
+    fill_table(empty_engine)
+
+    with old_snapshot(empty_engine), pytest.raises(MigrationBlocked):
+        migrate(empty_engine, lock_timeout="100ms")
+
+    assert migrate(empty_engine).changed
+    assert_current(empty_engine)
+    with empty_engine.connect() as connection:
+        assert connection.scalar(text("SHOW lock_timeout")) == "0"
+
+
+def test_large_table_is_not_upgraded_in_the_callers_transaction(empty_engine: Engine, tmp_path: Path) -> None:
+    Chain(tmp_path / "old", empty_engine).upgrade(PREVIOUS)
+    fill_table(empty_engine)
+    before = definition(empty_engine)
+
+    def upgrade(name: str) -> None:
+        with empty_engine.begin() as connection:
+            Chain(tmp_path / name, connection).upgrade()
+
+    with pytest.raises(CommandError, match=r"engine\.connect\(\).*migrate --stamp"):
+        upgrade("refused")
+    assert definition(empty_engine) == before
+
+    stamp(empty_engine)
+    migrate(empty_engine)
+    stamp(empty_engine, to="base")
+    upgrade("after the alternative")
+    assert_current(empty_engine)
 
 
 def test_upgrade_that_was_not_recorded_can_be_repeated(empty_engine: Engine, tmp_path: Path) -> None:
