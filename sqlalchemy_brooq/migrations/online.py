@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any, Final
 
-from sqlalchemy import Column, Index, Table
+from sqlalchemy import Column, Index, MetaData, Table
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.schema import CreateColumn, CreateIndex, DropIndex, ExecutableDDLElement, SetTableComment
 from sqlalchemy.sql.compiler import DDLCompiler
@@ -150,9 +150,11 @@ def _compile_drop_column(drop: DropColumn, compiler: DDLCompiler, **_: Any) -> s
 
 @compiles(DropInvalidIndex)
 def _compile_drop_invalid_index(drop: DropInvalidIndex, compiler: DDLCompiler, **_: Any) -> str:
-    table = compiler.preparer.format_table(_table_of(drop.index))
-    statement = compiler.process(DropIndex(drop.index)).strip()
-    return _IF_INVALID.format(index=drop.index.name, table=table, statement=statement)
+    table = _table_of(drop.index)
+    index = Index(drop.index.name)  # without CONCURRENTLY
+    Table(table.name, MetaData(table.schema), index)
+    statement = compiler.process(DropIndex(index)).strip()
+    return _IF_INVALID.format(index=index.name, table=compiler.preparer.format_table(table), statement=statement)
 
 
 @compiles(OnlineDDL)

@@ -191,12 +191,11 @@ def test_upgrade_in_another_schema(engine: Engine, driver: str) -> None:
 def test_tables_from_create_all_can_be_migrated(empty_engine: Engine) -> None:
     brooq.metadata.create_all(empty_engine)
     stamp(empty_engine)
-    before = definition(empty_engine)
 
     migrate(empty_engine, to=PREVIOUS)
     migrate(empty_engine)
 
-    assert definition(empty_engine) == before
+    assert_current(empty_engine)
 
 
 @pytest.mark.parametrize("locations", [(), (VERSIONS,), LIBRARY_LOCATIONS], ids=["called", "merged", "all listed"])
