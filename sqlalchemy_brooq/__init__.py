@@ -49,12 +49,14 @@ from sqlalchemy_brooq.producer.api import (
     apause,
     areplay,
     aresume,
+    asend,
     cancel,
     enqueue,
     enqueue_many,
     pause,
     replay,
     resume,
+    send,
 )
 from sqlalchemy_brooq.queue import Queue, service_app
 from sqlalchemy_brooq.schedules import Schedule
@@ -121,6 +123,7 @@ __all__ = [
     "apause",
     "areplay",
     "aresume",
+    "asend",
     "cancel",
     "current_claim",
     "delay_of",
@@ -133,6 +136,7 @@ __all__ = [
     "pause",
     "replay",
     "resume",
+    "send",
     "service_app",
     "set_schema",
     "tracing",

@@ -257,6 +257,28 @@ class Claim:
         """`sleep` for an async handler. It lets concurrent steps finish before it ends the attempt."""
         await self._steps().asleep(name, duration)
 
+    def receive(self, name: str, *, timeout: DurationLike) -> Any:
+        """Return the JSON value of the message *name*, which `send` may have stored at any time.
+
+        If there is none yet, the attempt ends as in `sleep`. The handler restarts from the top when the message has
+        arrived or *timeout* has passed. All later attempts get the same value, or the same ``TimeoutError``.
+
+        Args:
+            name: Identifies the message within the job: 1 to 255 characters. A step may have the same name.
+            timeout: A ``timedelta``, or a string such as ``"3d"``. It counts from the first call, whose value is used.
+
+        Raises:
+            Suspended: The message has not arrived yet. Let this exception propagate.
+            TimeoutError: It has not arrived in time. Unless you catch this, the job is ``dead``.
+            LifecycleError: As for `step`.
+            ValueError: *name* or *timeout* is invalid.
+        """
+        return self._steps().receive(name, timeout)
+
+    async def areceive(self, name: str, *, timeout: DurationLike) -> Any:  # noqa: ASYNC109 - it outlasts the attempt
+        """`receive` for an async handler. It lets concurrent steps finish before it ends the attempt."""
+        return await self._steps().areceive(name, timeout)
+
     def _steps(self) -> Steps:
         state = self._state
         with _lock:
@@ -275,7 +297,7 @@ class Steps(Protocol):
     """The worker's implementation of the `Claim` methods with these names."""
 
     suspended: Suspended | None
-    """The exception of the sleep that has ended the attempt."""
+    """The exception of the sleep or wait that has ended the attempt."""
 
     def parents(self) -> list[Parent]: ...  # noqa: D102
     async def aparents(self) -> list[Parent]: ...  # noqa: D102
@@ -283,6 +305,8 @@ class Steps(Protocol):
     async def astep(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
     def sleep(self, name: str, duration: DurationLike) -> None: ...  # noqa: D102
     async def asleep(self, name: str, duration: DurationLike) -> None: ...  # noqa: D102
+    def receive(self, name: str, duration: DurationLike) -> Any: ...  # noqa: D102
+    async def areceive(self, name: str, duration: DurationLike) -> Any: ...  # noqa: D102
 
 
 @dataclass(slots=True)

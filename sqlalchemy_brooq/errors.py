@@ -8,7 +8,7 @@ attempt. An `Interruption` is raised by the worker inside a handler to stop it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 from uuid import UUID
@@ -45,7 +45,7 @@ class ConfigError(BrooqError):
 
 
 class InvalidJob(BrooqError, ValueError):
-    """A job has an invalid topic, key, priority, timestamp or id, or its state does not allow a replay."""
+    """A job has an invalid topic, key, priority, timestamp, id or message name, or cannot be replayed."""
 
 
 class PayloadError(InvalidJob):
@@ -229,11 +229,34 @@ class Shutdown(Interruption):
 
 
 class Suspended(BaseException):
-    """Raised by `Claim.sleep` to end the attempt. Like an `Interruption`, it passes through ``except Exception``."""
+    """Raised by `Claim.sleep` and `Claim.receive` to end the attempt.
 
-    def __init__(self, delay: timedelta) -> None:
+    Like an `Interruption`, it passes through ``except Exception``.
+    """
+
+    def __init__(self, delay: timedelta, receiving: Iterable[str] = ()) -> None:
         super().__init__(delay)
         self.delay = delay
+        self.receiving = frozenset(receiving)
+
+
+class _MessageTimeoutText(str):
+    """Marks the errors of `message_timeout`. An attribute would be lost when asyncio copies one from another thread."""
+
+    __slots__ = ()
+
+
+def message_timeout(name: str) -> TimeoutError:
+    """Return the error that `Claim.receive` raises if the message *name* has not arrived in time."""
+    return TimeoutError(_MessageTimeoutText(f"the message {name!r} did not arrive in time"))
+
+
+def find_message_timeout(error: BaseException) -> BaseException | None:
+    """Return the `message_timeout` that *error* is or has as a member. One that is only its cause was caught."""
+    if isinstance(error, BaseExceptionGroup):
+        return next((found for found in map(find_message_timeout, error.exceptions) if found is not None), None)
+    is_marked = isinstance(error, TimeoutError) and any(isinstance(text, _MessageTimeoutText) for text in error.args)
+    return error if is_marked else None
 
 
 def delay_of(error: BaseException) -> timedelta | None:

@@ -27,7 +27,14 @@ from sqlalchemy.sql.compiler import DDLCompiler, SQLCompiler, StrSQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 
 from sqlalchemy_brooq import payload as payloads
-from sqlalchemy_brooq.errors import ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError
+from sqlalchemy_brooq.errors import (
+    ConfigError,
+    InvalidJob,
+    LifecycleError,
+    ProtectedColumn,
+    RegistrationError,
+    mark_misuse,
+)
 from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
 from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import short_repr
@@ -66,7 +73,7 @@ UNRESOLVED: Final = UUID(int=2**128 - 1)
 """The ``waits_for`` of a job whose parents have yet to be examined. It sorts after all of them."""
 PROTECTED_COLUMNS: Final = frozenset(
     {"state", "attempts", "requeues", "claimed_at", "locked_by", "locked_until", "last_error", "result"}
-    | {"errors", "progress", "waits_for", "awaited"}
+    | {"errors", "progress", "waits_for", "awaited", "receiving"}
 )
 """The columns that ORM code cannot change once a job has a row."""
 UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
@@ -266,6 +273,7 @@ class Job(Base):
     errors: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
     progress: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
     unique_key: Mapped[str | None]
+    receiving: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
 
     max_delay: timedelta | None = None
     """The ``max_delay`` argument. It applies when the job is enqueued, and is not stored."""
@@ -471,6 +479,29 @@ STEP: Final = _MovableTable(
 )
 """The results of finished steps."""
 
+MESSAGE: Final = _MovableTable(
+    "brooq_message",
+    metadata,
+    sa.Column("job_id", sa.Uuid, primary_key=True),
+    sa.Column("name", sa.Text, primary_key=True),
+    sa.Column("value", JSONB, nullable=False, server_default=text("'null'::jsonb")),
+    sa.Column("timed_out", sa.Boolean, nullable=False, server_default=text("false")),
+    sa.Column("resolved", sa.Boolean, nullable=False, server_default=text("false")),
+    sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+    # In the order of the primary key, outdated statistics could make the planner read all of that index instead.
+    Index("brooq_message_unresolved", "name", "job_id", postgresql_where=text("NOT resolved")),
+)
+"""The messages that were sent to jobs. A row with ``timed_out`` takes the place of one that did not come in time."""
+
+WAIT: Final = _MovableTable(
+    "brooq_wait",
+    metadata,
+    sa.Column("job_id", sa.Uuid, primary_key=True),
+    sa.Column("name", sa.Text, primary_key=True),
+    sa.Column("expires_at", sa.DateTime(timezone=True), nullable=False),
+)
+"""The deadline of each message for which a job has had to wait."""
+
 WORKERS: Final = _MovableTable(
     "brooq_worker",
     metadata,
@@ -611,6 +642,13 @@ def parse_job_id(job_id: UUID | str, name: str = "job id") -> UUID:
         return job_id if isinstance(job_id, UUID) else UUID(job_id)
     except (ValueError, AttributeError, TypeError):
         raise InvalidJob(f"{name} must be a UUID, got {short_repr(job_id)}") from None
+
+
+def validate_name(name: str, kind: str, error: type[ValueError] = InvalidJob) -> str:
+    """Return the *name* of a step or message, as *kind* says, as a plain ``str``; or raise *error*."""
+    if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH) or UNSTORABLE_CHARACTER.search(name):
+        raise mark_misuse(error(f"a {kind} name must be 1 to {MAX_NAME_LENGTH} characters, got {short_repr(name)}"))
+    return str.__str__(name)
 
 
 def parents_of(job: Job) -> Mapping[Job | UUID, bool]:

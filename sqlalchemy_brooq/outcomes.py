@@ -42,6 +42,8 @@ class Outcome:
     clear_payload: bool = False
     result_dropped: bool = False
     """Whether the handler returned a value that could not be stored."""
+    receiving: tuple[str, ...] = ()
+    """The names of the messages that end the `delay` early."""
     returned: bool = False
     """Whether the job was prefetched, and is requeued because it did not start in time."""
 

@@ -77,7 +77,7 @@ CHANNEL: Final = "brooq"
 CANCEL_PREFIX: Final = "cancel:"
 """The prefix of a cancellation notification. It cannot clash with a topic, which has no colon."""
 RESOLVE_WAKEUP: Final = "resolve:"
-"""The notification for new jobs that have parents."""
+"""The notification for new jobs that have parents, and for messages."""
 BLOCKED: Final = "blocked"
 """What listings and metrics show instead of ``pending`` for a job that waits for its parents."""
 

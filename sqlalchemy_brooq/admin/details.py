@@ -1,4 +1,4 @@
-"""Everything about one job: its failed attempts, progress, steps, parents and children, and why it is not running.
+"""Everything about one job: its failed attempts, progress, steps, messages and relatives, and why it is not running.
 
 The dataclasses are also part of the JSON of ``brooq-worker show`` and of the HTTP API.
 """
@@ -12,13 +12,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor, indent_json
+from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso, indent_json
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
@@ -27,12 +27,12 @@ from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.errors import JobNotFound
-from sqlalchemy_brooq.states import CLAIMABLE, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
 MAX_LISTED: Final = 20
-"""How many steps, parents and children are listed."""
+"""How many steps, messages, parents and children are listed."""
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
 _UNFINISHED: Final = ("failed", "processing", "pending")
@@ -89,6 +89,17 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
+class Message:
+    """A message, or a wait for one. `created_at` is when it was sent or timed out, and `deadline` that of the wait."""
+
+    name: str
+    state: Literal["waiting", "sent", "timed_out", "not_sent"]
+    created_at: datetime | None
+    deadline: datetime | None
+    value: Any
+
+
+@dataclass(frozen=True, slots=True)
 class Relative:
     """A parent or child, whose state may also be `deleted`. `required` is false for a dependency given as `after`."""
 
@@ -117,7 +128,7 @@ class RelatedJob:
 
 @dataclass(kw_only=True)
 class JobDetails(JobView):
-    """A job with all its fields, its latest steps (oldest first) and its related jobs."""
+    """A job with all its fields, its latest steps and messages (oldest first) and its related jobs."""
 
     chained_by: str | None
     replays: str | None
@@ -136,6 +147,8 @@ class JobDetails(JobView):
     progress: Progress | None
     steps: list[Step]
     step_count: int
+    messages: list[Message]
+    message_count: int
     parents: Relatives
     children: Relatives
 
@@ -161,7 +174,7 @@ def get_details(
         transactions: Opens a transaction for each query.
         job_id: The job's ID.
         redactor: Applied to every JSON value.
-        payload: Include the payload, the headers, and the results of the job and its steps.
+        payload: Include the payload, the headers, the results of the job and its steps, and the values of messages.
         pretty: Indent the payload and the result.
         max_bytes: Replace a larger payload or result with a placeholder.
         timeout: The time limit of each query.
@@ -181,11 +194,13 @@ def get_details(
         return _if_instance(json.loads(document.text), kind) or kind()
 
     steps = fetch(jobs_sql.latest_steps(job_id, MAX_LISTED))
+    message_rows = fetch(jobs_sql.latest_messages(job_id, MAX_LISTED))
+    messages = [_to_message(each, row, redactor, with_value=payload) for each in reversed(message_rows)]
     parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
     details = JobDetails.from_row(
         row,
         replayed_by=row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state)),
-        reason=_explain(fetch, row, parents),
+        reason=_explain(fetch, row, parents, messages),
         scheduled_at=_parse_timestamp(row.scheduled_at),
         headers=load("headers", dict) if payload else {},
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
@@ -195,6 +210,8 @@ def get_details(
             for name, created_at, value, _ in reversed(steps)
         ],
         step_count=steps[0].total if steps else 0,
+        messages=messages,
+        message_count=message_rows[0].total if messages else 0,
         parents=parents,
         children=_get_relatives(fetch, partial(jobs_sql.children, job_id)),
     )
@@ -204,6 +221,15 @@ def get_details(
             if isinstance(document := getattr(details, name), RawJson):
                 setattr(details, name, indent_json(document))
     return details
+
+
+def _to_message(row: Any, job: Any, redactor: Redactor, *, with_value: bool) -> Message:
+    if row.timed_out is None:
+        return Message(row.name, "not_sent" if job.state in TERMINAL else "waiting", None, row.expires_at, None)
+    if row.timed_out:
+        return Message(row.name, "timed_out", row.created_at, row.expires_at, None)
+    value = redactor.redact(RawJson(row.value), "messages", *row.name.split(".")) if with_value else None
+    return Message(row.name, "sent", row.created_at, row.expires_at, value)
 
 
 def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> Relatives:
@@ -219,7 +245,7 @@ def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> 
 # -- why a job is not running
 
 
-def _explain(fetch: _Fetch, job: Any, parents: Relatives) -> Reason | None:
+def _explain(fetch: _Fetch, job: Any, parents: Relatives, messages: list[Message]) -> Reason | None:
     """Return why *job*, a row of ``job_details``, is not running, or ``None`` if it is running or finished."""
     if job.state not in CLAIMABLE:
         return None
@@ -228,6 +254,8 @@ def _explain(fetch: _Fetch, job: Any, parents: Relatives) -> Reason | None:
     try:
         if job.waits_for is not None:
             return _explain_blocked(fetch, job, parents)
+        if job.receiving is not None and job.available_at > job.as_of:
+            return _explain_receiving(job, messages)
         return _explain_delayed(job) if job.available_at > job.as_of else _explain_ready(fetch, job)
     except QueryTimeout as error:
         return Reason("unknown", f"unknown, because {error}")
@@ -239,6 +267,19 @@ def _explain_blocked(fetch: _Fetch, job: Any, parents: Relatives) -> Reason:
         if parent.state in _UNFINISHED:
             return Reason("blocked", f"blocked by its parent {parent.topic} ({parent.state})", parent.id)
     return Reason("blocked", "blocked until a worker has checked its parents")
+
+
+def _explain_receiving(job: Any, messages: list[Message]) -> Reason:
+    names = _if_instance(json.loads(job.receiving), list) or ()
+    wanted = [message for message in messages if message.name in names]
+    if sent := next((message for message in wanted if message.state == "sent"), None):
+        return Reason("message", f"the message {sent.name!r} has arrived; any worker will make the job ready")
+    waits = (
+        f"{message.name!r} until {format_iso(message.deadline.replace(microsecond=0))}"
+        for message in reversed(wanted)
+        if message.deadline
+    )
+    return Reason("message", f"waiting for the message {' or '.join(waits)}".rstrip())
 
 
 def _explain_delayed(job: Any) -> Reason:

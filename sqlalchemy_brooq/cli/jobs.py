@@ -258,6 +258,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         **({"payload": "(cleared, because keep_payload is off)"} if job.payload_cleared else {}),
         **({"result": "(could not be stored; see the worker's log)"} if job.result_dropped else {}),
         "steps": _join_lines(_step_lines(job)),
+        "messages": _join_lines(_message_lines(job)),
         "parents": _join_lines(_relative_lines(job.parents)),
         "children": _join_lines(_relative_lines(job.children)),
         "failures": "\n".join(map(_describe_attempt, job.errors)) or None,
@@ -285,6 +286,14 @@ def _step_lines(job: JobDetails) -> Iterator[str]:
         yield f"the latest {len(job.steps)} of {job.step_count:,}"
     for step in job.steps:
         yield f"{output.format_value(step.created_at)}  {step.name}  {step.result.text if step.result else ''}"
+
+
+def _message_lines(job: JobDetails) -> Iterator[str]:
+    if job.message_count > len(job.messages):
+        yield f"the latest {len(job.messages)} of {job.message_count:,}"
+    for message in job.messages:
+        detail = message.value.text if message.value else f"({message.state.replace('_', ' ')})"
+        yield f"{output.format_value(message.created_at or message.deadline)}  {message.name}  {detail}"
 
 
 def _relative_lines(relatives: Relatives) -> Iterator[str]:

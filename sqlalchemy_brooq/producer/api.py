@@ -1,4 +1,4 @@
-"""The public functions that enqueue, cancel and replay jobs, and that pause and resume topics.
+"""The public functions that enqueue, cancel and replay jobs, send them messages, and pause and resume topics.
 
 They run in the transaction of the application's session or connection. Arguments are validated before any SQL is sent,
 so invalid input never aborts that transaction. The async functions call the sync ones through ``run_sync()``.
@@ -24,10 +24,20 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.errors import standard_errors
+from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable, mark_misuse
-from sqlalchemy_brooq.models import Job, parents_of, parse_job_id, require_postgresql, use_tables, validate_topic
+from sqlalchemy_brooq.models import (
+    Job,
+    parents_of,
+    parse_job_id,
+    require_postgresql,
+    use_tables,
+    validate_name,
+    validate_topic,
+)
+from sqlalchemy_brooq.payload import encode_payload
 from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import JobChanges
@@ -193,6 +203,7 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
     headers, ``concurrency_key`` and ``scheduled_at``, but not other keys, ``expires``, steps, errors or progress.
+    It starts without messages.
 
     The new job has the same parents, and takes over the blocked children. Descendants that were canceled with
     ``DependencyFailed`` are replayed too, once they have no failed parent left.
@@ -219,6 +230,40 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     result = replay_one(connection, job_id, changes)
     _record(target, connection, changes)
     return result
+
+
+def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None) -> bool:
+    """Store a message for a job in the transaction of *session*. Its handler gets it from `Claim.receive`.
+
+    The job may ask for it earlier or later. If it is waiting for it, it becomes ready when the transaction has
+    committed. This does not lock the job. It waits for another open transaction that has sent the same message.
+
+    Args:
+        session: As for `enqueue`.
+        job_id: The job's ``id``, as a UUID or a string.
+        name: Identifies the message within the job: 1 to 255 characters.
+        value: Anything that could be a payload.
+
+    Returns:
+        Whether this call stored the message; False if the job already has one with this name, its wait for it has
+        timed out, or it is done, dead or canceled.
+
+    Raises:
+        JobNotFound: There is no such job.
+        InvalidJob: *job_id* or *name* is invalid. This is a `PayloadError` if ``jsonb`` cannot store *value*.
+        TypeError: *session* has the wrong type.
+    """
+    target = resolve_session("send", session)
+    job_id, name = parse_job_id(job_id), validate_name(name, "message")
+    extensions.announce_write(target)
+    connection, _ = orm.locate(target, job_id)
+    encoded = encode_payload(value, orm.get_serializer(connection), "the message")
+    is_stored = connection.scalar(messages_sql.send(), {"job_id": job_id, "message": name, "json": encoded})
+    if is_stored is None:
+        raise JobNotFound(job_id)
+    if is_stored:
+        _record(target, connection, JobChanges(has_blocked=True))
+    return bool(is_stored)
 
 
 def pause(session: SessionLike, topic: TopicLike) -> bool:
@@ -277,6 +322,11 @@ async def acancel(session: AsyncSessionLike, job_id: UUID | str) -> bool:
 async def areplay(session: AsyncSessionLike, job_id: UUID | str) -> Enqueued:
     """`replay` in the transaction of an async session."""
     return await run_sync("areplay", session, lambda target: replay(target, job_id))
+
+
+async def asend(session: AsyncSessionLike, job_id: UUID | str, name: str, value: Any = None) -> bool:
+    """`send` in the transaction of an async session."""
+    return await run_sync("asend", session, lambda target: send(target, job_id, name, value))
 
 
 async def apause(session: AsyncSessionLike, topic: TopicLike) -> bool:

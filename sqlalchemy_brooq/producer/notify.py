@@ -50,7 +50,7 @@ class JobChanges:
     holders: set[str] = field(default_factory=set)
     """The workers that hold the leases of the canceled jobs."""
     has_blocked: bool = False
-    """Whether some of the new jobs have parents."""
+    """Whether the resolver has work: some of the new jobs have parents, or a message was sent."""
     tables: set[int] = field(default_factory=set)
     """The OIDs of the job tables that were written. After the commit, the ``search_path`` may find another one."""
 
@@ -119,7 +119,7 @@ def report(connection: Connection, changes: JobChanges) -> None:
 
 
 def _publish(connection: Connection, changes: JobChanges) -> None:
-    if changes.counts or changes.topics or changes.holders:
+    if changes.counts or changes.topics or changes.holders or changes.has_blocked:
         for callback in _subscribers.copy().values():
             try:
                 callback(changes, translated_schema(connection))

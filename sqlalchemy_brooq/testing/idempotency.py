@@ -22,7 +22,7 @@ from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.enqueue import DURATION_PARAMETERS, job_table_oid, notify
 from sqlalchemy_brooq.errors import RegistrationError
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP, Job
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, STEP, WAIT, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.queue import Queue, queue_state
@@ -32,7 +32,7 @@ from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, work
 from sqlalchemy_brooq.testing.worker import CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.steps import LOAD_STEPS, SAVE_STEP
+from sqlalchemy_brooq.worker.steps import LOAD_MESSAGES, LOAD_STEPS, SAVE_STEP, SAVE_TIMEOUT, SAVE_WAIT
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 # A crash before one of these statements would be no different from a crash before the next one.
@@ -47,6 +47,9 @@ _LABELS: Final = {
     **dict.fromkeys(SETTLE_STATEMENTS, "(writing the outcome)"),
     LOAD_STEPS: "(reading the steps)",
     SAVE_STEP: "(storing a step)",
+    LOAD_MESSAGES: "(reading the messages)",
+    SAVE_WAIT: "(storing a wait)",
+    SAVE_TIMEOUT: "(storing a timeout)",
 }
 _MAX_ATTEMPTS: Final = 100
 """Ends a run whose handler sleeps or snoozes forever."""
@@ -83,7 +86,8 @@ def crash_everywhere(
 
     The result of a run is the contents of all tables to which it has written. Each run starts with the same data, and
     is rolled back afterwards. Generated IDs and timestamps of the test may differ. A job that sleeps is followed to
-    its end, with crashes before each step is stored and after each sleep has begun.
+    its end, with crashes before each step is stored and after each sleep has begun. A wait for a message times
+    out, unless you `send` the message first.
 
     Args:
         handler: The function that the queue has registered for the job's topic.
@@ -260,6 +264,7 @@ class _CrashTest:
             elif record.state is JobState.PENDING and record.delay is not None:
                 with short_transaction(worker.engine) as connection:
                     connection.execute(statements.advance_steps(), {"by": record.delay})
+                    connection.execute(statements.advance_waits(), {"by": record.delay})
             else:
                 break
         return record
@@ -315,6 +320,7 @@ class _SnapshotComparator:
     def __init__(self, connection: Connection, job_id: str, ignore: Collection[str]) -> None:
         self._job_id = job_id
         self._ignore = {*ignore, STEP.name}  # a repeated step may return another value
+        self._ignore |= {WAIT.name, f"{MESSAGE.name}.resolved"}
         self._initial = _take_snapshot(connection)
         self._tables = {name: _TableInfo(inspect(connection), *name) for name in self._initial}
         self._started, self._now = connection.execute(statements.clock()).one()

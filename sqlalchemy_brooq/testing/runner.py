@@ -151,7 +151,7 @@ async def arun_job(
 
 
 def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -> None:
-    """Advance time for all jobs: those scheduled within *by* become ready, sleeps end, and leases expire.
+    """Advance time for all jobs: those scheduled within *by* become ready, sleeps and waits end, and leases expire.
 
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
     before the next `drain`.
@@ -175,6 +175,7 @@ def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -
         if schedules:
             fire_skipped(target, connection, duration)
         connection.execute(statements.advance_steps(), {"by": duration})
+        connection.execute(statements.advance_waits(), {"by": duration})
 
 
 async def aadvance(session: AsyncSessionLike, by: DurationLike, *, schedules: bool = True) -> None:

@@ -44,6 +44,7 @@ from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
+from sqlalchemy_brooq.worker.messages import MessageBatch
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
@@ -197,8 +198,11 @@ class InlineWorker:
             pass
 
     def _resolve(self) -> None:
-        """Release and cancel blocked jobs, including the descendants of canceled ones."""
+        """Wake receivers, and release and cancel blocked jobs, including the descendants of canceled ones."""
         with short_transaction(self.engine) as connection:
+            messages, last = MessageBatch(connection), None
+            while last := messages.run(last):
+                pass
             batch, count = ResolverBatch(connection), -1
             while len(batch.canceled) + batch.repaired > count and connection.execute(probe()).one().is_due:
                 cursor, count = None, len(batch.canceled) + batch.repaired

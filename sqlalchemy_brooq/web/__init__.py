@@ -69,7 +69,8 @@ def create_app(
             to deny access.
         anonymous: The role of unauthenticated clients on the loopback interface. Only a `Role` grants access.
         read_only: Disable all changes for all users.
-        masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, progress and errors.
+        masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, messages, progress and
+            errors.
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         statement_timeout: The timeout of each SQL statement: a ``timedelta``, or a string such as ``"500ms"``. Values

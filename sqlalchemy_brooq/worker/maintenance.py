@@ -127,7 +127,7 @@ class Retention(Service):
         self._batch_size.reduce()
 
     def _sweep(self) -> None:
-        """Delete the dependencies and steps of jobs that were deleted by hand."""
+        """Delete the dependencies, steps and messages of jobs that were deleted by hand."""
         size = self._sweep_size.value
         try:
             with self._transactions() as connection:

@@ -69,7 +69,7 @@ class MiddlewareCall:
             # Python wraps a StopIteration that passes through a generator in a RuntimeError.
             if raised is error or (isinstance(error, StopIteration) and raised.__cause__ is error):
                 error.with_traceback(trace)  # without the frames of the middleware
-            elif error is not None and (retry.is_interruption(error) or retry.sleep_delay(error) is not None):
+            elif error is not None and (retry.is_interruption(error) or retry.suspension(error) is not None):
                 log.exception("middleware %s cannot replace %s; its exception is ignored", name, type(error).__name__)
             else:
                 raise

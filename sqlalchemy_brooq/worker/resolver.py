@@ -12,6 +12,8 @@ parent, the resolver repairs what concurrent enqueues and replays cannot see of 
 - A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` they would wait for each other.
   This is checked from both ends of an edge, so it does not matter which of the two jobs commits last.
 
+It also wakes the jobs that wait for a message; see `worker.messages`.
+
 Every worker runs a resolver. None of them waits for a lock; a locked job is tried again in the next pass.
 """
 
@@ -34,6 +36,7 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.replays import follow_replays
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.messages import MessageBatch, MessageKey
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, Service, ServiceConnection
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
@@ -180,13 +183,29 @@ class Resolver(Service):
     def run_once(self) -> float:
         """Resolve all due jobs that are not locked."""
         self._delay = min(self._delay * BACKOFF_FACTOR, self._max_delay)
-        is_due, has_blocked = self._connection.fetch_all(sql.probe(), {})[0]
+        is_due, has_blocked, has_messages = self._connection.fetch_all(sql.probe(), {})[0]
+        if has_messages:
+            self._resolve_messages()
         lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
         cursor = self._run_batch(None, lost) if is_due or lost else None
         while cursor and not self._stopping.is_set():
             self._on_success()
             cursor = self._run_batch(cursor, lost)
         return self._delay
+
+    def _resolve_messages(self) -> None:
+        cursor: MessageKey | None = None
+        while not self._stopping.is_set():
+            with notify.transaction(self._connection.transaction) as (connection, changes):
+                batch = MessageBatch(connection)
+                cursor = batch.run(cursor)
+                changes.topics |= batch.topics
+            if batch.topics:
+                self._on_ready()
+            self._log_rejected(batch.rejected)
+            if cursor is None:
+                return
+            self._on_success()
 
     def _find_lost_parents(self) -> list[UUID]:
         """Check the next watched parents, and return those that were deleted by hand or are behind their child.
@@ -227,7 +246,10 @@ class Resolver(Service):
         for job in batch.canceled:
             self._reporter.canceled(job, job.last_error)
             self.wake()  # it may have children
-        for job_id in batch.rejected.keys() - self._rejected:
+        self._log_rejected(batch.rejected)
+
+    def _log_rejected(self, rejected: dict[UUID, Exception]) -> None:
+        for job_id in rejected.keys() - self._rejected:
             self._rejected.add(job_id)
             extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
-            log.error("could not resolve job %s: %s", job_id, format_error(batch.rejected[job_id]), extra=extra)
+            log.error("could not resolve job %s: %s", job_id, format_error(rejected[job_id]), extra=extra)

@@ -92,8 +92,8 @@ def failure(
 
 
 def misused(error: BaseException) -> Outcome | None:
-    """Return ``dead`` if *error* comes from a misuse of the library that every attempt would repeat."""
-    if (misuse := find_misuse(error)) is None:
+    """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
+    if (misuse := errors.find_message_timeout(error) or find_misuse(error)) is None:
         return None
     return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
 
@@ -128,12 +128,15 @@ def is_interruption(error: BaseException) -> bool:
     return isinstance(error, Interruption | CancelledError)
 
 
-def sleep_delay(error: BaseException) -> timedelta | None:
-    """Return the delay if *error* comes from `Claim.sleep`, or is a group that contains nothing but sleeps."""
-    if isinstance(error, BaseExceptionGroup):
-        delays = [delay for member in error.exceptions if (delay := sleep_delay(member)) is not None]
-        return min(delays) if len(delays) == len(error.exceptions) else None
-    return error.delay if isinstance(error, errors.Suspended) else None
+def suspension(error: BaseException) -> errors.Suspended | None:
+    """Return *error* if it is `Suspended`, or the combination of a group that contains nothing else."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error if isinstance(error, errors.Suspended) else None
+    members = [member for member in map(suspension, error.exceptions) if member is not None]
+    if len(members) < len(error.exceptions):
+        return None
+    names = (name for member in members for name in member.receiving)
+    return errors.Suspended(min(member.delay for member in members), names)
 
 
 def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
@@ -141,9 +144,9 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
         return Outcome(Event.CANCELED, error=_describe_signal(error))
     if find_exception(error, errors.FailJob):
         return Outcome(Event.DEAD, error=_describe_signal(error))
-    signal = find_exception(error, errors.Snooze)
-    if (delay := signal.delay if signal else sleep_delay(error)) is not None:
-        return snooze(delay)
+    if pause := find_exception(error, errors.Snooze) or suspension(error):
+        receiving = pause.receiving if isinstance(pause, errors.Suspended) else ()
+        return replace(snooze(pause.delay), receiving=tuple(sorted(receiving)))
     if find_exception(error, errors.PreserveAttempt):
         return preserved(attempts - requeues, options, error)
     if (request := find_exception(error, errors.RetryLater)) is not None:

@@ -284,7 +284,7 @@ class Runner:
             outcome = attempt.outcome or self._decide(attempt, error)
             interrupted = retry.is_interruption(error)
             deliberate = isinstance(error, PayloadMismatch) or find_exception(error, Signal) is not None
-            deliberate = deliberate or retry.sleep_delay(error) is not None
+            deliberate = deliberate or retry.suspension(error) is not None
             delay = delay_of(error)
         except BaseException:  # noqa: BLE001
             outcome = retry.failure(claim.attempt, claim.requeues, options, error)

@@ -17,16 +17,19 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.errors import (
+    LOCK_NOT_AVAILABLE,
     format_error,
     is_from_function,
     is_row_rejected,
     isolate_rejected_rows,
     sanitize_text,
+    sqlstate,
+    standard_errors,
 )
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
-from sqlalchemy_brooq.db.sql.common import configure_transaction
+from sqlalchemy_brooq.db.sql.common import configure_transaction, set_lock_timeout
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.states import Event, JobState, Progress
@@ -43,6 +46,8 @@ QUARANTINE_TIME: Final = 60.0
 """Seconds before a job whose update was rejected is retried individually."""
 BATCH_LOCK_TIMEOUT: Final = "100ms"
 """How long a batch with chained jobs waits for a lock, and so delays the dispatcher."""
+BRIEF_LOCK_TIMEOUT: Final = "2ms"
+"""Stands in for NOWAIT, which an INSERT does not have."""
 
 SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
@@ -300,6 +305,21 @@ class JobStore:
             connection.execute(configure_transaction())
             return connection.execute(statement, parameters).all()
 
+    def execute_unless_locked(self, statement: Executable, /, **parameters: Any) -> Rows | None:
+        """Like `execute`, but return ``None`` instead of waiting for another transaction."""
+        with self._connection.transaction(timeout=self._timeout) as connection:
+            try:
+                # An error that ended the transaction would also cost the connection.
+                with standard_errors(connection.dialect), connection.begin_nested():
+                    before = connection.scalar(set_lock_timeout(), {"limit": BRIEF_LOCK_TIMEOUT})
+                    rows = connection.execute(statement, parameters).all()
+                    connection.execute(set_lock_timeout(), {"limit": before})  # a test's transaction continues
+                    return rows
+            except DBAPIError as error:
+                if sqlstate(error) != LOCK_NOT_AVAILABLE:
+                    raise
+                return None
+
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if request and request.limited and request.limited.needs_lock:
             return self._claim_limited(request.limited, request.want, self._claim_selected)
@@ -475,6 +495,7 @@ def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -
         "outcome_progress": [outcome.progress and _encode_progress(outcome.progress) for outcome in outcomes],
         "outcome_clear_payload": [outcome.clear_payload for outcome in outcomes],
         "outcome_result_dropped": [outcome.result_dropped for outcome in outcomes],
+        "outcome_receiving": [json.dumps(outcome.receiving) if outcome.receiving else None for outcome in outcomes],
     }
     return SETTLE_AND_CLAIM if claim else SETTLE, parameters
 

@@ -158,6 +158,17 @@ def test_steps_errors_and_results(engine: Engine, queue: brooq.Queue) -> None:
     assert count_by_state(engine) == {"done": REPEATS, "pending": REPEATS}
 
 
+def test_messages(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    queue.register("t", lambda claim: claim.receive("m", timeout=claim.payload))
+    ids = add_jobs(engine, *(Job("t", timeout) for timeout in ("1h", "10ms") for _ in range(REPEATS)))
+    queue.start()
+    eventually(lambda: count_by_state(engine) == {"pending": REPEATS, "dead": REPEATS})
+
+    assert [brooq.send(session, job_id, "m") for job_id in ids] == [True] * REPEATS + [False] * REPEATS
+    session.commit()
+    eventually(lambda: count_by_state(engine) == {"done": REPEATS, "dead": REPEATS})
+
+
 def test_progress_heartbeat_and_worker_list(engine: Engine, make_queue: MakeQueue) -> None:
     queue, finish = make_queue(engine, lease="6s"), threading.Event()
 

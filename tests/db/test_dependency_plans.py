@@ -76,7 +76,8 @@ def test_work_is_linear(engine: Engine, statistics: str, shape: str) -> None:
             execute(statement)
             with engine.begin() as connection:
                 for mode in PLAN_CACHE_MODES:
-                    assert explain(connection, sql.probe(), {}, mode).scans == {"job_waiting", "job_awaited"}
+                    scans = explain(connection, sql.probe(), {}, mode).scans
+                    assert scans - {"job_pkey"} == {"job_waiting", "job_awaited"}
             with assert_linear(engine):
                 resolver.run_once()
     assert count_rows(engine, "job WHERE waits_for IS NOT NULL OR awaited") == 0

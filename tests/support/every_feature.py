@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,8 @@ def stepped() -> Any:
     claim = brooq.current_claim()
     first_attempt = claim.step("first", lambda: claim.attempt)
     claim.sleep("nap", "1ms")
+    with suppress(TimeoutError):
+        claim.receive("never", timeout=0)
     if claim.attempt == 1:
         raise OSError("try again")
     return first_attempt
@@ -75,6 +78,11 @@ def fail_until_replayed() -> int:
     if len(jobs_of("fail_until_replayed")) == 1:
         raise brooq.FailJob("not yet")
     return 7
+
+
+@queue.task
+def receiver() -> Any:
+    return brooq.current_claim().receive("value", timeout="1h")
 
 
 @queue.task(every="1s", overlap="skip")
@@ -138,6 +146,11 @@ def check_running_worker() -> None:
     with Session(engine) as session, session.begin():
         brooq.resume(session, "limited")
         session.add(brooq.Schedule("stored", "unserved", every="1s", overlap="skip"))
+    (waiting,) = add_jobs(engine, receiver.job())
+    eventually(lambda: "waiting for the message" in command("show", str(waiting)))
+    with engine.begin() as connection:
+        assert brooq.send(connection, waiting, "value", 6)
+    assert queue.result(waiting) == 6
     command("replay", "--state", "dead", "--yes")
     eventually(lambda: Counter(job.result for job in jobs_of("total")) == {11: 1, 7: 1, 5: 2, None: 1})
     eventually(lambda: jobs_of("tick") and jobs_of("unserved"))
@@ -164,10 +177,10 @@ def check_retention() -> None:
     cleaner = brooq.Queue(engine, brooq.Config(wakeup="poll", retention_ttl="1ms", retention_period="50ms"))
     cleaner.handler("unused")(lambda _: None)
     with cleaner:
-        eventually(lambda: not jobs_of("stepped") and not jobs_of("total"))
+        eventually(lambda: not any(map(jobs_of, ("stepped", "total", "receiver"))))
     with engine.connect() as connection:
         for table in brooq.metadata.sorted_tables:
-            if table.name in ("brooq_step", "brooq_dependency"):
+            if table.name in ("brooq_step", "brooq_dependency", "brooq_message", "brooq_wait"):
                 assert connection.execute(table.select()).all() == []
 
 

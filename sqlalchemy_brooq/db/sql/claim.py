@@ -82,6 +82,7 @@ OUTCOME: Final[dict[str, Any]] = {
     "progress": Text(),
     "clear_payload": Boolean(),
     "result_dropped": Boolean(),
+    "receiving": Text(),
 }
 """The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
 
@@ -326,6 +327,7 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
         "last_error": func.coalesce(outcome["error"], JOB.c.last_error),
         "errors": per_row(case((outcome["traceback"].is_(None), JOB.c.errors), else_=errors)),
         "progress": func.coalesce(cast(outcome["progress"], JSONB), JOB.c.progress),
+        "receiving": cast(outcome["receiving"], JSONB),
         "payload": per_row(case((outcome["clear_payload"], json_object()), else_=JOB.c.payload)),
         "meta": per_row(case((or_(*flags.values()), meta.concat(set_flags)), else_=JOB.c.meta)),
     }
@@ -346,6 +348,7 @@ def claim_cte(ids: AnySelect, returning: Sequence[Any] = CLAIMED) -> CTE:
             attempts=func.least(JOB.c.attempts, literal_column(str(MAX_INTEGER - 1), Integer())) + _ONE,
             locked_by=WORKER,
             locked_until=func.now() + LEASE,
+            receiving=null(),
             # Part of the fence, so it must differ between claims; now() can be equal in two transactions.
             claimed_at=select(clock).scalar_subquery(),
             updated_at=func.now(),

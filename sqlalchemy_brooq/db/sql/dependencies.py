@@ -51,6 +51,7 @@ from sqlalchemy_brooq.db.sql.common import (
     unnest_params,
     update_keeping_timestamp,
 )
+from sqlalchemy_brooq.db.sql.messages import has_due_messages
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, DEPENDENCY, JOB, UNRESOLVED
 from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, JobState
 
@@ -162,10 +163,11 @@ def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
 
 @cache
 def probe() -> AnySelect:
-    """Select (is_due, has_blocked): whether the resolver has work, and whether any job is blocked."""
+    """Select (is_due, has_blocked, has_messages): whether blocked jobs are due, any exists, and messages are due."""
     last = _first(select(JOB.c.waits_for).where(blocked()).order_by(JOB.c.waits_for.desc()))
     is_due = or_(last == UNRESOLVED, _first(_ENDED_PARENTS).is_not(None))
-    return select(is_due.is_(true()).label("is_due"), last.is_not(None).label("has_blocked"))
+    has_messages = has_due_messages().label("has_messages")
+    return select(is_due.is_(true()).label("is_due"), last.is_not(None).label("has_blocked"), has_messages)
 
 
 @cache

@@ -32,6 +32,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
+from sqlalchemy_brooq.db.sql.messages import messages_and_waits
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, DEPENDENCY, JOB, OPTION_COLUMNS, STEP
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, PAYLOAD_CLEARED, REPLAY_KEY_PREFIX, TERMINAL, JobState
 
@@ -127,6 +128,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         _select_jobs(private, max_bytes=max_bytes)
         .add_columns(*JOB.c[*SHOWN_OPTIONS, "waits_for"], IS_CLEARED.label("payload_cleared"))
         .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"), result_dropped())
+        .add_columns(cast(JOB.c.receiving, Text).label("receiving"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(_REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))
@@ -141,6 +143,17 @@ def latest_steps(job_id: UUID, limit: int) -> AnySelect:
     step = steps.order_by(STEP.c.created_at.desc(), STEP.c.name).limit(limit).subquery().c
     value = _json_text(step.value, MAX_LISTED_BYTES)
     return select(step.name, clamp_timestamp(step.created_at), value, step.total).order_by(step.created_at.desc())
+
+
+def latest_messages(job_id: UUID, limit: int) -> AnySelect:
+    """Select the `messages_and_waits` of a job and their ``total``: the open waits, and then the newest messages."""
+    rows = messages_and_waits(job_id).add_columns(func.count().over().label("total"))
+    name, _, _, created_at, expires_at, _ = rows.selected_columns
+    row = rows.order_by(created_at.desc(), expires_at, name).limit(limit).subquery().c
+    timestamps = (clamp_nullable(column).label(column.name) for column in (row.created_at, row.expires_at))
+    value = _json_text(row.value, MAX_LISTED_BYTES).label("value")
+    columns = row.name, row.timed_out, *timestamps, value, row.total
+    return select(*columns).order_by(row.created_at.desc(), row.expires_at, row.name)
 
 
 def parents(job_id: UUID, limit: int, parent_id: UUID | None = None) -> AnySelect:

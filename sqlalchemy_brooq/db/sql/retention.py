@@ -22,12 +22,12 @@ from sqlalchemy_brooq.db.sql.common import (
     job_column,
 )
 from sqlalchemy_brooq.db.sql.dependencies import child_ids, is_needed
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, STEP
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, STEP, WAIT
 from sqlalchemy_brooq.states import TERMINAL, JobState
 
 START_CURSOR: Final[Mapping[str, Any]] = {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": UUID(int=0)}
 """The cursor parameters of the first batch."""
-OWNED_TABLES: Final = (DEPENDENCY, STEP)
+OWNED_TABLES: Final = (DEPENDENCY, STEP, MESSAGE, WAIT)
 """The tables whose rows belong to the job ``job_id``."""
 _BATCH: Final = bindparam("batch", type_=Integer)
 _FINISHED_AT: Final = clamp_timestamp(JOB.c.updated_at).label("updated_at")

@@ -10,7 +10,7 @@ from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
 from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving, per_row, processing, skip_locked
-from sqlalchemy_brooq.models import JOB, STEP
+from sqlalchemy_brooq.models import JOB, STEP, WAIT
 from sqlalchemy_brooq.states import Event
 
 _MICROSECOND: Final = literal(timedelta(microseconds=1), Interval())
@@ -59,6 +59,11 @@ def advance_time() -> Executable:
 def advance_steps() -> Update:
     """Subtract the interval ``by`` from the timestamps of all steps, from which sleeps are measured."""
     return update(STEP).values(created_at=per_row(STEP.c.created_at - bindparam("by", type_=Interval)))
+
+
+def advance_waits() -> Update:
+    """Subtract the interval ``by`` from the deadlines of all waits for messages."""
+    return update(WAIT).values(expires_at=per_row(WAIT.c.expires_at - bindparam("by", type_=Interval)))
 
 
 def job_state() -> AnySelect:

@@ -9,7 +9,7 @@ from typing import Any
 
 import sqlalchemy as sa
 from alembic import op
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from sqlalchemy_brooq.migrations.helpers import begin, is_applied, is_skipped
 from sqlalchemy_brooq.migrations.online import AddColumn, DropColumn, OnlineDDL, extend_tables
@@ -23,6 +23,7 @@ COLUMNS: list[tuple[str, str, Any]] = [
     ("brooq_dependency", "position", sa.Integer()),
     ("brooq_schedule", "earlier_job_ids", ARRAY(sa.Uuid())),
     ("job", "unique_key", sa.Text()),
+    ("job", "receiving", JSONB()),
 ]
 INDEXES: list[tuple[str, list[str], str, bool]] = [
     (
@@ -60,6 +61,26 @@ def downgrade() -> None:
 
 
 def _tables(metadata: sa.MetaData) -> list[sa.Table]:
+    sa.Table(
+        "brooq_message",
+        metadata,
+        sa.Column("job_id", sa.Uuid(), nullable=False),
+        sa.Column("name", sa.Text(), nullable=False),
+        sa.Column("value", JSONB(), nullable=False, server_default=sa.text("'null'::jsonb")),
+        sa.Column("timed_out", sa.Boolean(), nullable=False, server_default=sa.text("false")),
+        sa.Column("resolved", sa.Boolean(), nullable=False, server_default=sa.text("false")),
+        sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=sa.func.now()),
+        sa.PrimaryKeyConstraint("job_id", "name", name="brooq_message_pkey"),
+        sa.Index("brooq_message_unresolved", "name", "job_id", postgresql_where=sa.text("NOT resolved")),
+    )
+    sa.Table(
+        "brooq_wait",
+        metadata,
+        sa.Column("job_id", sa.Uuid(), nullable=False),
+        sa.Column("name", sa.Text(), nullable=False),
+        sa.Column("expires_at", sa.DateTime(timezone=True), nullable=False),
+        sa.PrimaryKeyConstraint("job_id", "name", name="brooq_wait_pkey"),
+    )
     return list(metadata.tables.values())
 
 

@@ -1,0 +1,150 @@
+"""Statements that send and receive messages, and wake the jobs that wait for them. See `worker.messages`."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final
+
+from sqlalchemy import and_, bindparam, cast, exists, func, literal_column, null, or_, select, true, tuple_, update
+from sqlalchemy.dialects.postgresql import JSONB, insert
+from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
+from sqlalchemy.types import Double, Integer, Text, Uuid
+
+from sqlalchemy_brooq.db.sql.common import (
+    JOB_ID,
+    SECOND,
+    TEXT_ARRAY,
+    UUID_ARRAY,
+    AnySelect,
+    in_array,
+    in_states,
+    job_column,
+    materialized,
+    state_literal,
+    unnest_params,
+)
+from sqlalchemy_brooq.db.sql.steps import while_held
+from sqlalchemy_brooq.models import JOB, MESSAGE, WAIT
+from sqlalchemy_brooq.states import TERMINAL, JobState
+
+_NAME: Final = bindparam("message", type_=Text)
+_KEY: Final = MESSAGE.c.job_id, MESSAGE.c.name
+_DUE_ORDER: Final = MESSAGE.c.name, MESSAGE.c.job_id
+_GIVEN: Final = select(unnest_params("message", {"job_id": UUID_ARRAY, "name": TEXT_ARRAY})).cte("given")
+
+
+# Sending
+
+
+@cache
+def send() -> AnySelect:
+    """Store the message ``message`` with the JSON text ``json`` for the job ``job_id``, without locking the job.
+
+    Selects whether it was stored, or no row if the job does not exist.
+    """
+    # With REPEATABLE READ, ON CONFLICT alone would fail once the resolver has updated the existing message.
+    existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == JOB_ID, MESSAGE.c.name == _NAME)
+    row = select(JOB.c.id, _NAME, cast(bindparam("json", type_=Text), JSONB))
+    row = row.where(JOB.c.id == JOB_ID, ~in_states(TERMINAL), ~existing.exists())
+    message = insert(MESSAGE).from_select(["job_id", "name", "value"], materialized(row)).on_conflict_do_nothing()
+    stored = message.returning(MESSAGE.c.name).cte("stored")
+    return select(exists(stored.select())).where(JOB.c.id == JOB_ID)
+
+
+# Receiving
+
+
+def messages_and_waits(job_id: Any = JOB_ID) -> AnySelect:
+    """Select (name, value, timed_out, created_at, expires_at) for each name with a message or a wait of a job.
+
+    Without a message, only ``name`` and ``expires_at`` are set.
+    """
+    message = select(MESSAGE).where(MESSAGE.c.job_id == job_id).subquery("message")
+    wait = select(WAIT).where(WAIT.c.job_id == job_id).subquery("wait")
+    name = func.coalesce(message.c.name, wait.c.name).label("name")
+    columns = name, *message.c["value", "timed_out", "created_at"], wait.c.expires_at
+    return select(*columns).join_from(message, wait, message.c.name == wait.c.name, full=True)
+
+
+def load_messages() -> Executable:
+    """Select (name, value, timed_out) of the `messages_and_waits` of the job ``job_id``. The value is JSON text."""
+    row = messages_and_waits().subquery().c
+    return select(row.name, cast(row.value, Text).label("value"), row.timed_out)
+
+
+def save_wait() -> Executable:
+    """Record that a job waits ``seconds`` for ``message``, unless it already does; returns (time_left, now).
+
+    The other parameters are those of `while_held`.
+    """
+    row = while_held(_NAME, func.now() + bindparam("seconds", type_=Double) * SECOND)
+    wait = insert(WAIT).from_select(["job_id", "name", "expires_at"], row)
+    wait = wait.on_conflict_do_update(index_elements=["job_id", "name"], set_={"expires_at": WAIT.c.expires_at})
+    saved = wait.returning(WAIT.c.expires_at).cte("saved")
+    return select((saved.c.expires_at - func.now()).label("time_left"), func.now().label("now"))
+
+
+def save_timeout() -> Executable:
+    """Record that the wait for ``message`` has timed out, unless it was sent; returns its row as `load_messages` does.
+
+    It waits for a sender's open transaction. The other parameters are those of `while_held`.
+    """
+    row = while_held(_NAME, true(), true())
+    timeout = insert(MESSAGE).from_select(["job_id", "name", "timed_out", "resolved"], row)
+    timeout = timeout.on_conflict_do_update(index_elements=_KEY, set_={"resolved": true()})
+    return timeout.returning(MESSAGE.c.name, cast(MESSAGE.c.value, Text).label("value"), MESSAGE.c.timed_out)
+
+
+# Resolving
+
+
+def has_due_messages() -> ColumnElement[bool]:
+    """Return whether `lock_due` has something to find."""
+    return _due().with_only_columns(MESSAGE.c.name).limit(literal_column("1")).scalar_subquery().is_not(None)
+
+
+@cache
+def lock_due() -> Executable:
+    """Lock up to ``batch`` due messages after ``after_name`` and ``after_id``; returns their (job_id, name)."""
+    after = tuple_(bindparam("after_name", type_=Text), bindparam("after_id", type_=Uuid))
+    following = _due().where(tuple_(*_DUE_ORDER) > after).limit(bindparam("batch", type_=Integer))
+    return following.with_for_update(skip_locked=True, key_share=True)
+
+
+@cache
+def wake_receivers() -> Executable:
+    """Make the unlocked jobs ready that are suspended for one of the given messages; returns their topics.
+
+    Parameters: the arrays ``message_job_id`` and ``message_name``.
+    """
+    job = select(JOB.c.id).where(JOB.c.id == _GIVEN.c.job_id, _is_suspended_for(JOB, _GIVEN.c.name))
+    row = job.with_for_update(skip_locked=True, key_share=True).lateral("row")
+    locked = select(row).join_from(_GIVEN, row, true()).cte("locked").prefix_with("MATERIALIZED")
+    woken = update(JOB).where(in_array(JOB.c.id, select(locked.c.id)))
+    return woken.values(receiving=null(), available_at=func.now(), updated_at=func.now()).returning(JOB.c.topic)
+
+
+@cache
+def mark_resolved() -> Executable:
+    """Mark those of the messages of `wake_receivers` that their job will find without further help."""
+    job = JOB.alias("receiver")
+    is_suspended = select(_is_suspended_for(job, MESSAGE.c.name)).where(job.c.id == MESSAGE.c.job_id).scalar_subquery()
+    is_given = tuple_(*_KEY).in_(select(_GIVEN)).is_(true())  # IS TRUE: a hash lookup instead of a join
+    given = update(MESSAGE).where(in_array(MESSAGE.c.job_id, select(_GIVEN.c.job_id)), is_given)
+    return given.where(or_(is_suspended, _may_suspend()).is_not(true())).values(resolved=true())
+
+
+def _due() -> AnySelect:
+    return select(*_KEY).where(~MESSAGE.c.resolved, _may_suspend().is_not(true())).order_by(*_DUE_ORDER)
+
+
+def _may_suspend() -> ColumnElement[bool]:
+    """Match the messages whose job is running, and may have looked for them too early."""
+    wait = select(WAIT.c.name).where(WAIT.c.job_id == MESSAGE.c.job_id, WAIT.c.name == MESSAGE.c.name)
+    is_running = job_column("state", MESSAGE.c.job_id) == state_literal(JobState.PROCESSING)
+    return and_(is_running, wait.scalar_subquery().is_not(None))
+
+
+def _is_suspended_for(job: FromClause, name: ColumnElement[str]) -> ColumnElement[bool]:
+    is_delayed = and_(job.c.state == state_literal(JobState.PENDING), job.c.available_at > func.now())
+    return and_(is_delayed, func.jsonb_exists(job.c.receiving, name)).is_(true())  # IS TRUE: by ID, not via job_ready

@@ -1,0 +1,224 @@
+"""Messages with real workers and concurrent transactions."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Engine, NullPool, create_engine, event, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job
+from sqlalchemy_brooq.db.sql.dependencies import probe
+from sqlalchemy_brooq.worker import messages
+from sqlalchemy_brooq.worker.steps import SAVE_WAIT
+from tests.support.catalogs import run_sql
+from tests.support.graphs import resolve, statuses
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows
+from tests.support.rows import insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+SUSPENDED = {"available_at": "now() + interval '1 day'", "receiving": """'["m"]'::jsonb"""}
+
+
+def send(engine: Engine, job_id: UUID, value: Any = None) -> bool:
+    with Session(engine) as session, session.begin():
+        return brooq.send(session, job_id, "m", value)
+
+
+def receiver(make_queue: MakeQueue, engine: Engine, **settings: Any) -> brooq.Queue:
+    """Return a queue whose topic ``t`` waits for the message ``m``, with the payload as the timeout."""
+    queue = make_queue(engine, **settings)
+    queue.register("t", lambda claim: claim.receive("m", timeout=claim.payload), keep_result=True)
+    return queue
+
+
+def has_work(engine: Engine) -> bool:
+    with engine.connect() as connection:
+        return bool(connection.execute(probe()).one().has_messages)
+
+
+@pytest.mark.parametrize("wakeup", ["listen", "poll"])
+def test_message_wakes_a_worker_that_rarely_polls(engine: Engine, make_queue: MakeQueue, wakeup: str) -> None:
+    (job_id,) = add_jobs(engine, Job("t", "1h"))
+    with receiver(make_queue, engine, wakeup=wakeup, poll_interval="1h") as queue:
+        eventually(lambda: job_row(engine, job_id)["receiving"])
+        run_sql(engine, f"INSERT INTO brooq_message (job_id, name, value) VALUES ('{job_id}', 'm', '7')")
+        assert queue.result(job_id) == 7
+
+
+def test_sender_notifies_after_its_commit(engine: Engine) -> None:
+    (job_id,) = insert_jobs(engine, "pending")
+    with create_engine(engine.url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as listener:
+        listener.execute(text("LISTEN brooq"))
+        send(engine, job_id)
+        driver: Any = listener.connection.driver_connection
+        assert [each.payload for each in driver.notifies(timeout=WAIT_TIMEOUT, stop_after=1)] == ["resolve:"]
+
+
+def test_message_between_the_look_and_the_suspension(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    was_due = []
+
+    @queue.handler("t", keep_result=True)
+    def handle(claim: Claim) -> Any:
+        try:
+            return claim.receive("m", timeout="1h")
+        except brooq.Suspended:
+            send(engine, claim.id, 7)
+            resolve(engine)
+            was_due.append(has_work(engine))
+            raise
+
+    with queue:
+        assert queue.result(queue.enqueue(Job("t")).id) == 7
+    assert was_due == [False]
+
+
+def test_message_between_the_first_look_and_the_wait(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, Job("t", "1h"))
+
+    @event.listens_for(engine, "before_execute", named=True)
+    def send_and_resolve(clauseelement: Any, **_: Any) -> None:
+        if clauseelement is SAVE_WAIT:
+            send(engine, job_id, 7)
+            resolve(engine)
+
+    with receiver(make_queue, engine) as queue:
+        assert queue.result(job_id) == 7
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_open_sender_postpones_only_the_timeout(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, commits: bool
+) -> None:
+    (job_id,) = add_jobs(engine, Job("t", "0"))
+    queue = receiver(make_queue, engine)
+    queue.register("other", lambda claim: claim.step("a", int))
+    with Session(engine) as sender:
+        assert brooq.send(sender, job_id, "m", 7)
+        run_sql(engine, "SELECT FROM job FOR UPDATE NOWAIT")
+        queue.start()
+        eventually(lambda: job_row(engine, job_id)["receiving"])
+        queue.result(queue.enqueue(Job("other")).id)
+        assert not [record for record in caplog.records if record.levelname == "ERROR"]
+        if commits:
+            sender.commit()
+
+    eventually(all_settled(engine))
+    row = job_row(engine, job_id)
+    assert (row["state"], row["result"], row["attempts"]) == (("done", 7, 1) if commits else ("dead", None, 1))
+
+
+def test_repeatable_read_sender(engine: Engine, make_queue: MakeQueue) -> None:
+    waiting, answered = add_jobs(engine, Job("t", "1h"), Job("unserved"))
+    send(engine, answered)
+    queue = receiver(make_queue, engine)
+    with engine.connect().execution_options(isolation_level="REPEATABLE READ") as sender:
+        sender.execute(text("SELECT FROM job"))
+        queue.start()
+        eventually(lambda: job_row(engine, waiting)["receiving"] and not has_work(engine))
+        assert [brooq.send(sender, job_id, "m", 7) for job_id in (waiting, answered)] == [True, False]
+        sender.commit()
+    assert queue.result(waiting) == 7
+
+
+def test_locked_and_rejected_jobs_hold_up_no_others(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(messages, "BATCH_SIZE", 2)
+    ids = sorted(insert_jobs(engine, "pending", count=6, **SUSPENDED))
+    *locked, rejected, deleted, free = ids
+    assert all(send(engine, job_id) for job_id in ids)
+    run_sql(engine, f"DELETE FROM job WHERE id = '{deleted}'")
+    run_sql(engine, f"ALTER TABLE job ADD CHECK (id <> '{rejected}' OR receiving IS NOT NULL)")
+
+    with engine.begin() as connection:
+        connection.execute(text("SELECT FROM job WHERE id = ANY(:ids) FOR UPDATE"), {"ids": locked})
+        resolve(engine)
+        assert statuses(engine, *locked, rejected, free) == ["blocked"] * 4 + ["ready"]
+    resolve(engine)
+
+    assert statuses(engine, *locked) == ["ready"] * 3
+    assert count_rows(engine, "brooq_message WHERE NOT resolved") == 1
+    assert f"could not resolve job {rejected}" in caplog.text
+
+
+def test_retention_deletes_messages_beside_an_open_sender(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, Job("t", "1h"))
+    queue = receiver(make_queue, engine, retention_ttl="1ms", retention_period="50ms")
+    with queue, Session(engine) as sender:
+        eventually(lambda: job_row(engine, job_id)["receiving"])
+        assert brooq.send(sender, job_id, "unread")
+        send(engine, job_id)
+        eventually(lambda: count_rows(engine, "job") == 0)
+        assert count_rows(engine, "brooq_message") == count_rows(engine, "brooq_wait") == 0
+        sender.commit()
+        eventually(lambda: count_rows(engine, "brooq_message") == 0)
+
+
+@pytest.mark.slow
+def test_messages_at_random_moments(engine: Engine, make_queue: MakeQueue) -> None:
+    """Every stored message is delivered soon, and no other one."""
+    seen: dict[UUID, set[Any]] = {}
+    started: dict[UUID, threading.Event] = {}
+    committed_at: dict[UUID, Any] = {}
+    ready_at: dict[UUID, Any] = {}
+
+    def handle(claim: Claim) -> None:
+        started[claim.id].set()
+        try:
+            value = claim.receive("m", timeout=claim.payload)
+        except TimeoutError:
+            value = "timed out"
+        seen.setdefault(claim.id, set()).add(value)
+        ready_at.setdefault(claim.id, claim.available_at)
+        if claim.id.int % 10 == 0:
+            claim.sleep("again", 0)  # a later attempt must see the same
+
+    def race(seed: int) -> tuple[UUID, Any]:
+        rng = random.Random(seed)
+        is_short = rng.random() < 0.5
+        job = Job("t", f"{rng.randrange(80)}ms" if is_short else "1h")
+        job_id, began = job.id, started.setdefault(job.id, threading.Event())
+        add_jobs(senders, job)
+        if rng.random() < 0.8:
+            assert began.wait(WAIT_TIMEOUT)
+        time.sleep(rng.random() ** 2 * 0.15)
+        if rng.random() < 0.25:
+            with Session(senders) as session:
+                brooq.send(session, job_id, "m", "rolled back")
+                time.sleep(rng.random() * 0.05)
+            if is_short:
+                return job_id, "timed out"
+        with Session(senders) as session, session.begin():
+            is_stored = brooq.send(session, job_id, "m", seed)
+            time.sleep(rng.random() * 0.02)
+        assert is_stored or is_short
+        if is_stored:
+            with senders.connect() as connection:
+                committed_at[job_id] = connection.scalar(text("SELECT now()"))
+        return job_id, seed if is_stored else "timed out"
+
+    senders = create_engine(engine.url, pool_size=12)
+    for wakeup in ("listen", "poll"):
+        queue = make_queue(engine, wakeup=wakeup)
+        queue.register("t", handle)
+        queue.start()
+    with ThreadPoolExecutor(12) as pool:
+        expected = dict(pool.map(race, range(1_000)))
+    eventually(all_settled(engine))
+    senders.dispose()
+
+    assert seen == {job_id: {value} for job_id, value in expected.items()}
+    assert count_rows(engine, "job WHERE state = 'done' AND attempts = 1") == 1_000
+    assert 100 < Counter(expected.values())["timed out"] < 500
+    assert max(ready_at[job_id] - at for job_id, at in committed_at.items()) < timedelta(seconds=2)
