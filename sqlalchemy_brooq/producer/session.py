@@ -75,6 +75,8 @@ class SessionState:
         """Jobs that were added during a flush, and that the flush inserts itself."""
         self.replacements: dict[Job, Job] = {}
         """Duplicates that were added during a flush, with the session's object for the same row."""
+        self.before_savepoint: dict[Job, SessionTransaction] = {}
+        """Jobs that a flush listener left pending when a savepoint began, with the transaction that they belong to."""
         self.rolled_back: list[object] = []
         """Objects of any class that a rollback has made transient."""
         self.synchronized: WeakKeyDictionary[Job, tuple[SessionTransaction, set[str]]] = WeakKeyDictionary()
@@ -112,6 +114,8 @@ class SessionState:
         for parent in self.rolled_back if with_new_id else ():
             instances.flag_references(parent, with_new_id)
         self.rolled_back.clear()
+        for job in [job for job, owner in self.before_savepoint.items() if _is_within(owner, ended)]:
+            del self.before_savepoint[job]
         for job, (transaction, names) in list(self.synchronized.items()):
             if _is_within(transaction, ended) and job in session:
                 session.expire(job, names)
@@ -484,7 +488,10 @@ def _insert_deferred(session: Session, jobs: Collection[Job]) -> None:
 
 
 @event.listens_for(Session, "after_transaction_create")
-def _after_transaction_create(session: Session, _transaction: SessionTransaction) -> None:
+def _after_transaction_create(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.nested and transaction.parent and not is_flushing(session):
+        for job in [instance for instance in session.new if isinstance(instance, Job)]:
+            get_state(session).before_savepoint.setdefault(job, transaction.parent)
     # Fires when a flush starts to execute. If a listener runs `order.job = Job(...)`, the job is added before the
     # attribute is set, so the reference is only known now.
     if (state := _find_state(session)) and is_flushing(session):
@@ -518,8 +525,13 @@ def _after_flush_postexec(session: Session, _context: object) -> None:
 
 @event.listens_for(Session, "before_commit")
 def _before_commit(session: Session) -> None:
-    if (state := _find_state(session)) and not session.in_nested_transaction():
-        state.committing = True
+    if state := _find_state(session):
+        # The rollback of a savepoint expunges all pending objects, even those that were added before it began.
+        for job in list(state.before_savepoint):
+            if instance_state(job).transient and job.created is not False:  # a duplicate may be expunged too
+                session.add(job)
+        if not session.in_nested_transaction():
+            state.committing = True
 
 
 @event.listens_for(Session, "after_commit")
@@ -559,6 +571,8 @@ def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
         state.rollback(session, ended)
         state.added = state.pending_jobs(session)
         state.reset()
+    if state and ended.parent is None:
+        state.before_savepoint.clear()
     if state and (interruption := state.interruption):
         state.interruption = None
         raise interruption

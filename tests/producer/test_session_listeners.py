@@ -256,3 +256,41 @@ def test_session_events_surround_insert(engine: Engine, session: Session) -> Non
     session.commit()
 
     assert (created, [row.priority for row in committed_jobs(engine)]) == ([True], [2])
+
+
+@pytest.mark.parametrize("entry_point", [Session.add, brooq.enqueue])
+@pytest.mark.parametrize("make_job", [lambda: Job("t"), keyed_job])
+@pytest.mark.parametrize("has_earlier_job", [False, True])
+@pytest.mark.parametrize("flushes", [False, True])
+def test_job_from_the_flush_before_a_savepoint_survives_its_rollback(
+    shop: Engine, session: Session, entry_point: Any, make_job: Callable[[], Job], has_earlier_job: bool, flushes: bool
+) -> None:
+    job = make_job()
+    listen_once(session, "after_flush", lambda: entry_point(session, job))
+    if has_earlier_job:
+        session.add(Job("first"))
+    session.add(Order())
+
+    savepoint = session.begin_nested()
+    session.add(Job("t"))
+    if flushes:
+        session.flush()
+    savepoint.rollback()
+    session.commit()
+
+    assert [row.id for row in committed_jobs(shop) if row.topic == "t"] == [job.id]
+
+
+@pytest.mark.parametrize("is_savepoint", [False, True])
+def test_job_from_the_flush_before_a_savepoint_is_rolled_back_with_its_own_transaction(
+    shop: Engine, session: Session, is_savepoint: bool
+) -> None:
+    outer = session.begin_nested() if is_savepoint else session.begin()
+    listen_once(session, "after_flush", lambda: session.add(Job("t")))
+    session.add(Order())
+
+    session.begin_nested().rollback()
+    outer.rollback()
+    session.commit()
+
+    assert committed_jobs(shop) == []
