@@ -32,7 +32,7 @@ def for_topics(condition: str) -> str:
     return QUERY.replace("topic LIKE '%'", condition)
 
 
-def count(engine: Engine, query: str = QUERY) -> int | None:
+def count(engine: Engine, query: str = QUERY) -> Any:
     with engine.connect() as connection:
         return connection.scalar(text(query))
 

@@ -94,8 +94,6 @@ def test_failed_view_enqueues_nothing(shop: Any) -> None:
 def test_each_job_has_its_own_request_and_transaction(shop: Any) -> None:
     requests = []
 
-    @shop.queue.task(injected="request", backoff=["1ms"])
-    @shop.accounts.with_request
     def register(request: Any) -> None:
         requests.append(request)
         request.dbsession.add(shop.models.User(id=2, email=f"attempt {len(requests)}"))
@@ -104,7 +102,8 @@ def test_each_job_has_its_own_request_and_transaction(shop: Any) -> None:
         if len(requests) == 1:
             raise ConnectionError
 
-    job_id, _ = shop.queue.enqueue(register.job())
+    task = shop.queue.task(injected="request", backoff=["1ms"])(shop.accounts.with_request(register))
+    job_id, _ = shop.queue.enqueue(task.job())
     with shop.queue:
         shop.queue.result(job_id, timeout="20s")
 
@@ -179,12 +178,11 @@ def test_rollback_removes_only_the_jobs_of_its_changes(shop: Any) -> None:
 
 
 def test_listener_covers_pyramid_requests_and_transactional_tasks(shop: Any) -> None:
-    @shop.queue.task(transactional=True)
     def add_product(session: Any) -> None:
         session.add(shop.models.Product(id=2, price=1))
 
     shop.accounts.with_request(lambda request: request.dbsession.add(shop.models.Product(id=1, price=1)))()
-    job_id, _ = shop.queue.enqueue(add_product.job())
+    job_id, _ = shop.queue.enqueue(shop.queue.task(transactional=True)(add_product).job())
     with shop.queue:
         shop.queue.result(job_id, timeout="20s")
 
