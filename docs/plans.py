@@ -19,6 +19,7 @@ from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import enqueue as enqueue_sql
+from sqlalchemy_brooq.db.sql import hooks as hooks_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql import retention
@@ -108,6 +109,7 @@ def plans(connection: Connection) -> Iterator[Plan]:
             dependencies_sql.lock_children(),
             {"parent_id": ids[:1], "parent_after_id": ids[:1], "batch": 200},
         ),
+        ("job_hook_due", "find failed jobs with a hook", hooks_sql.failed_jobs(), {"after_id": ids[0], "batch": 200}),
         (
             "job_terminal",
             "delete old jobs",

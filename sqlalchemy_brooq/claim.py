@@ -73,7 +73,7 @@ class Claim:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time of the schedule's tick that created this job, or ``None`` for other jobs."""
+        """The time of the schedule's tick that created this job, or the job whose hook it is; otherwise ``None``."""
         try:
             return datetime.fromisoformat(self._state.read_meta()["scheduled_at"])
         except (KeyError, TypeError, ValueError):
@@ -197,7 +197,8 @@ class Claim:
     def parents(self) -> list[Parent]:
         """Query the jobs in this job's ``depends_on`` and then ``after``, in the order in which they were listed.
 
-        The copy of a replayed parent takes the place of its original. Deleted parents are omitted.
+        The copy of a replayed parent takes the place of its original. Deleted parents are omitted. The parent of an
+        ``on_failure`` job is the job that has failed, even if that was replayed.
 
         This blocks the thread. In an ``async def`` handler, use `aparents` instead.
 

@@ -103,7 +103,8 @@ class Registry:
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:
             timing = {name: getattr(options, name) for name in SCHEDULE_OPTIONS}
-            schedule = Schedule(topic, topic, priority=tick_keywords.pop("priority", 0), **timing)
+            priority, on_failure = tick_keywords.pop("priority", 0), tick_keywords.pop("on_failure", None)
+            schedule = Schedule(topic, topic, priority=priority, on_failure=on_failure, **timing)
             self.add_schedule(schedule, tick_keywords)
         self.handlers = MappingProxyType({**self.handlers, topic: handler})
         self._options = {**self._options, topic: options}

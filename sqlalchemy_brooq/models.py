@@ -35,7 +35,7 @@ from sqlalchemy_brooq.errors import (
     RegistrationError,
     mark_misuse,
 )
-from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, UNSUCCESSFUL, JobState
 from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.compat import compile_table, move_table
@@ -73,7 +73,7 @@ UNRESOLVED: Final = UUID(int=2**128 - 1)
 """The ``waits_for`` of a job whose parents have yet to be examined. It sorts after all of them."""
 PROTECTED_COLUMNS: Final = frozenset(
     {"state", "attempts", "requeues", "claimed_at", "locked_by", "locked_until", "last_error", "result"}
-    | {"errors", "progress", "waits_for", "awaited", "receiving"}
+    | {"errors", "progress", "waits_for", "awaited", "receiving", "hook_id"}
 )
 """The columns that ORM code cannot change once a job has a row."""
 UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
@@ -215,12 +215,14 @@ class Job(Base):
             or a duration that is measured like *delay*.
         concurrency_key: Groups the jobs of a topic for the handler options ``key_concurrency`` and ``fifo``.
         debounce_key: If the topic has a job with this key that was never claimed, no job is created. Instead, that
-            job gets the payload, headers, start time and expiry of this one.
+            job gets the payload, headers, start time, expiry and *on_failure* of this one.
         max_delay: A debounced job starts at most this long after it was first enqueued. By default ten times *delay*.
         depends_on: Jobs or job ids. The job runs when all of them are ``done``. It is canceled when all parents have
             ended and one of these is not. New jobs among them are enqueued with it; for an unknown id, enqueuing raises
             `JobNotFound`. It cannot be combined with *available_at*, *delay* or *debounce_key*.
         after: Like *depends_on*, but these parents may end in any state.
+        on_failure: A task or topic. If the job becomes ``dead`` or ``canceled``, for whatever reason, a worker enqueues
+            exactly one job of that topic, with the same payload, headers and priority. Its parent is the failed job.
 
     Raises:
         InvalidJob: An argument is invalid, or two arguments cannot be combined.
@@ -274,13 +276,15 @@ class Job(Base):
     progress: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
     unique_key: Mapped[str | None]
     receiving: Mapped[Any | None] = mapped_column(JSONB(none_as_null=True))
+    on_failure: Mapped[str | None]
+    hook_id: Mapped[UUID | None]
 
     max_delay: timedelta | None = None
     """The ``max_delay`` argument. It applies when the job is enqueued, and is not stored."""
     created: bool | None = None
     """False if a job with this topic and key already existed, True if not; ``None`` before the job is written."""
 
-    def __init__(
+    def __init__(  # noqa: C901 - one branch per optional argument
         self,
         topic: TopicLike,
         payload: Any = payloads.EMPTY,
@@ -297,6 +301,7 @@ class Job(Base):
         max_delay: timedelta | str | None = None,
         depends_on: Iterable[Job | UUID | str] | None = None,
         after: Iterable[Job | UUID | str] | None = None,
+        on_failure: TopicLike | None = None,
     ) -> None:
         # First, so that parents from a generator get their ids before their child.
         parents = None if depends_on is None and after is None else _validate_parents(depends_on, after)
@@ -320,6 +325,8 @@ class Job(Base):
             values["debounce_key"] = _validate_key(debounce_key, "debounce_key")
             values["max_delay"] = None if max_delay is None else _validate_delay(max_delay, "max_delay")
             validate_keys(values)
+        if on_failure is not None:
+            values["on_failure"] = validate_on_failure(on_failure)
         if headers is not None:
             self.headers = headers
         if _enqueue_hooks and _hooks_enabled.get():
@@ -421,6 +428,9 @@ Index("job_unique", Job.topic, Job.unique_key, unique=True, postgresql_where=_HO
 _BLOCKED: Final = "waits_for IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')"
 Index("job_waiting", Job.waits_for, Job.id, postgresql_where=text(_BLOCKED))
 Index("job_awaited", Job.id, postgresql_where=text(f"awaited AND {_state_in(TERMINAL)}"))
+
+_HOOK_DUE: Final = f"on_failure IS NOT NULL AND hook_id IS NULL AND {_state_in(UNSUCCESSFUL)}"
+Index("job_hook_due", Job.id, postgresql_where=text(_HOOK_DUE))
 
 # What the other modules know about the columns. A new column is an option unless it is listed as something else.
 BASIC_COLUMNS: Final = ("id", "topic", "priority", "payload", "meta")
@@ -626,6 +636,14 @@ def validate_topic(topic: TopicLike) -> str:
     )
 
 
+def validate_on_failure(hook: TopicLike | None) -> str | None:
+    """Return the topic of an ``on_failure`` argument, or raise `InvalidJob`."""
+    try:
+        return None if hook is None else validate_topic(hook)
+    except InvalidJob as error:
+        raise InvalidJob(f"invalid on_failure: {error}") from None
+
+
 def validate_keys(values: Mapping[str, Any]) -> None:
     """Raise `InvalidJob` if the keys among a job's *values* conflict with each other, or with its other options."""
     _require_single_key(values)
@@ -809,6 +827,7 @@ def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None
 
 _validate_on_assignment("topic", validate_topic)
 _validate_on_assignment("priority", validate_priority)
+_validate_on_assignment("on_failure", validate_on_failure)
 _validate_on_assignment("payload", payloads.copy_payload)
 _validate_on_assignment("available_at", _validate_timestamp)
 _validate_on_assignment("expires_at", lambda value: None if value is None else _validate_timestamp(value, "expires_at"))

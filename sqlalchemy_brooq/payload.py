@@ -678,6 +678,13 @@ def _format_msgspec_error(text: str, path: str) -> str:
 # The arguments of tasks
 
 
+def is_scalar_mismatch(given: Any, expected: Any) -> bool:
+    """Return whether both annotations are scalar types, and the JSON form of *given* does not load as *expected*."""
+    scalars = (bool, int, float, str, UUID)
+    is_compatible = given is expected or (given, expected) in ((int, float), (UUID, str))
+    return given in scalars and expected in scalars and not is_compatible
+
+
 class ArgumentCodec:
     """Converts the argument *name* of a task to JSON and back, by its annotation.
 
@@ -688,6 +695,7 @@ class ArgumentCodec:
     def __init__(self, name: str, annotation: Any) -> None:
         if mapped := next(filter(_is_mapped, union_classes(annotation)), None):
             raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
+        self.annotation = annotation
         self._what = f"argument {name!r}"
         self._adapter = _make_adapter(annotation, name, **_TASK_CONFIG)
         # Shortcuts for the most common arguments.

@@ -194,7 +194,8 @@ class Queue:
                 ``headers``, ``depends_on`` and ``after``. A key is a format string over the arguments, such as
                 ``"{account_id}"``, or a function that takes them as keywords and returns a string or ``None``.
                 ``injected`` names one or several parameters that a decorator below this one supplies. They are not
-                arguments of the job, and their annotations are not evaluated.
+                arguments of the job, and their annotations are not evaluated. A task in ``on_failure`` must accept this
+                task's arguments.
 
         Raises:
             InvalidJob: The topic is invalid.

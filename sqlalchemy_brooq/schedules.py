@@ -34,7 +34,7 @@ DECLARATION_TTL: Final = timedelta(seconds=30)
 """How long a schedule counts as declared after a worker last renewed its declaration."""
 TIMING: Final = ("cron", "every", "timezone", "paused")
 """The columns that decide which ticks there are."""
-ARGUMENTS: Final = ("name", "topic", "payload", "priority", "paused", "headers", *SCHEDULE_OPTIONS)
+ARGUMENTS: Final = ("name", "topic", "payload", "priority", "paused", "headers", "on_failure", *SCHEDULE_OPTIONS)
 
 _TIMESTAMP: Final = sa.DateTime(timezone=True)
 _PRESENT: Final = func.statement_timestamp()  # in a long transaction, now() is in the past
@@ -62,6 +62,7 @@ class Schedule(Base):
         overlap: ``"allow"``, or ``"skip"`` to drop a tick while the previous job is unfinished.
         paused: Whether ticks are dropped.
         headers: The headers of the jobs.
+        on_failure: The task or topic that runs for each job that becomes ``dead`` or ``canceled``; see `Job`.
 
     Raises:
         InvalidJob: An argument or an assigned value is invalid, or would have no effect: a *timezone* with *every*, or
@@ -84,6 +85,7 @@ class Schedule(Base):
     overlap: Mapped[Overlap] = mapped_column(sa.Text, server_default=text("'allow'::text"))
     paused: Mapped[bool] = mapped_column(server_default=text("false"))
     headers: Mapped[dict[str, str] | None] = mapped_column(JSONB(none_as_null=True))
+    on_failure: Mapped[str | None]
 
     next_at: Mapped[datetime] = MergedIfChanged(Column(_TIMESTAMP, nullable=False, server_default=_PRESENT))
     """The next tick. Workers compute it within a second of each change."""
@@ -109,6 +111,7 @@ class Schedule(Base):
         overlap: Overlap = "allow",
         paused: bool = False,
         headers: Mapping[str, str] | None = None,
+        on_failure: TopicLike | None = None,
     ) -> None:
         require_one_timing(cron, every)
         arguments = locals()
@@ -207,6 +210,7 @@ _VALIDATORS: Final[dict[str, Callable[[Any], Any]]] = {
     "payload": lambda payload: {} if payload is EMPTY else json.loads(encode_payload(payload)),
     "priority": models.validate_priority,
     "paused": BOOLEAN.check,
+    "on_failure": models.validate_on_failure,
     "headers": lambda headers: None if headers is None else models.validate_headers(headers),
     **{name: OPTIONS[name].validate for name in SCHEDULE_OPTIONS},
 }

@@ -44,6 +44,7 @@ class Event(StrEnum):
 CLAIMABLE: Final = frozenset({JobState.PENDING, JobState.FAILED})
 HELD: Final = frozenset({JobState.PROCESSING})
 TERMINAL: Final = frozenset({JobState.DONE, JobState.DEAD, JobState.CANCELED})
+UNSUCCESSFUL: Final = TERMINAL - {JobState.DONE}
 
 #: event -> (source states, target state)
 TRANSITIONS: Final[Mapping[Event, tuple[frozenset[JobState], JobState]]] = MappingProxyType(
@@ -70,6 +71,10 @@ PAYLOAD_CLEARED: Final = "payload_cleared"
 """The key in ``meta`` that marks a job whose payload was removed because of ``keep_payload=False``."""
 RESULT_DROPPED: Final = "result_dropped"
 """The key in ``meta`` that marks a job whose return value could not be stored."""
+HOOK_FOR: Final = "hook_for"
+"""The key in ``meta`` that marks an ``on_failure`` job, and its replays, with the id of the job that has failed."""
+INHERITED_META: Final = ("headers", "scheduled_at")
+"""The keys in ``meta`` that a job passes on to its replay and to its hook."""
 REPLAY_KEY_PREFIX: Final = "replay:"
 """The prefix of the idempotency key of a replay. The id of the replayed job follows."""
 CHANNEL: Final = "brooq"

@@ -21,8 +21,8 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions, find_unknown
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, PayloadMismatch, RegistrationError, mark_misuse
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
-from sqlalchemy_brooq.payload import ArgumentCodec
-from sqlalchemy_brooq.topics import HasTopic
+from sqlalchemy_brooq.payload import ArgumentCodec, is_scalar_mismatch
+from sqlalchemy_brooq.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
 from sqlalchemy_brooq.util.signatures import get_signature, unpack_keywords, unresolved_annotation
@@ -41,6 +41,7 @@ class JobDefaults(TypedDict, total=False):
     delay: DurationLike | None
     max_delay: DurationLike | None
     expires: DurationLike | datetime | None
+    on_failure: TopicLike | None
 
 
 class JobKeywords(JobDefaults, total=False):
@@ -115,6 +116,8 @@ class JobFactory(HasTopic, Generic[P]):
         # A second job would find an iterator of parents empty.
         given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
         _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
+        if problem := _find_hook_mismatch(self, given.get("on_failure")):
+            raise InvalidJob(problem)
         inherited = dict(self.keywords)
         if any(given.get(name) not in (None, [], ()) for name in ("available_at", "delay", "depends_on", "after")):
             inherited.update(available_at=None, delay=None)  # each of these says when the job starts
@@ -141,6 +144,8 @@ class Task(JobFactory[P], Generic[P, R]):
             raise RegistrationError(f"invalid task {topic!r}: {error}") from error.__cause__
         keys = {name: DefaultKey(name, defaults[name], parameters) for name in KEY_COLUMNS if defaults.get(name)}
         super().__init__(topic, parameters, defaults | keys)
+        if problem := _find_hook_mismatch(self, defaults.get("on_failure")):
+            raise RegistrationError(problem)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function."""
@@ -181,6 +186,13 @@ def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
         elif isinstance(value, timedelta):
             keywords[name] = format_duration(value)
     return {name: value for name, value in keywords.items() if value}
+
+
+def _find_hook_mismatch(task: JobFactory[...], hook: object) -> str | None:
+    """Return why *hook* could not run with the payload of *task*. A topic cannot be checked."""
+    if isinstance(hook, JobFactory) and (problem := hook.parameters.find_mismatch(task.parameters)):
+        return f"on_failure: {hook.topic!r} does not accept the arguments of {task.topic!r}: {problem}"
+    return None
 
 
 def _default_topic(function: Callable[..., Any]) -> str:
@@ -296,6 +308,21 @@ class Parameters:
         if problems:
             raise PayloadMismatch(*problems)
         return arguments
+
+    def find_mismatch(self, source: Parameters) -> str | None:
+        """Return why a payload of *source* may not fit these parameters. Of the types, only scalars are compared."""
+        for name, given in source._codecs.items():
+            if name in self._injected:
+                return f"{name!r} is injected, so rename one of the two parameters"
+            if (expected := self._find_codec(name)) is None:
+                return f"add the parameter {name!r}, or **kwargs"
+            if is_scalar_mismatch(given.annotation, expected.annotation):
+                return f"annotate {name!r} with {given.annotation.__name__} instead of {expected.annotation.__name__}"
+        if source.accepts_other_names and not self.accepts_other_names:
+            return "add **kwargs"
+        if missing := self.required - source.required:  # defaults are not stored
+            return f"a job may not have the argument {min(missing)!r}, so give it a default"
+        return None
 
     def make_handler(self) -> Callable[..., Any]:
         """Return the handler that calls the task's function."""

@@ -7,7 +7,7 @@ raised after all other jobs are processed. Each commit notifies the workers, as 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
@@ -65,6 +65,8 @@ class Selection:
     """The number of jobs by state."""
     replayed: int = 0
     """Matching jobs that were left out because they already have a replay."""
+    hooks: int = 0
+    """How many ``on_failure`` hooks canceling the jobs would start."""
 
 
 @dataclass(slots=True)
@@ -82,6 +84,8 @@ class BulkResult:
     """Jobs skipped because another transaction kept them locked."""
     missing: list[UUID] = field(default_factory=list)
     """IDs of jobs that do not exist."""
+    hooks: int = 0
+    """How many of the canceled jobs start an ``on_failure`` hook."""
 
     @property
     def total(self) -> int:
@@ -97,12 +101,14 @@ def select_jobs(transactions: Transactions, query: JobQuery, *, for_replay: bool
     selection = Selection()
     statement = jobs_sql.matching(query.conditions(), for_replay=for_replay)
     with transactions() as connection:
-        for job_id, state, is_replayed in connection.execution_options(yield_per=FETCH_SIZE).execute(statement):
+        rows = connection.execution_options(yield_per=FETCH_SIZE).execute(statement)
+        for job_id, state, is_replayed, starts_hook in rows:
             if is_replayed:
                 selection.replayed += 1
             else:
                 selection.ids.append(job_id)
                 selection.counts[state] = selection.counts.get(state, 0) + 1
+                selection.hooks += starts_hook
     return selection
 
 
@@ -128,10 +134,10 @@ def cancel_jobs(
     """
     statement = jobs_sql.cancel_batch(states)
 
-    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Collection[UUID]:
+    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         rows = connection.execute(statement, {"job_id": batch}).all()
         changes.holders.update(row.locked_by for row in rows if row.locked_by)
-        return {row.id for row in rows}
+        return {row.id: row.starts_hook for row in rows}
 
     def skip(job: Any) -> bool:
         if job.state in TERMINAL:
@@ -159,12 +165,12 @@ def replay_jobs(
     and the errors are those of `cancel_jobs`.
     """
 
-    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Collection[UUID]:
+    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
         copies = replay_many(connection, batch, changes)
         if replays is not None:
             replays.update((job_id, Enqueued(copy_id, created=True)) for job_id, copy_id in copies.items())
-        return copies.keys() & batch
+        return dict.fromkeys(copies.keys() & batch, False)
 
     def skip(job: Any) -> bool:
         if job.state not in TERMINAL:
@@ -201,8 +207,8 @@ def set_paused(transactions: Transactions, topic: str, paused: bool, timeout: ti
 @dataclass(slots=True)
 class _BulkAction:
     transactions: Transactions
-    write: Callable[[Connection, list[UUID], JobChanges], Collection[UUID]]
-    """Changes the jobs that it can without waiting, and returns their IDs."""
+    write: Callable[[Connection, list[UUID], JobChanges], Mapping[UUID, bool]]
+    """Changes the jobs that it can without waiting, and returns whether each starts a hook, by ID."""
     skip: Callable[[Any], bool]
     """Counts an unchanged job as skipped, or returns false if it is eligible and must therefore have been locked."""
     counts: BulkResult
@@ -235,6 +241,7 @@ class _BulkAction:
             rows = connection.execute(jobs_sql.job_statuses(), {"job_id": unchanged}) if unchanged else ()
             jobs = {row.id: row for row in rows}
         self.counts.changed += len(changed)  # right after the commit, in case of Ctrl-C
+        self.counts.hooks += sum(changed.values())
         for job_id in unchanged:
             if job_id not in jobs:
                 self.counts.missing.append(job_id)

@@ -133,6 +133,9 @@ class JobDetails(JobView):
     chained_by: str | None
     replays: str | None
     replayed_by: RelatedJob | None
+    on_failure: str | None
+    hook: RelatedJob | None
+    hook_for: str | None
     reason: Reason | None
     expires_at: datetime | None
     concurrency_key: str | None
@@ -200,6 +203,7 @@ def get_details(
     details = JobDetails.from_row(
         row,
         replayed_by=row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state)),
+        hook=row.hook_state and RelatedJob(row.hook_id, JobState(row.hook_state)),
         reason=_explain(fetch, row, parents, messages),
         scheduled_at=_parse_timestamp(row.scheduled_at),
         headers=load("headers", dict) if payload else {},

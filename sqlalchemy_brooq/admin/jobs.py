@@ -223,6 +223,8 @@ class MatchCounts:
     states: Mapping[JobState, int]
     replayed: int
     """How many of them already have a replay. Only counted if the query is limited to finished jobs."""
+    hooks: int = 0
+    """How many ``on_failure`` hooks canceling them would start."""
 
     @property
     def total(self) -> int:
@@ -291,7 +293,13 @@ def count_jobs(transactions: Transactions, query: JobQuery, *, limit: int, timeo
     statement = jobs_sql.count_matching(query.conditions(bounded=True), limit + 1, for_replay=query.by_end)
     rows = {row.state: row for row in fetch_rows(transactions, statement, timeout)}
     states = {state: rows[state].jobs for state in JobState if state in rows}
-    return MatchCounts(states, sum(row.replayed for row in rows.values()))
+    return MatchCounts(states, sum(row.replayed for row in rows.values()), sum(row.hooks for row in rows.values()))
+
+
+def count_hooks(transactions: Transactions, ids: Collection[UUID], *, timeout: timedelta) -> int:
+    """Count the ``on_failure`` hooks that canceling the jobs *ids* would start."""
+    [(count,)] = fetch_rows(transactions, jobs_sql.count_hooks(ids), timeout)
+    return int(count)
 
 
 def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, timeout: timedelta) -> list[UUID]:

@@ -250,6 +250,8 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "chained by": job.chained_by,
         "replays": job.replays,
         "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
+        "hook": job.hook and f"{job.hook.id} ({job.hook.state})",
+        "hook for": job.hook_for,
         "schedule": job.schedule,
         "tick": job.scheduled_at,
         **job.options,
@@ -512,6 +514,8 @@ def _select(action: _Action, transactions: Transactions, ids: Sequence[UUID], qu
         details = ", ".join(f"{selection.counts[state]:,} {state}" for state in JobState if state in selection.counts)
         if selection.replayed:
             details += f"; {selection.replayed:,} more already replayed"
+        if selection.hooks:
+            details += f"; starts {pluralize(selection.hooks, 'hook')}"
         if not _confirm(f"{action} {pluralize(len(selection.ids), 'job')} ({details})"):
             raise CommandError("nothing was changed")
     return selection
@@ -574,4 +578,6 @@ def _summarize(action: _Action, result: BulkResult) -> str:
         }
     skipped |= {"locked": result.locked, "not found": len(result.missing)}
     details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)
+    if result.hooks:
+        details = f", which starts {pluralize(result.hooks, 'hook')}{details}"
     return f"{action}ed {pluralize(result.changed, 'job')}{details}"

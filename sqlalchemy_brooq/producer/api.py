@@ -202,8 +202,8 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
-    headers, ``concurrency_key`` and ``scheduled_at``, but not other keys, ``expires``, steps, errors or progress.
-    It starts without messages.
+    headers, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not other keys, ``expires``, steps, errors or
+    progress. It starts without messages.
 
     The new job has the same parents, and takes over the blocked children. Descendants that were canceled with
     ``DependencyFailed`` are replayed too, once they have no failed parent left.

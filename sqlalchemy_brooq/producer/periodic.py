@@ -91,7 +91,7 @@ def prepare_job(row: Any, tick: datetime) -> InsertParams:
     """Return the job for a tick of *row*, or raise `InvalidJob`."""
     headers, options = json.loads(row.headers or "null"), json.loads(row.job_options or "{}")
     with without_enqueue_hooks():
-        job = Job(row.topic, priority=row.priority, headers=headers, **options)
+        job = Job(row.topic, priority=row.priority, headers=headers, on_failure=row.on_failure, **options)
     job.meta = {**(job.meta or {}), "schedule": row.name, "scheduled_at": tick.astimezone(UTC).isoformat()}
     return prepare(job, None)._replace(payload=row.payload)  # decoding it could change its numbers
 

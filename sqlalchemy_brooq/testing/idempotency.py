@@ -298,6 +298,8 @@ class _TableInfo:
         }
         if table == DEPENDENCY.name:  # it has no foreign keys
             self.references = dict.fromkeys(self.primary_key, ((schema, JOB.name), "id"))
+        elif table == JOB.name:
+            self.references["hook_id"] = (schema, JOB.name), "id"
         self.generated = {column["name"] for column in columns if self._is_generated(column)} - self.references.keys()
         self.timestamps = {column["name"] for column in columns if isinstance(column["type"], DateTime)}
 

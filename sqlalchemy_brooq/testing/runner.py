@@ -115,7 +115,8 @@ def run_job(
 ) -> AttemptRecord:
     """Run one attempt of *job* in the transaction of *session*, even if it is not ready, paused or limited.
 
-    Otherwise this is like `drain`. Jobs that the handler chains are enqueued, but not run.
+    Otherwise this is like `drain`. Jobs that the handler chains are enqueued, but not run, and so is the job's
+    ``on_failure`` if it fails for good.
 
     Args:
         session: As for `drain`.

@@ -42,6 +42,7 @@ from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
+from sqlalchemy_brooq.worker.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
 from sqlalchemy_brooq.worker.messages import MessageBatch
@@ -126,6 +127,7 @@ class InlineWorker:
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
         self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
+        self._failure_hooks = HookEnqueuer(self._connection.transaction)
 
         sessions, async_sessions = (
             queue_state(queue).database.sessions(self.engine),
@@ -179,6 +181,8 @@ class InlineWorker:
         self._run_next()
         if not self._records:
             raise LifecycleError(f"job {job_id} is waiting for its parents, or locked by another transaction")
+        if not self._has_crashed:
+            self._enqueue_hooks()
         return self._records[-1]
 
     def expire_lease(self, job_id: UUID) -> None:
@@ -198,18 +202,24 @@ class InlineWorker:
             pass
 
     def _resolve(self) -> None:
-        """Wake receivers, and release and cancel blocked jobs, including the descendants of canceled ones."""
+        """Wake receivers, release and cancel blocked jobs and their descendants, and enqueue hooks."""
         with short_transaction(self.engine) as connection:
             messages, last = MessageBatch(connection), None
             while last := messages.run(last):
                 pass
             batch, count = ResolverBatch(connection), -1
-            while len(batch.canceled) + batch.repaired > count and connection.execute(probe()).one().is_due:
+            while len(batch.canceled) + batch.repaired > count and (work := connection.execute(probe()).one()).is_due:
                 cursor, count = None, len(batch.canceled) + batch.repaired
                 while cursor := batch.run(cursor):
                     pass
         for job in batch.canceled:
             self._reporter.canceled(job, job.last_error)
+        if work.has_hooks:
+            self._enqueue_hooks()
+
+    def _enqueue_hooks(self) -> None:
+        while self._failure_hooks.run_batch():
+            pass
 
     def _run_next(self) -> bool:
         """Claim a job and run it. Return whether there was one."""

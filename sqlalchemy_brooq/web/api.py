@@ -159,6 +159,7 @@ def _apply_to_many(action: Action, body: schemas.BulkRequest) -> schemas.Changes
         has_more=matches.total > MAX_BULK_JOBS,
         states=dict(matches.states),
         replayed=matches.replayed,
+        hooks=matches.hooks,
         ended_since=_format_time_bound(query.period),
     )
 

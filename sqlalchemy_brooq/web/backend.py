@@ -134,6 +134,10 @@ class Backend:
         self._reject_masked_search(query)
         return self._query(jobs.count_jobs, query, limit=MAX_BULK_JOBS)
 
+    def count_hooks(self, ids: Sequence[UUID]) -> int:
+        """Count the hooks that canceling these jobs would start."""
+        return self._query(jobs.count_hooks, ids)
+
     def apply(self, action: Action, selection: _Selection, user: str, expected: int | None = None) -> Changes:
         """Cancel or replay jobs, and record it in the audit log.
 

@@ -308,6 +308,7 @@ class Changes(BulkResult):
 
     Jobs are skipped if they were `already` finished or replayed, their state is `ineligible`, their payload was
     `cleared`, or another transaction had `locked` them. `replays` has the new jobs, by the IDs of the originals.
+    `hooks` is the number of canceled jobs that start an `on_failure` hook.
     """
 
     replays: dict[str, Replay]
@@ -320,4 +321,5 @@ class DryRun(BaseModel):
     has_more: bool = Field(description="Whether more jobs match than one request may change.")
     states: dict[JobState, int]
     replayed: int = Field(description="Already replayed, and will be skipped.")
+    hooks: int = Field(description="How many `on_failure` hooks a cancel would start.")
     ended_since: str | None = Field(description="How far back finished jobs were searched.")

@@ -18,7 +18,7 @@ from flask.typing import ResponseReturnValue
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import stats
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, MatchCounts, QueryTimeout
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
@@ -289,7 +289,10 @@ def _catch_timeout(query: Callable[..., object], *args: object, **kwargs: object
 def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     query = form.to_query() if form.everything else None
     matches = None if query is None else _catch_timeout(current_backend().count_jobs, query)
-    return render_template("bulk_confirm.html", form=form, query=query, matches=matches, error=error)
+    hooks: object = matches.hooks if isinstance(matches, MatchCounts) else 0
+    if form.action == "cancel" and form.ids and not form.everything:
+        hooks = _catch_timeout(current_backend().count_hooks, form.ids)
+    return render_template("bulk_confirm.html", form=form, query=query, matches=matches, hooks=hooks, error=error)
 
 
 def _redirect_to_job(job_id: UUID, note: str | None) -> ResponseReturnValue:

@@ -12,7 +12,7 @@ parent, the resolver repairs what concurrent enqueues and replays cannot see of 
 - A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` they would wait for each other.
   This is checked from both ends of an edge, so it does not matter which of the two jobs commits last.
 
-It also wakes the jobs that wait for a message; see `worker.messages`.
+It also wakes the jobs that wait for a message (`worker.messages`), and enqueues failure hooks (`worker.hooks`).
 
 Every worker runs a resolver. None of them waits for a lock; a locked job is tried again in the next pass.
 """
@@ -36,6 +36,7 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.replays import follow_replays
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.messages import MessageBatch, MessageKey
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, Service, ServiceConnection
 from sqlalchemy_brooq.worker.wakeup import Wakeup
@@ -175,6 +176,7 @@ class Resolver(Service):
         self._repair_cursor = _MIN_ID
         self._rejected: set[UUID] = set()
         self._batch_size = BatchSize(BATCH_SIZE)
+        self._hooks = HookEnqueuer(connection.transaction)
 
     def on_wakeup(self) -> None:
         """Look for work again soon: producers do not notify for commits that follow closely."""
@@ -183,7 +185,7 @@ class Resolver(Service):
     def run_once(self) -> float:
         """Resolve all due jobs that are not locked."""
         self._delay = min(self._delay * BACKOFF_FACTOR, self._max_delay)
-        is_due, has_blocked, has_messages = self._connection.fetch_all(sql.probe(), {})[0]
+        is_due, has_blocked, has_messages, has_hooks = self._connection.fetch_all(sql.probe(), {})[0]
         if has_messages:
             self._resolve_messages()
         lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
@@ -191,6 +193,8 @@ class Resolver(Service):
         while cursor and not self._stopping.is_set():
             self._on_success()
             cursor = self._run_batch(cursor, lost)
+        if has_hooks and self._hooks.run_batch():
+            return 0.0  # one batch per iteration, so that a large bulk cancel does not hold up workflows
         return self._delay
 
     def _resolve_messages(self) -> None:

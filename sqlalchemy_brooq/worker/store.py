@@ -109,7 +109,7 @@ class DispatchResult(NamedTuple):
     sent_at: float | None = None
     """The monotonic time at which the statement was sent, if known."""
     awaited: bool = False
-    """Whether a blocked job watches one of the settled jobs."""
+    """Whether a blocked job watches one of the settled jobs, or its hook is due."""
 
 
 class ClaimStatus(NamedTuple):

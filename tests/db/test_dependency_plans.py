@@ -13,6 +13,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.worker.maintenance import Retention
+from tests.support.catalogs import run_sql
 from tests.support.graphs import open_resolver
 from tests.support.plans import PLAN_CACHE_MODES, explain
 from tests.support.queues import add_jobs, count_rows, fast_config, transactions_on
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.slow
 SIZE: Final = 2_000
 MAX_READS_PER_EDGE: Final = 30
 """The worst case is 26, when an old transaction of another test keeps dead index entries visible."""
+WORK_LISTS: Final = {"job_waiting", "job_awaited", "job_hook_due"}
 READS: Final = """
 SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace
 """
@@ -77,7 +79,7 @@ def test_work_is_linear(engine: Engine, statistics: str, shape: str) -> None:
             with engine.begin() as connection:
                 for mode in PLAN_CACHE_MODES:
                     scans = explain(connection, sql.probe(), {}, mode).scans
-                    assert scans - {"job_pkey"} == {"job_waiting", "job_awaited"}
+                    assert scans - {"job_pkey"} == WORK_LISTS
             with assert_linear(engine):
                 resolver.run_once()
     assert count_rows(engine, "job WHERE waits_for IS NOT NULL OR awaited") == 0
@@ -86,3 +88,23 @@ def test_work_is_linear(engine: Engine, statistics: str, shape: str) -> None:
     with assert_linear(engine):
         Retention(transactions_on(engine), fast_config(), lambda *_: None).run_once()
     assert count_rows(engine, "job") == count_rows(engine, "brooq_dependency") == 0
+
+
+@pytest.mark.parametrize("statistics", ["empty", "stale", "fresh"])
+def test_hooks_do_not_read_the_history(engine: Engine, statistics: str) -> None:
+    run_sql(engine, "ALTER TABLE job SET (autovacuum_enabled = off)")
+    event.listen(engine, "before_cursor_execute", lambda *_: None)  # so that open connections see later listeners
+    insert_jobs(engine, "done", count=5 * SIZE, on_failure="'hook'")
+    insert_jobs(engine, "dead", count=5 * SIZE, on_failure="'hook'", hook_id="gen_random_uuid()")
+    run_sql(engine, "ANALYZE job" if statistics == "stale" else "SELECT")
+    insert_jobs(engine, "canceled", count=SIZE, on_failure="'hook'")
+    run_sql(engine, "ANALYZE job" if statistics == "fresh" else "SELECT")
+
+    with open_resolver(engine) as resolver, assert_linear(engine):
+        while resolver.run_once() == 0:
+            pass
+
+    assert count_rows(engine, "job WHERE topic = 'hook'") == SIZE
+    with engine.begin() as connection:
+        for mode in PLAN_CACHE_MODES:
+            assert explain(connection, sql.probe(), {}, mode).scans - {"job_pkey"} == WORK_LISTS

@@ -74,6 +74,11 @@ def limited() -> None:
 
 
 @queue.task
+def hook() -> str:
+    return brooq.current_claim().parents()[0].state
+
+
+@queue.task(on_failure=hook)
 def fail_until_replayed() -> int:
     if len(jobs_of("fail_until_replayed")) == 1:
         raise brooq.FailJob("not yet")
@@ -136,6 +141,7 @@ def check_burst() -> None:
     assert {job.result or job.state for job in jobs_of("echo")} == {3, 10, "canceled"}
     assert {job.result or job.state for job in jobs_of("total")} == {11, "canceled"}
     assert [(job.result, job.payload) for job in jobs_of("ordered")] == [(0, {}), (1, {}), (2, {})]
+    assert [job.result for job in jobs_of("hook")] == ["dead"]
     assert [job.attempts for job in jobs_of("limited")] == [0, 0]
     assert "paused" in command("show", str(jobs_of("limited")[0].id))
     assert "2 of 2" in command("show", str(jobs_of("report")[0].id))

@@ -44,6 +44,8 @@ async def accepted(order_id: UUID, session: Session, async_session: AsyncSession
     assert_type(await apost(async_session, amount=1), int)
     assert_type(send.using(delay="5m").using(depends_on=[post.job(1)]).job(order_id, resend=True), brooq.Job)
     assert_enqueued(session, post)
+    queue.task(on_failure=send.using(on_failure="topic"))
+    brooq.Job("t", on_failure=post)
 
 
 def rejected(order_id: UUID, session: Session) -> None:

@@ -266,7 +266,14 @@ def test_bulk_action_requires_current_count(engine: Engine, api: ApiClient) -> N
     job_filter = {"topics": ["a"], "states": ["dead"]}
 
     counted = api.post("jobs/replay", {"filter": job_filter, "dry_run": True})
-    assert counted == {"expected": 3, "has_more": False, "states": {"dead": 3}, "replayed": 0, "ended_since": "1d"}
+    assert counted == {
+        "expected": 3,
+        "has_more": False,
+        "states": {"dead": 3},
+        "replayed": 0,
+        "hooks": 0,
+        "ended_since": "1d",
+    }
     assert count_by_state(engine) == {"dead": 4}
 
     insert_jobs(engine, "dead", topic="a")

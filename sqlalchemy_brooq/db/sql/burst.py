@@ -31,7 +31,7 @@ def jobs_left() -> Executable:
     return select(
         ready.label("ready"),
         exists().where(served, leased()).label("running"),
-        probe().selected_columns.is_due.label("releasable"),
+        (probe().selected_columns.is_due | probe().selected_columns.has_hooks).label("releasable"),
         probe().selected_columns.has_messages,
         (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
     )

@@ -58,6 +58,7 @@ from sqlalchemy_brooq.db.sql.common import (
     json_object,
     leaving,
     lock_held,
+    needs_hook,
     not_expired,
     not_paused,
     per_row,
@@ -124,7 +125,7 @@ def settle(*, only_done: bool = False) -> Executable:
     """Write a batch of outcomes; returns one row: (missing, awaited).
 
     ``missing`` has the 1-based positions of the outcomes that were not written. ``awaited`` is true if a blocked job
-    watches one of the others.
+    watches one of the others, or if its hook is due.
 
     Parameters: ``worker``, and an array ``outcome_<column>`` per column of `OUTCOME`. Outcomes are sorted by ID, with
     plain successes last, so that these only need entries in the ``id`` and ``claimed_at`` arrays.
@@ -297,7 +298,8 @@ def _settle_cte(*, only_done: bool) -> tuple[AnySelect, CTE]:
     outcome = select(unnest_params("outcome", DONE_OUTCOME if only_done else OUTCOME, numbered=True)).cte("outcome")
     locked = lock_held(outcome)
     values = _done_values(locked.c) if only_done else _settle_values(locked.c)
-    settled = update_joined(locked).values(values).returning(locked.c.n, JOB.c.awaited).cte("settled")
+    awaited = JOB.c.awaited if only_done else or_(JOB.c.awaited, needs_hook()).label("awaited")
+    settled = update_joined(locked).values(values).returning(locked.c.n, awaited).cte("settled")
     unwritten = select(outcome.c.n).where(~exists().where(settled.c.n == outcome.c.n))
     missing = func.array(unwritten.scalar_subquery()).label("missing")
     return select(missing, exists().where(settled.c.awaited).label("awaited")), settled

@@ -30,7 +30,16 @@ from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executab
 from sqlalchemy.types import DateTime, Double, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
 from sqlalchemy_brooq.models import JOB, PAUSE
-from sqlalchemy_brooq.states import MAX_ERRORS, PRIORITIES, RESULT_DROPPED, TERMINAL, TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import (
+    MAX_ERRORS,
+    PRIORITIES,
+    RESULT_DROPPED,
+    TERMINAL,
+    TRANSITIONS,
+    UNSUCCESSFUL,
+    Event,
+    JobState,
+)
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
@@ -227,6 +236,16 @@ def blocked() -> ColumnElement[bool]:
 def holds_unique_key() -> ColumnElement[bool]:
     """Match unfinished jobs with a unique key, using the predicate of the ``job_unique`` index and of no other."""
     return and_(JOB.c.unique_key.is_not(None), ~in_states(TERMINAL))
+
+
+def needs_hook() -> ColumnElement[bool]:
+    """Match failed jobs whose ``on_failure`` is not enqueued yet, using the predicate of the ``job_hook_due`` index."""
+    return and_(has_unused_hook(), in_states(UNSUCCESSFUL))
+
+
+def has_unused_hook() -> ColumnElement[bool]:
+    """Match the jobs that get a hook if they are dead or canceled."""
+    return and_(JOB.c.on_failure.is_not(None), JOB.c.hook_id.is_(None))
 
 
 def state_literal(state: JobState) -> ColumnClause[str]:

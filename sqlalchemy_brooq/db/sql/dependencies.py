@@ -44,6 +44,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_array,
     in_states,
     job_column,
+    needs_hook,
     per_row,
     result_dropped,
     skip_locked,
@@ -53,7 +54,7 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.messages import has_due_messages
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, DEPENDENCY, JOB, UNRESOLVED
-from sqlalchemy_brooq.states import REPLAY_KEY_PREFIX, TERMINAL, JobState
+from sqlalchemy_brooq.states import HOOK_FOR, REPLAY_KEY_PREFIX, TERMINAL, UNSUCCESSFUL, JobState
 
 FAILURE_PREFIX: Final = "DependencyFailed: "
 """How ``last_error`` begins if a job was canceled because of a parent."""
@@ -66,7 +67,6 @@ _BATCH: Final = bindparam("batch", type_=Integer)
 _AFTER_PARENT: Final = bindparam("after_parent", type_=Uuid)
 _DONE: Final = state_literal(JobState.DONE)
 _ACTIVE: Final = frozenset(JobState) - TERMINAL
-_FAILED: Final = TERMINAL - {JobState.DONE}
 _MICROSECOND: Final = literal_column("interval '1 microsecond'", Interval())
 _GIVEN_EDGES: Final = select(
     unnest_params(
@@ -126,8 +126,8 @@ def parents() -> Executable:
 def is_needed() -> ColumnElement[bool]:
     """Match the finished jobs that a workflow still needs.
 
-    These are the parents of an unfinished job, the ``done`` parents of a failed one, which its replay would need, and
-    the canceled jobs that a replay of their parent would resume.
+    These are the parents of an unfinished job, the ``done`` parents of a failed one, which its replay would need, the
+    canceled jobs that a replay of their parent would resume, and the failed jobs whose hook has yet to succeed.
     """
     needs_parent = case((JOB.c.state == _DONE, _CHILD_STATE != _DONE), else_=_is_one_of(_CHILD_STATE, _ACTIVE))
     parent = JOB.alias("parent")
@@ -136,7 +136,8 @@ def is_needed() -> ColumnElement[bool]:
     resuming = _edges().where(_EDGE.required, can_resume.scalar_subquery().is_not(None))
     was_canceled = and_(JOB.c.waits_for.is_not(None), JOB.c.last_error.startswith(FAILURE_PREFIX))
     can_be_resumed = case((was_canceled, and_(_first(resuming).is_not(None), _replay_id(JOB).is_(None))), else_=false())
-    return or_(_first(_children(JOB.c.id).where(needs_parent)).is_not(None), can_be_resumed)
+    has_open_hook = case((JOB.c.hook_id.is_(None), needs_hook()), else_=job_column("state", JOB.c.hook_id) != _DONE)
+    return or_(_first(_children(JOB.c.id).where(needs_parent)).is_not(None), can_be_resumed, has_open_hook.is_(true()))
 
 
 def has_children() -> ColumnElement[bool]:
@@ -163,11 +164,12 @@ def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
 
 @cache
 def probe() -> AnySelect:
-    """Select (is_due, has_blocked, has_messages): whether blocked jobs are due, any exists, and messages are due."""
+    """Select whether blocked jobs are due, any exists, and messages and hooks are due."""
     last = _first(select(JOB.c.waits_for).where(blocked()).order_by(JOB.c.waits_for.desc()))
     is_due = or_(last == UNRESOLVED, _first(_ENDED_PARENTS).is_not(None))
     has_messages = has_due_messages().label("has_messages")
-    return select(is_due.is_(true()).label("is_due"), last.is_not(None).label("has_blocked"), has_messages)
+    has_hooks = _first(select(JOB.c.id).where(needs_hook()).order_by(JOB.c.id)).is_not(None).label("has_hooks")
+    return select(is_due.is_(true()).label("is_due"), last.is_not(None).label("has_blocked"), has_messages, has_hooks)
 
 
 @cache
@@ -261,7 +263,7 @@ def lock_failed_parents() -> Executable:
     given = JOB_IDS.subquery("given")
     parent = JOB.alias("parent")
     locked = select(parent.c.id).where(parent.c.id == _EDGE.parent_id).with_for_update(read=True, skip_locked=True)
-    is_busy = case((_is_one_of(_PARENT_STATE, _FAILED), locked.scalar_subquery().is_(None)))
+    is_busy = case((_is_one_of(_PARENT_STATE, UNSUCCESSFUL), locked.scalar_subquery().is_(None)))
     return select(given.c.id).where(_first(_edges(given.c.id).where(is_busy)).is_not(None))
 
 
@@ -367,8 +369,11 @@ def merge_edges() -> Executable:
 
 
 def blocking_values() -> dict[str, ColumnElement[Any]]:
-    """Return the column values that block the copy of a job if the original has parents."""
-    has_parents = _first(_edges()).is_not(None)
+    """Return the column values that block the copy of a job if the original has parents.
+
+    The copy of a hook is not blocked, because it would then follow a replay of the failed job.
+    """
+    has_parents = and_(_first(_edges()).is_not(None), func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_(None))
     return {
         "waits_for": case((has_parents, cast(UNRESOLVED, Uuid))),
         "available_at": case((has_parents, cast(BLOCKED_UNTIL, TIMESTAMP)), else_=func.now()),
@@ -432,7 +437,7 @@ def _replay_id(job: FromClause) -> ColumnElement[Any]:
 
 
 def _has_failed(job: FromClause) -> ColumnElement[bool]:
-    return _is_one_of(job.c.state, _FAILED).is_(true())  # IS TRUE: not via job_terminal
+    return _is_one_of(job.c.state, UNSUCCESSFUL).is_(true())  # IS TRUE: not via job_terminal
 
 
 def _children(parent_id: ColumnElement[Any]) -> AnySelect:

@@ -63,7 +63,7 @@ _PACKED_ARRAYS: Final = {
 }
 DURATION_PARAMETERS: Final = {"available_at": "delay", "expires_at": "expires_in"}
 """The parameter that sets each of these columns relative to the start of the statement."""
-DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at")
+DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at", "on_failure")
 """The columns that `debounce_job` replaces."""
 NOTIFY_LOCK_TIMEOUT: Final = "100ms"
 """How long a notification waits for other transactions that notify."""

@@ -21,9 +21,11 @@ from sqlalchemy_brooq.db.sql.common import (
     cancel_where,
     clamp_nullable,
     clamp_timestamp,
+    has_unused_hook,
     holds_unique_key,
     in_array,
     in_states,
+    job_column,
     json_object,
     leased,
     materialized,
@@ -34,7 +36,17 @@ from sqlalchemy_brooq.db.sql.common import (
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
 from sqlalchemy_brooq.db.sql.messages import messages_and_waits
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, DEPENDENCY, JOB, OPTION_COLUMNS, STEP
-from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, PAYLOAD_CLEARED, REPLAY_KEY_PREFIX, TERMINAL, JobState
+from sqlalchemy_brooq.states import (
+    CANCELABLE,
+    CLAIMABLE,
+    HELD,
+    HOOK_FOR,
+    INHERITED_META,
+    PAYLOAD_CLEARED,
+    REPLAY_KEY_PREFIX,
+    TERMINAL,
+    JobState,
+)
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 TimeBound: TypeAlias = datetime | timedelta
@@ -65,7 +77,9 @@ _SEARCHED_KEYS: Final[Mapping[str, ColumnElement[bool]]] = {
 }
 """The columns in which `match_topics` looks for a key, with the predicates of their indexes."""
 _COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in CONFLICT_COLUMNS))
-_COPIED_META: Final = ("headers", "scheduled_at")
+_COPIED_META: Final = (*INHERITED_META, HOOK_FOR)
+_STARTS_HOOK: Final = and_(has_unused_hook(), ~in_states(TERMINAL)).label("starts_hook")
+"""Whether canceling the job would start a hook."""
 _REPLAY: Final = JOB.alias("replay")
 _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
 _IS_REPLAY: Final = and_(_REPLAY.c.topic == JOB.c.topic, _REPLAY.c.idempotency_key == _REPLAY_KEY)
@@ -121,8 +135,8 @@ def error_type() -> ColumnElement[str]:
 
 
 def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None = None) -> AnySelect:
-    """Select a job with its optional columns, its metadata and its replay."""
-    meta = ("chained_by", "replays", "schedule", "scheduled_at")
+    """Select a job with its optional columns, its metadata, its replay and its hook."""
+    meta = ("chained_by", "replays", "schedule", "scheduled_at", HOOK_FOR)
     documents = {"errors": JOB.c.errors, "progress": JOB.c.progress, "headers": JOB.c.meta["headers"]}
     return (
         _select_jobs(private, max_bytes=max_bytes)
@@ -132,6 +146,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(_REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))
+        .add_columns(JOB.c.hook_id, job_column("state", JOB.c.hook_id).label("hook_state"))
         .outerjoin_from(JOB, _REPLAY, _IS_REPLAY)
         .where(JOB.c.id == job_id)
     )
@@ -194,20 +209,26 @@ def longest_running(limit: int) -> AnySelect:
 
 
 def matching(where: Conditions, limit: int | None = None, *, for_replay: bool = False) -> AnySelect:
-    """Select (id, state, is_replayed) of any *limit* matching jobs, or of all of them in ID order.
+    """Select (id, state, is_replayed, starts_hook) of any *limit* matching jobs, or of all of them in ID order.
 
     Replays are only looked up if *for_replay*; otherwise ``is_replayed`` is false.
     """
     is_replayed = exists().where(_IS_REPLAY).correlate(JOB) if for_replay else false()
-    statement = select(JOB.c.id, JOB.c.state, is_replayed.label("is_replayed")).where(*where)
+    statement = select(JOB.c.id, JOB.c.state, is_replayed.label("is_replayed"), _STARTS_HOOK).where(*where)
     return statement.order_by(JOB.c.id) if limit is None else statement.limit(limit)
 
 
 def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySelect:
-    """Count the rows of `matching` by state: (state, jobs, replayed)."""
+    """Count the rows of `matching` by state: (state, jobs, replayed, hooks)."""
     jobs = matching(where, limit, for_replay=for_replay).subquery()
-    replayed = func.count().filter(jobs.c.is_replayed)
-    return select(jobs.c.state, func.count().label("jobs"), replayed.label("replayed")).group_by(jobs.c.state)
+    replayed = func.count().filter(jobs.c.is_replayed).label("replayed")
+    hooks = func.count().filter(jobs.c.starts_hook).label("hooks")
+    return select(jobs.c.state, func.count().label("jobs"), replayed, hooks).group_by(jobs.c.state)
+
+
+def count_hooks(ids: Collection[UUID]) -> AnySelect:
+    """Count the hooks that canceling the jobs *ids* would start."""
+    return select(func.count().filter(_STARTS_HOOK)).where(JOB.c.id.in_(ids))
 
 
 def make_ready(job_id: UUID) -> Executable:
@@ -218,9 +239,13 @@ def make_ready(job_id: UUID) -> Executable:
 
 
 def cancel_batch(states: Iterable[JobState]) -> Executable:
-    """Cancel the jobs in the array ``job_id`` that are in *states* and not locked; returns (id, locked_by)."""
+    """Cancel the jobs in the array ``job_id`` that are in *states* and not locked.
+
+    Returns (id, locked_by, starts_hook) of each.
+    """
     is_cancelable = in_states(CANCELABLE & frozenset(states)).is_(true())  # IS TRUE: by ID, not via a partial index
-    return cancel_where(skip_locked(IN_BATCH, is_cancelable)).returning(JOB.c.id, JOB.c.locked_by)
+    canceled = cancel_where(skip_locked(IN_BATCH, is_cancelable))
+    return canceled.returning(JOB.c.id, JOB.c.locked_by, has_unused_hook().label("starts_hook"))
 
 
 @cache

@@ -44,7 +44,7 @@ def lock_all() -> AnySelect:
     """Lock the schedules that are not locked. ``since`` is the time after which their ticks have yet to be fired."""
     since = case((_IS_EDITED, func.greatest(_C.fired_until, func.now())), else_=_C.fired_until)
     rows = select(*_DEFINITION, *_as_text("payload", "headers", "job_options"), clamp_timestamp(since).label("since"))
-    return rows.add_columns(_C.earlier_job_ids).with_for_update(skip_locked=True, key_share=True)
+    return rows.add_columns(_C.earlier_job_ids, _C.on_failure).with_for_update(skip_locked=True, key_share=True)
 
 
 def lock_named() -> AnySelect:

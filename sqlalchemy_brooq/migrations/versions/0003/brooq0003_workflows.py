@@ -24,6 +24,9 @@ COLUMNS: list[tuple[str, str, Any]] = [
     ("brooq_schedule", "earlier_job_ids", ARRAY(sa.Uuid())),
     ("job", "unique_key", sa.Text()),
     ("job", "receiving", JSONB()),
+    ("brooq_schedule", "on_failure", sa.Text()),
+    ("job", "on_failure", sa.Text()),
+    ("job", "hook_id", sa.Uuid()),
 ]
 INDEXES: list[tuple[str, list[str], str, bool]] = [
     (
@@ -32,6 +35,7 @@ INDEXES: list[tuple[str, list[str], str, bool]] = [
         "unique_key IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')",
         True,
     ),
+    ("job_hook_due", ["id"], "on_failure IS NOT NULL AND hook_id IS NULL AND state IN ('dead', 'canceled')", False),
 ]
 """The partial indexes of ``job``: name, columns, condition, and whether it is unique. Each uses a new column."""
 

@@ -1,0 +1,71 @@
+"""Enqueues the *hook* of a dead or canceled job: a job of the topic in its ``on_failure``.
+
+However a job fails, even with plain SQL, PostgreSQL adds it to the partial index ``job_hook_due`` if it has an
+``on_failure``. One transaction sets its ``hook_id``, which removes it from the index, and inserts that job. So there is
+exactly one hook, and a job that succeeds costs nothing.
+
+The failed job is the hook's parent. The hook is never blocked, so no replay takes that parent's place.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy.exc import DBAPIError
+
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
+from sqlalchemy_brooq.db.sql import hooks as sql
+from sqlalchemy_brooq.db.sql.dependencies import edge_parameters
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.util.uuid7 import new_id
+from sqlalchemy_brooq.worker.service import BatchSize
+
+BATCH_SIZE: Final = 200
+"""Hooks per transaction."""
+_MIN_ID: Final = UUID(int=0)
+
+
+class HookEnqueuer:
+    """Passes over the jobs whose hook is due. Those that are locked or rejected are left for the next pass."""
+
+    def __init__(self, transactions: Transactions) -> None:
+        self._transactions = transactions
+        self._batch_size = BatchSize(BATCH_SIZE)
+        self._cursor = _MIN_ID
+        self._rejected: set[UUID] = set()
+
+    def run_batch(self) -> bool:
+        """Enqueue the next hooks, and return whether the pass has more."""
+        size = self._batch_size.value
+        with self._transactions() as connection:
+            ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "batch": size}))
+        try:
+            for job_id, error in isolate_rejected_rows([ids] if ids else [], self._enqueue):
+                self._log_rejected(job_id, error)
+        except DBAPIError as error:
+            if self._batch_size.reduce_after(error, "resolver: enqueuing the hooks of failed jobs"):
+                return True
+            raise
+        self._batch_size.record_success()
+        has_more = len(ids) == size
+        self._cursor = ids[-1] if has_more else _MIN_ID
+        return has_more
+
+    def _enqueue(self, ids: list[UUID]) -> None:
+        with notify.transaction(self._transactions) as (connection, changes):
+            failed = connection.execute(sql.assign_hooks(), {"job_id": ids, "job_hook_id": [new_id() for _ in ids]})
+            hook_ids = {job.id: job.hook_id for job in failed}
+            if not hook_ids:
+                return
+            edges = edge_parameters((hook_id, job_id, False, 0) for job_id, hook_id in hook_ids.items())
+            for hook in connection.execute(sql.insert_hooks(), {"job_id": list(hook_ids), **edges}):
+                changes.count(hook.topic, created=True)
+
+    def _log_rejected(self, job_id: UUID, error: Exception) -> None:
+        if job_id not in self._rejected:
+            self._rejected.add(job_id)
+            extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
+            log.error("could not enqueue the hook of job %s: %s", job_id, format_error(error), extra=extra)
