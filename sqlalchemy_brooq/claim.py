@@ -9,12 +9,17 @@ import json
 import math
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, ParamSpec, Protocol
 from uuid import UUID
+
+from sqlalchemy import Select
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended, mark_misuse
 from sqlalchemy_brooq.models import Job, read_headers
@@ -194,6 +199,50 @@ class Claim:
             self._require_open("on_success()")
             self._state.callbacks += (callback,)
 
+    def next_batch(self, session: Session, statement: Select[*tuple[Any, ...]], size: int = 1000) -> list[Any]:
+        """Return the next rows of *statement* in primary key order. Call it once, in a transactional handler.
+
+        When the handler returns, its writes commit together with the position after these rows. If more rows may
+        follow, the job becomes ``pending`` with new attempts, and the handler is called again. Otherwise it is
+        ``done``. Such a handler cannot use `chain` or `on_success`.
+
+        The errors below make the job ``dead``. Any error of this method fails the attempt, even if it is caught.
+
+        Args:
+            session: The session that was passed to the handler.
+            statement: A ``select`` that has the primary key of its first table once per row. It must not have
+                ``ORDER BY``, ``LIMIT``, ``OFFSET`` or ``SKIP LOCKED``.
+            size: The number of rows in a batch. Concurrent changes can make one shorter or longer.
+
+        Returns:
+            Instances for a ``select`` of one entity, and otherwise rows. The list may be empty.
+
+        Raises:
+            LifecycleError: This is the second call or another session, the handler is not transactional, or the
+                job's earlier batches had another table or key.
+            TypeError: *session* or *statement* has the wrong type.
+            ValueError: *statement* or *size* is invalid.
+        """
+        with self._batch() as batch:
+            return batch.fetch(session, statement, size)
+
+    async def anext_batch(
+        self, session: AsyncSession, statement: Select[*tuple[Any, ...]], size: int = 1000
+    ) -> list[Any]:
+        """`next_batch` for an async handler."""
+        with self._batch() as batch:
+            return await batch.afetch(session, statement, size)
+
+    @contextmanager
+    def _batch(self) -> Iterator[Batch]:
+        try:
+            if self._state.batch is None:
+                raise LifecycleError("next_batch() only works inside a handler that has transactional=True")  # noqa: TRY301
+            yield self._state.batch
+        except BaseException as error:
+            self._state.batch_error = self._state.batch_error or error
+            raise
+
     def parents(self) -> list[Parent]:
         """Query the jobs in this job's ``depends_on`` and then ``after``, in the order in which they were listed.
 
@@ -310,6 +359,13 @@ class Steps(Protocol):
     async def areceive(self, name: str, duration: DurationLike) -> Any: ...  # noqa: D102
 
 
+class Batch(Protocol):
+    """The worker's implementation of `Claim.next_batch` and `Claim.anext_batch`."""
+
+    def fetch(self, session: Any, statement: Any, size: int) -> list[Any]: ...  # noqa: D102
+    async def afetch(self, session: Any, statement: Any, size: int) -> list[Any]: ...  # noqa: D102
+
+
 @dataclass(slots=True)
 class ClaimState:
     """The mutable part of a claim, shared by the handler and the worker."""
@@ -332,6 +388,10 @@ class ClaimState:
     open_steps: Callable[[Claim], Steps] | None = None
     steps: Steps | None = None
     """Created by the first step or sleep."""
+    batch: Batch | None = None
+    """Set while a transactional handler runs."""
+    batch_error: BaseException | None = None
+    """The first exception of `Claim.next_batch`."""
     chained: tuple[Job, ...] = ()
     callbacks: tuple[Callable[[Any], Any], ...] = ()
     closed: bool = False

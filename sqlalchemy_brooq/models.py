@@ -487,7 +487,7 @@ STEP: Final = _MovableTable(
     sa.Column("value", JSONB, nullable=False),
     sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
-"""The results of finished steps."""
+"""The results of finished steps. A row with an empty name is the cursor of `Claim.next_batch`."""
 
 MESSAGE: Final = _MovableTable(
     "brooq_message",

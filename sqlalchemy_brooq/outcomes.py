@@ -46,6 +46,8 @@ class Outcome:
     """The names of the messages that end the `delay` early."""
     returned: bool = False
     """Whether the job was prefetched, and is requeued because it did not start in time."""
+    next_batch: bool = False
+    """Whether the job is requeued because it has committed a batch. Only its own transaction can write this."""
 
     def simplified(self) -> Outcome | None:
         """Return this outcome without the least important data that the database may reject, if it has any."""
@@ -68,5 +70,7 @@ class Outcome:
 
 SUCCESS: Final = Outcome(Event.DONE)
 """The outcome of a job that has succeeded, without a result. Most attempts end with this object."""
+NEXT_BATCH: Final = Outcome(Event.REQUEUED, next_batch=True)
+"""The outcome of a batch that more rows may follow."""
 JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")
 """The outcome of a job that reached its ``expires_at`` before the handler started."""

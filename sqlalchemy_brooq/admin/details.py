@@ -80,6 +80,17 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
+class Batches:
+    """How many batches and rows a job has committed with `next_batch`, including those of the job that it continues."""
+
+    count: int
+    rows: int
+
+    def __str__(self) -> str:
+        return f"{self.count:,} committed, with {pluralize(self.rows, 'row')}"
+
+
+@dataclass(frozen=True, slots=True)
 class Step:
     """A finished step, or a sleep."""
 
@@ -148,6 +159,7 @@ class JobDetails(JobView):
     headers: dict[str, Any]
     errors: list[FailedAttempt]
     progress: Progress | None
+    batches: Batches | None
     steps: list[Step]
     step_count: int
     messages: list[Message]
@@ -209,6 +221,7 @@ def get_details(
         headers=load("headers", dict) if payload else {},
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
         progress=_to_progress(load("progress", dict)),
+        batches=row.batch_counts and Batches(**json.loads(row.batch_counts)),
         steps=[
             Step(name, created_at, redactor.redact(RawJson(value), "steps", *name.split(".")) if payload else None)
             for name, created_at, value, _ in reversed(steps)

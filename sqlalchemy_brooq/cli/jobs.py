@@ -235,6 +235,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "state": f"{job.state} ({_describe_age(job)})",
         "why": reason and output.escape(reason.text) + (f": {reason.job_id}" if reason.job_id else ""),
         "progress": job.progress and _describe_progress(job.progress),
+        "batches": job.batches and str(job.batches),
         "attempts": job.attempts,
         "requeues": job.requeues,
         "priority": job.priority,

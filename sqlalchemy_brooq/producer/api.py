@@ -205,6 +205,8 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     headers, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not other keys, ``expires``, steps, errors or
     progress. It starts without messages.
 
+    If a dead or canceled job has used `Claim.next_batch`, the new job continues after its last committed batch.
+
     The new job has the same parents, and takes over the blocked children. Descendants that were canceled with
     ``DependencyFailed`` are replayed too, once they have no failed parent left.
 

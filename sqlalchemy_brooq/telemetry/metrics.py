@@ -33,7 +33,7 @@ Series = tuple[str, ...]
 
 MAX_SAMPLE_AGE: Final = 300.0
 """Seconds for which a sample is exposed. This matches Prometheus' own staleness period."""
-_REQUEUE_REASONS: Final = ("lease_expired", "shutdown", "response_lost", "snoozed", "prefetched")
+_REQUEUE_REASONS: Final = ("lease_expired", "shutdown", "response_lost", "snoozed", "prefetched", "batch")
 
 _lock: Final = fork_safe_lock()
 _by_registry: Final[weakref.WeakKeyDictionary[CollectorRegistry, dict[str, Any]]] = weakref.WeakKeyDictionary()

@@ -29,9 +29,10 @@ from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
-from sqlalchemy_brooq.testing.worker import CRASHED, AttemptHook, AttemptRecord, InlineWorker
+from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.attempt import Attempt
+from sqlalchemy_brooq.worker.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
 from sqlalchemy_brooq.worker.steps import LOAD_MESSAGES, LOAD_STEPS, SAVE_STEP, SAVE_TIMEOUT, SAVE_WAIT
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
@@ -41,6 +42,7 @@ _SKIPPED_STATEMENTS: Final = (
     job_table_oid(),
     set_lock_timeout(),
     has_written(),
+    SET_MERGE_JOINS,
 )
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 _LABELS: Final = {
@@ -50,6 +52,8 @@ _LABELS: Final = {
     LOAD_MESSAGES: "(reading the messages)",
     SAVE_WAIT: "(storing a wait)",
     SAVE_TIMEOUT: "(storing a timeout)",
+    LOAD_CURSOR: "(reading the cursor)",
+    SAVE_CURSOR: "(storing the cursor)",
 }
 _MAX_ATTEMPTS: Final = 100
 """Ends a run whose handler sleeps or snoozes forever."""
@@ -87,7 +91,7 @@ def crash_everywhere(
     The result of a run is the contents of all tables to which it has written. Each run starts with the same data, and
     is rolled back afterwards. Generated IDs and timestamps of the test may differ. A job that sleeps is followed to
     its end, with crashes before each step is stored and after each sleep has begun. A wait for a message times
-    out, unless you `send` the message first.
+    out, unless you `send` the message first. A job that works in batches is crashed in each of them.
 
     Args:
         handler: The function that the queue has registered for the job's topic.
@@ -255,10 +259,15 @@ class _CrashTest:
                 return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._side_effects))
 
     def _run_to_end(self, hook: AttemptHook) -> AttemptRecord:
-        """Run the job, again after each crash and sleep, and return the last attempt."""
-        for _ in range(_MAX_ATTEMPTS):
+        """Run the job, again after each crash, sleep and batch, and return the last attempt."""
+        attempts = batches = 0
+        while attempts < _MAX_ATTEMPTS and batches < _MAX_ATTEMPTS * BATCHES_PER_ATTEMPT:
             worker = self._make_worker(hook)
             record = worker.run_job(self._job_id)
+            if worker.batches:
+                batches += 1
+                continue
+            attempts += 1
             if record.outcome == CRASHED:
                 worker.expire_lease(self._job_id)
             elif record.state is JobState.PENDING and record.delay is not None:

@@ -69,7 +69,8 @@ def drain(
         queue: The queue with the handlers.
         topics: Run only the jobs of these topics, tasks or shell-style patterns. All schedules still fire.
         lifespan: Enter the queue's lifespans before the first job, and leave them after the last.
-        limit: The maximum number of attempts, because a job that chains itself would never end.
+        limit: The maximum number of attempts, because a job that chains itself would never end. Batches of
+            `Claim.next_batch` are counted separately, and may be a hundred times as many.
         engines: Other engines that the handlers use for the same database.
 
     Returns:
@@ -116,7 +117,7 @@ def run_job(
     """Run one attempt of *job* in the transaction of *session*, even if it is not ready, paused or limited.
 
     Otherwise this is like `drain`. Jobs that the handler chains are enqueued, but not run, and so is the job's
-    ``on_failure`` if it fails for good.
+    ``on_failure`` if it fails for good. With `Claim.next_batch`, an attempt is one batch.
 
     Args:
         session: As for `drain`.

@@ -54,6 +54,8 @@ from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 CRASHED: Final = "crashed"
+BATCHES_PER_ATTEMPT: Final = 100
+"""The limits that end an endless job allow this many times more batches than other attempts."""
 
 AttemptHook = Callable[["InlineWorker", Attempt], AbstractContextManager[Any]]
 """Returns a context manager to enter around an attempt."""
@@ -72,7 +74,7 @@ class AttemptRecord:
     """The number of the attempt, from 1."""
     outcome: str
     """``done``, ``failed``, ``dead`` or ``canceled``; ``preserved`` if it failed without using up an attempt;
-    ``requeued`` if the job is pending again, as after `Snooze`;
+    ``requeued`` if the job is pending again, as after `Snooze` or a batch that is not the last;
     ``lost`` if the lease was lost, so that nothing was written;
     ``crashed`` if a simulated fault killed the worker.
     """
@@ -118,6 +120,8 @@ class InlineWorker:
         self._topics = topics
         self._has_crashed = False
         self._records: list[AttemptRecord] = []
+        self.batches = 0
+        """How many attempts have committed a batch that was not the last."""
 
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
@@ -154,7 +158,12 @@ class InlineWorker:
         """Run jobs until none is ready or the worker crashes."""
         self._reap()
         while not self._has_crashed and self._run_next():
-            if len(self._records) > limit:
+            if self.batches > limit * BATCHES_PER_ATTEMPT:
+                raise AssertionError(
+                    f"jobs are still ready after {limit * BATCHES_PER_ATTEMPT} batches: check whether"
+                    f" {self._records[-1].topic!r} adds rows to its own query, or pass a higher limit"
+                )
+            if len(self._records) - self.batches > limit:
                 raise AssertionError(
                     f"jobs are still ready after {limit} attempts: check whether {self._records[-1].topic!r} chains"
                     " itself, or pass a higher limit"
@@ -265,6 +274,10 @@ class InlineWorker:
         if outcome is None:
             self._record_unsettled(claim, OutcomeLabel.LOST.value)
             return
+        if outcome.next_batch:
+            self.batches += 1
+            with short_transaction(self.engine) as connection:
+                connection.execute(statements.move_to_back(), {"job_id": claim.id, "topic_name": claim.topic})
         label, state = outcome.label.value, outcome.state
         self._records.append(
             AttemptRecord(claim.id, claim.topic, claim.attempt, label, state, outcome.error, outcome.delay, trace)

@@ -171,7 +171,7 @@ class Attempt:
             state.duration = time.monotonic() - self.started_at
         clear_payload = not self.handler.options.keep_payload and outcome.event is Event.DONE
         if state.progress or clear_payload:
-            return replace(outcome, progress=state.progress, clear_payload=clear_payload)
+            return replace(outcome, progress=state.progress or outcome.progress, clear_payload=clear_payload)
         return outcome
 
     def interrupt(self, cause: Interruption) -> bool:

@@ -61,7 +61,8 @@ class EventReporter:
                 self._metrics.requeued.labels(claim.topic, _requeue_reason(outcome)).inc()
             elif outcome.event is not done:
                 self._metrics.settled.labels(claim.topic, outcome.label).inc()
-            _log_event(outcome.event, claim, claim.attempt, outcome.error, claim_state(claim).duration)
+            note = "committed a batch" if outcome.next_batch else None
+            _log_event(outcome.event, claim, claim.attempt, outcome.error, claim_state(claim).duration, note=note)
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs whose leases had expired."""
@@ -157,6 +158,8 @@ class EventReporter:
 
 
 def _requeue_reason(outcome: Outcome) -> str:
+    if outcome.next_batch:
+        return "batch"
     if outcome.returned:
         return "prefetched"
     return "shutdown" if outcome.delay is None else "snoozed"
@@ -184,16 +187,22 @@ def log_attempt(
 
 
 def _log_event(
-    event: Event, job: Claim | ReapedJob, attempt: int, error: str | None = None, duration: float | None = None
+    event: Event,
+    job: Claim | ReapedJob,
+    attempt: int,
+    error: str | None = None,
+    duration: float | None = None,
+    *,
+    note: str | None = None,
 ) -> None:
     level = LOG_LEVELS[event]
     if not log.isEnabledFor(level):
         return
     extra = {"event": event.value, **job_fields(job.id, job.topic, attempt)}
-    suffix = ""
+    suffix = f" {note}" if note else ""
     if duration is not None:
         extra["duration"] = round(duration, 6)
-        suffix = f" in {duration:.3f}s"
+        suffix += f" in {duration:.3f}s"
     if error:
         extra["error"] = error
         suffix += f": {error}"

@@ -240,6 +240,8 @@ class Runner:
         """Return the outcome for a handler's return value. A value that cannot be stored is dropped, with a mark."""
         if (steps := claim_state(attempt.claim).steps) and steps.suspended:
             raise steps.suspended  # it was swallowed, for example by gather(return_exceptions=True)
+        if (batch_error := claim_state(attempt.claim).batch_error) is not None:
+            raise batch_error  # it was swallowed, and the job would be done without its remaining rows
         if result is None and attempt.handler.is_task:
             return SUCCESS
         if inspect.iscoroutine(result):

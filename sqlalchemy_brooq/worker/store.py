@@ -29,6 +29,7 @@ from sqlalchemy_brooq.db.errors import (
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.db.sql.batches import requeue_for_next_batch
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_lock_timeout
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import insert, notify
@@ -53,7 +54,8 @@ SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
 MARK_DONE: Final = claim_sql.mark_done()
 MARK_DONE_IF_MARKED: Final = claim_sql.mark_done(if_marked=True)
-SETTLE_STATEMENTS: Final = (SETTLE, SETTLE_DONE, MARK_DONE, MARK_DONE_IF_MARKED)
+REQUEUE_FOR_NEXT_BATCH: Final = requeue_for_next_batch()
+SETTLE_STATEMENTS: Final = (SETTLE, SETTLE_DONE, MARK_DONE, MARK_DONE_IF_MARKED, REQUEUE_FOR_NEXT_BATCH)
 CLAIM: Final = claim_sql.claim()
 SETTLE_AND_CLAIM: Final = claim_sql.settle_and_claim()
 SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
@@ -460,15 +462,21 @@ def min_batch_size(capacity: int) -> int:
 
 def mark_done(connection: Connection, claim: Claim, *, if_marked: bool) -> bool:
     """Try to write `SUCCESS` in the open transaction, with a cheaper statement than that of `settle_one`."""
-    fence = {"worker": claim_state(claim).worker, "job_id": claim.id, "outcome_claimed_at": claim.claimed_at}
-    return bool(connection.execute(MARK_DONE_IF_MARKED if if_marked else MARK_DONE, fence).rowcount)
+    return bool(connection.execute(MARK_DONE_IF_MARKED if if_marked else MARK_DONE, _fence(claim)).rowcount)
 
 
 def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:
     """Write *outcome* in the open transaction. Return whether it was written, and whether the job is awaited."""
+    if outcome.next_batch:
+        progress = {"outcome_progress": outcome.progress and _encode_progress(outcome.progress)}
+        return bool(connection.execute(REQUEUE_FOR_NEXT_BATCH, _fence(claim) | progress).rowcount), False
     statement, parameters = _prepare_settle([Settlement(claim, outcome)])
     missing, awaited = connection.execute(statement, {"worker": claim_state(claim).worker, **parameters}).one()
     return not missing, awaited
+
+
+def _fence(claim: Claim) -> dict[str, Any]:
+    return {"worker": claim_state(claim).worker, "job_id": claim.id, "outcome_claimed_at": claim.claimed_at}
 
 
 def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -> tuple[Executable, dict[str, Any]]:

@@ -1,6 +1,6 @@
 """Commits an outcome together with a transactional handler's writes, chained jobs and ``on_success`` callbacks.
 
-The fenced update of the job is the last statement before the commit. If the lease was lost, everything is rolled back.
+The fenced update of the job follows all of their statements. If the lease was lost, everything is rolled back.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker import store
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
+from sqlalchemy_brooq.worker.batches import AttemptBatch
 from sqlalchemy_brooq.worker.eventloop import running_loop
 
 T = TypeVar("T")
@@ -91,6 +92,7 @@ class AttemptTransaction:
         self._outcome = concluded
         self._committed = False
         self._in_handler = False
+        self._batch: AttemptBatch | None = None
 
     def run_sync(self, session: Session, outcome: Outcome | Callable[[Session], Outcome]) -> None:
         """Run the transaction and close *session*.
@@ -103,8 +105,8 @@ class AttemptTransaction:
             try:
                 if callable(outcome):
                     self._begin_for_handler()
-                    with self._calling_handler():
-                        outcome = outcome(session)
+                    with self._calling_handler() as batch:
+                        outcome = batch.finish(outcome(session))
                 else:
                     self._begin()
                 for callback in claim_state(self._claim).drain_callbacks():
@@ -128,8 +130,8 @@ class AttemptTransaction:
             try:
                 if callable(outcome):
                     await _run_shielded(session, self._begin_for_handler)
-                    with self._calling_handler():
-                        outcome = await outcome(session)
+                    with self._calling_handler() as batch:
+                        outcome = batch.finish(await outcome(session))
                 else:
                     await _run_shielded(session, self._begin)
                 for callback in claim_state(self._claim).drain_callbacks():
@@ -146,11 +148,16 @@ class AttemptTransaction:
                 await _run_shielded(session, self._close)
 
     @contextlib.contextmanager
-    def _calling_handler(self) -> Iterator[None]:
-        with self._guarded.guard():
-            self._in_handler = True
-            yield
-            self._in_handler = False  # not reached if the handler raises
+    def _calling_handler(self) -> Iterator[AttemptBatch]:
+        state = claim_state(self._claim)
+        state.batch = self._batch = AttemptBatch(self._claim, self._guarded.session, self._guarded.connection)
+        try:
+            with self._guarded.guard():
+                self._in_handler = True
+                yield self._batch
+                self._in_handler = False  # not reached if the handler raises
+        finally:
+            state.batch = None
 
     @contextlib.contextmanager
     def _settling(self, session: Session) -> Iterator[None]:
@@ -258,6 +265,8 @@ class AttemptTransaction:
             self._guarded.check_not_ended()
             written, awaited = self._write(outcome)
         if written:
+            if self._batch is not None:
+                self._batch.save()
             attempt.mark_unconfirmed(outcome)
             self._guarded.commit()
             self._committed = True

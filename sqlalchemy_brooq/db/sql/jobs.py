@@ -13,6 +13,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
 from sqlalchemy.types import Interval, Text
 
+from sqlalchemy_brooq.db.sql.batches import IS_CURSOR
 from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
     TIMESTAMP,
@@ -138,6 +139,9 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
     """Select a job with its optional columns, its metadata, its replay and its hook."""
     meta = ("chained_by", "replays", "schedule", "scheduled_at", HOOK_FOR)
     documents = {"errors": JOB.c.errors, "progress": JOB.c.progress, "headers": JOB.c.meta["headers"]}
+    # The rest of the cursor is a key from the application's table, which no mask would match.
+    batches = json_object(count=STEP.c.value["batches"], rows=STEP.c.value["rows"])
+    counts = select(cast(batches, Text)).where(STEP.c.job_id == job_id, IS_CURSOR)
     return (
         _select_jobs(private, max_bytes=max_bytes)
         .add_columns(*JOB.c[*SHOWN_OPTIONS, "waits_for"], IS_CLEARED.label("payload_cleared"))
@@ -145,6 +149,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         .add_columns(cast(JOB.c.receiving, Text).label("receiving"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
+        .add_columns(counts.scalar_subquery().label("batch_counts"))
         .add_columns(_REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))
         .add_columns(JOB.c.hook_id, job_column("state", JOB.c.hook_id).label("hook_state"))
         .outerjoin_from(JOB, _REPLAY, _IS_REPLAY)
@@ -154,7 +159,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
 
 def latest_steps(job_id: UUID, limit: int) -> AnySelect:
     """Select a job's steps, newest first: (name, created_at, value, total). ``total`` is the number of all steps."""
-    steps = select(STEP, func.count().over().label("total")).where(STEP.c.job_id == job_id)
+    steps = select(STEP, func.count().over().label("total")).where(STEP.c.job_id == job_id, ~IS_CURSOR)
     step = steps.order_by(STEP.c.created_at.desc(), STEP.c.name).limit(limit).subquery().c
     value = _json_text(step.value, MAX_LISTED_BYTES)
     return select(step.name, clamp_timestamp(step.created_at), value, step.total).order_by(step.created_at.desc())

@@ -9,7 +9,16 @@ from sqlalchemy import bindparam, case, cast, column, func, literal, select, tab
 from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, AnySelect, leaving, per_row, processing, skip_locked
+from sqlalchemy_brooq.db.sql.common import (
+    JOB_ID,
+    TIMESTAMP,
+    AnySelect,
+    leaving,
+    per_row,
+    processing,
+    skip_locked,
+    update_keeping_timestamp,
+)
 from sqlalchemy_brooq.models import JOB, STEP, WAIT
 from sqlalchemy_brooq.states import Event
 
@@ -64,6 +73,19 @@ def advance_steps() -> Update:
 def advance_waits() -> Update:
     """Subtract the interval ``by`` from the deadlines of all waits for messages."""
     return update(WAIT).values(expires_at=per_row(WAIT.c.expires_at - bindparam("by", type_=Interval)))
+
+
+def move_to_back() -> Executable:
+    """Make the job ``job_id`` ready, behind the other ready jobs of the topic ``topic_name``.
+
+    A batch requeues its job as of the statement, which is in the future for a test's clock. No ready job can be later
+    than that clock, so the others move into the past.
+    """
+    is_requeued = JOB.c.id == JOB_ID
+    is_ahead = leaving(Event.CLAIMED) & (is_requeued | (JOB.c.available_at <= func.now()))
+    available_at = case((is_requeued, func.now()), else_=JOB.c.available_at - _MICROSECOND)
+    jobs = update_keeping_timestamp(skip_locked(JOB.c.topic == bindparam("topic_name", type_=Text), is_ahead))
+    return jobs.values(available_at=per_row(available_at))
 
 
 def job_state() -> AnySelect:

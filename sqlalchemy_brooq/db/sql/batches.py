@@ -1,0 +1,78 @@
+"""Statements for the cursor of a job that works in batches, which is a row of ``brooq_step``."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Final
+
+from sqlalchemy import bindparam, cast, func, literal_column, null, select, update
+from sqlalchemy.dialects.postgresql import JSONB, insert
+from sqlalchemy.sql.expression import Executable
+from sqlalchemy.types import Text
+
+from sqlalchemy_brooq.db.sql.common import (
+    JOB_ID,
+    TIMESTAMP,
+    WORKER,
+    AnySelect,
+    entering,
+    held,
+    in_array,
+    job_column,
+    materialized,
+    skip_locked,
+    state_literal,
+)
+from sqlalchemy_brooq.db.sql.dependencies import COPIES
+from sqlalchemy_brooq.models import JOB, STEP
+from sqlalchemy_brooq.states import Event, JobState
+
+_NAME: Final = literal_column("''", Text())  # no step can have it
+IS_CURSOR: Final = STEP.c.name == _NAME
+
+
+def load_cursor() -> AnySelect:
+    """Select the cursor of the job ``job_id`` as JSON text; no row before its first batch has committed."""
+    return select(cast(STEP.c.value, Text)).where(STEP.c.job_id == JOB_ID, IS_CURSOR)
+
+
+def save_cursor() -> Executable:
+    """Store the JSON text ``json`` as the cursor of the job ``id``. The transaction must have passed the fence."""
+    value = cast(bindparam("json", type_=Text), JSONB)
+    row = insert(STEP).inline().values(job_id=bindparam("id"), name=_NAME, value=value)
+    return row.on_conflict_do_update(index_elements=["job_id", "name"], set_={"value": row.excluded.value})
+
+
+def requeue_for_next_batch() -> Executable:
+    """Put a job at the back of its topic with new attempts, unless it is locked. The row count tells if it was.
+
+    Parameters: ``worker``, ``job_id``, ``outcome_claimed_at``, and ``outcome_progress``, which is JSON text or NULL.
+    """
+    fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
+    ended_at = func.statement_timestamp()  # now() is when the batch began
+    return (
+        update(JOB)
+        .where(skip_locked(fence))
+        .values(
+            state=entering(Event.REQUEUED),
+            attempts=0,
+            requeues=0,
+            available_at=ended_at,
+            locked_by=null(),
+            locked_until=null(),
+            progress=func.coalesce(cast(bindparam("outcome_progress", type_=Text), JSONB), JOB.c.progress),
+            updated_at=ended_at,
+        )
+    )
+
+
+@cache
+def copy_cursors() -> Executable:
+    """Give the `COPIES` the cursors of their originals, except of those that are done."""
+    cursors = select(COPIES.c.id, STEP.c.name, STEP.c.value).where(
+        IS_CURSOR,
+        STEP.c.job_id == COPIES.c.job_id,
+        in_array(STEP.c.job_id, select(COPIES.c.job_id).correlate(None)),
+        job_column("state", STEP.c.job_id) != state_literal(JobState.DONE),
+    )
+    return insert(STEP).from_select(["job_id", "name", "value"], materialized(cursors))

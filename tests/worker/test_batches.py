@@ -1,0 +1,434 @@
+"""Jobs that work through a query in batches. `tests.db.test_keyset` has the statements and keys."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Column, Connection, Engine, Integer, MetaData, Table, Text, event, func, select, text, update
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job, testing
+from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, run_job
+from tests.support.commands import invoke
+from tests.support.faults import crash_before_settle, lose_lease
+from tests.support.queues import MakeQueue, count_rows
+from tests.support.sync_async import MakeHarness, only_sync
+from tests.support.waiting import eventually, job_row
+from tests.support.web import ApiClient
+
+ROWS = 7
+ONCE = [1] * ROWS
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Item(Base):
+    __tablename__ = "item"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    n: Mapped[int] = mapped_column(server_default="0")
+
+
+@pytest.fixture(autouse=True)
+def items(engine: Engine) -> None:
+    with engine.begin() as connection:
+        Base.metadata.create_all(connection)
+        connection.execute(text(f"INSERT INTO item SELECT generate_series(1, {ROWS})"))
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    return make_queue(engine, max_attempts=2)
+
+
+def increment(claim: Claim, session: Session, size: int = 3) -> list[int]:
+    batch = claim.next_batch(session, select(Item).with_for_update(), size=size)
+    for item in batch:
+        item.n += 1
+    return [item.id for item in batch]
+
+
+def counters(source: Session | Engine) -> list[int]:
+    with Session(source) if isinstance(source, Engine) else contextlib.nullcontext(source) as session:
+        return list(session.scalars(select(Item.n).order_by(Item.id)))
+
+
+def outcomes(session: Session, queue: brooq.Queue) -> list[str]:
+    return [record.outcome for record in drain(session, queue)]
+
+
+def test_job_is_pending_between_batches(session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", increment, transactional=True, keep_result=True, keep_payload=False)
+    queue.register("child", lambda claim: claim.parents()[0].result, keep_result=True)
+    job = Job("t", {"a": 1}, debounce_key="k")
+    session.add(child := Job("child", depends_on=[job]))
+
+    assert run_job(session, queue, job).outcome == "requeued"
+    assert (job.state, job.attempts, job.locked_by, job.result, job.payload) == ("pending", 0, None, None, {"a": 1})
+    assert job.progress == {"done": 3, "total": None, "message": None}
+    assert counters(session) == [1, 1, 1, 0, 0, 0, 0]
+    assert brooq.enqueue(session, successor := Job("t", debounce_key="k", delay="1h")).created
+
+    assert [record.topic for record in drain(session, queue)] == ["t", "t", "child"]
+    assert (job.state, job.attempts, job.payload, job.progress["done"]) == ("done", 1, {}, ROWS)
+    assert (job.result, child.result, successor.state, counters(session)) == ([7], [7], "pending", ONCE)
+
+
+def test_each_batch_has_its_own_attempts(session: Session, queue: brooq.Queue) -> None:
+    errors = [ValueError(), None, brooq.Snooze("1s"), brooq.RetryLater("1s"), None, ValueError("last"), None]
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        session.add(Job("mail", increment(claim, session)))
+        session.flush()
+        if error := errors.pop(0):
+            raise error
+
+    session.add(job := Job("t"))
+    with crash_before_settle():
+        errors.insert(0, None)
+        assert outcomes(session, queue) == ["crashed"]
+    while errors:
+        advance(session, "1h")
+        drain(session, queue)
+
+    assert (job.state, job.attempts, job.requeues, job.last_error) == ("done", 2, 0, "ValueError: last")
+    assert counters(session) == ONCE
+    mails = session.scalars(select(Job.payload).where(Job.topic == "mail").order_by(Job.id)).all()
+    assert mails == [[1, 2, 3], [4, 5, 6], [7]]
+
+
+def test_lost_lease_commits_nothing(session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", increment, transactional=True)
+    session.add(Job("t"))
+
+    with lose_lease():
+        assert outcomes(session, queue) == ["lost", "requeued", "requeued", "done"]
+
+    assert counters(session) == ONCE
+
+
+def test_shutdown_keeps_the_cursor(session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", lambda claim, session: (increment(claim, session), claim.check()), transactional=True)
+    run_job(session, queue, job := Job("t"))
+
+    with testing.interrupt(brooq.Shutdown):
+        assert outcomes(session, queue) == ["requeued", "requeued", "done"]  # the shutdown, and two batches
+
+    assert (counters(session), job.attempts) == (ONCE, 1)
+
+
+@pytest.mark.parametrize(("fifo", "expected"), [(False, "ababab"), (True, "aaabbb")])
+def test_order(session: Session, queue: brooq.Queue, expected: str, *, fifo: bool) -> None:
+    queue.register("t", increment, transactional=True, fifo=fifo)
+    names = {brooq.enqueue(session, Job("t", concurrency_key="k")).id: name for name in "ab"}
+
+    assert "".join(names[record.job_id] for record in drain(session, queue)) == expected
+
+
+def test_pause_and_expiry_act_between_batches(session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", increment, transactional=True)
+    run_job(session, queue, job := Job("t", expires="1h"))
+
+    brooq.pause(session, "t")
+    assert outcomes(session, queue) == []
+    advance(session, "2h")
+    brooq.resume(session, "t")
+
+    assert (outcomes(session, queue), job.state, sum(counters(session))) == ([], "canceled", 3)
+
+
+def test_handler_reports_its_own_progress(session: Session, queue: brooq.Queue) -> None:
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        if 4 in increment(claim, session):
+            claim.progress(1, 2, "half")
+
+    job = Job("t")
+    for expected in (3, 1, 1):
+        run_job(session, queue, job)
+        assert session.scalar(select(Job.progress["done"])) == expected
+
+
+def test_cursor_passes_rows_that_the_handler_changes(session: Session, queue: brooq.Queue) -> None:
+    seen: list[int] = []
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        batch = claim.next_batch(session, select(Item), size=3)
+        seen.extend(item.id for item in batch)
+        batch[-1].id *= -1
+        for item in batch[:-1]:
+            session.delete(item)
+        batch.clear()
+
+    session.add(Job("t"))
+
+    assert (outcomes(session, queue)[-1], seen) == ("done", [1, 2, 3, 4, 5, 6, 7])
+
+
+def test_replay_continues_unless_done(session: Session, queue: brooq.Queue) -> None:
+    fail = [False, True]
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        increment(claim, session)
+        if fail and fail.pop(0):
+            raise brooq.FailJob
+
+    session.add(job := Job("t"))
+    assert outcomes(session, queue) == ["requeued", "dead"]
+    canceled = brooq.replay(session, job.id).id
+    brooq.cancel(session, canceled)
+    last = brooq.replay(session, canceled).id
+
+    assert (outcomes(session, queue), counters(session)) == (["requeued", "done"], ONCE)
+    assert session.scalar(select(Job.progress["done"]).where(Job.id == last)) == ROWS
+    assert not brooq.replay(session, job.id).created
+    brooq.replay(session, last)
+    assert (outcomes(session, queue), counters(session)) == (["requeued", "requeued", "done"], [2] * ROWS)
+
+
+def test_misuse_is_dead_at_once(engine: Engine, session: Session, queue: brooq.Queue) -> None:
+    def swallow(claim: Claim, session: Session | None = None) -> None:
+        with contextlib.suppress(Exception):
+            claim.next_batch(session, select(Item).limit(1))  # type: ignore[arg-type]
+
+    async def blocking(claim: Claim) -> None:
+        await claim.anext_batch(None, select(Item))  # type: ignore[arg-type]
+
+    cases: list[tuple[str, Callable[..., Any]]] = [
+        ("called twice", lambda claim, session: (increment(claim, session), increment(claim, session))),
+        ("use session.add()", lambda claim, session: (increment(claim, session, 100), claim.chain(Job("x")))),
+        ("depends_on", lambda claim, session: (claim.on_success(print), increment(claim, session))),
+        ("session that was passed", lambda claim, _: increment(claim, Session(engine))),
+        ("inside a handler", lambda claim, _: claim.on_success(lambda session: increment(claim, session))),
+        ("has a LIMIT", swallow),
+        ("transactional=True", swallow),
+        ("transactional=True", blocking),
+    ]
+    for number, (message, handler) in enumerate(cases):
+        queue.register(f"t{number}", handler, transactional=message != "transactional=True")
+        record = run_job(session, queue, Job(f"t{number}"))
+        assert (record.outcome, message in str(record.error)) == ("dead", True), record
+    assert not any(counters(session))
+
+
+def test_caught_database_error_fails_the_attempt(session: Session, queue: brooq.Queue) -> None:
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        with contextlib.suppress(Exception), session.begin_nested():
+            claim.next_batch(session, select(Item).where(1 / Item.n > 0))
+
+    assert run_job(session, queue, Job("t")).outcome == "failed"
+
+
+def test_changed_key_is_dead(session: Session, queue: brooq.Queue) -> None:
+    changed = Table("item", MetaData(), Column("n", Integer, primary_key=True))
+    statements = [select(Item), select(Item.__table__.alias()), select(changed)]
+    queue.register("t", lambda claim, session: claim.next_batch(session, statements.pop(0), 1), transactional=True)
+    session.add(job := Job("t"))
+
+    assert outcomes(session, queue) == ["requeued", "requeued", "dead"]
+    assert "were over item.id, but the statement of next_batch() is over item.n" in str(job.last_error)
+
+
+def test_other_jobs_do_not_read_a_cursor(engine: Engine, session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", lambda claim, session: None, transactional=True)
+    statements: list[str] = []
+    event.listen(engine, "before_cursor_execute", lambda _connection, _cursor, sql, *_: statements.append(sql))
+
+    assert run_job(session, queue, Job("t")).outcome == "done"
+    assert statements
+    assert not any("brooq_step" in sql for sql in statements)
+
+
+def test_drain_counts_batches_separately(session: Session, queue: brooq.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        (last,) = increment(claim, session, 1)
+        if claim.payload == "endless":
+            session.add(Item(id=last + ROWS))
+
+    session.add(Job("t"))
+    assert len(drain(session, queue, limit=1)) == ROWS
+
+    monkeypatch.setattr("sqlalchemy_brooq.testing.worker.BATCHES_PER_ATTEMPT", 10)
+    session.add(Job("t", "endless"))
+    with pytest.raises(AssertionError, match="after 10 batches"):
+        drain(session, queue, limit=1)
+
+
+def test_crash_everywhere(session: Session, queue: brooq.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.testing.idempotency._MAX_ATTEMPTS", 2)  # the crash and the last batch
+    sent: list[int] = []
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        sent.extend(increment(claim, session, 4))
+
+    report = crash_everywhere(handle, session, queue, Job("t"), side_effects=sent, check=False)
+
+    assert [point.statement for point in report.places].count("(storing the cursor)") == 2
+    differences = [line for point in report.places for line in point.differences]
+    assert differences
+    assert all(line.startswith("side effects differ") for line in differences)
+
+
+def test_progress_is_shown_without_the_key(engine: Engine, session: Session, queue: brooq.Queue) -> None:
+    accounts = Table("account", MetaData(), Column("email", Text, primary_key=True))
+    accounts.create(engine)
+    session.execute(accounts.insert(), [{"email": f"hunter{n}"} for n in range(5)])
+    queue.register("t", lambda claim, session: claim.next_batch(session, select(accounts), 2), transactional=True)
+    job = Job("t")
+    for _ in range(2):
+        run_job(session, queue, job)
+    session.commit()
+
+    client = ApiClient(engine)
+    details = client.get(f"jobs/{job.id}")
+    assert (details["batches"], details["progress"]["done"]) == ({"count": 2, "rows": 4}, 4)
+    assert (details["steps"], details["step_count"], "hunter" in str(details)) == ([], 0, False)
+    for shown in (client.get_page(f"/jobs/{job.id}"), invoke("show", str(job.id), url=engine.url).out):
+        assert "2 committed, with 4 rows" in shown
+        assert "hunter" not in shown
+
+
+# With a running worker
+
+
+@pytest.mark.parametrize(
+    ("options", "wakeup"),
+    [({}, "listen"), ({"fifo": True}, "poll"), pytest.param({"local_concurrency": 1}, "poll", marks=pytest.mark.slow)],
+)
+def test_next_batch_does_not_wait_for_a_poll(
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture, options: dict[str, Any], wakeup: str
+) -> None:
+    caplog.set_level(logging.INFO, "sqlalchemy_brooq")
+    harness = make_harness(poll_interval="1m", wakeup=wakeup)
+    harness.transactional("t", lambda claim, session: increment(claim, session, 1), **options)
+    harness.start()
+
+    (job_id,) = harness.add(Job("t", concurrency_key="k"))
+
+    eventually(lambda: job_row(harness.engine, job_id)["state"] == "done", timeout=20)
+    assert (counters(harness.engine), harness.outcomes("t")) == (ONCE, {"done": 1})
+    assert harness.registry.get_sample_value("brooq_requeued_total", {"topic": "t", "reason": "batch"}) == ROWS - 1
+    assert caplog.text.count("attempt 1 committed a batch") == ROWS - 1
+
+
+@only_sync
+def test_job_goes_behind_those_enqueued_during_its_batch(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1, prefetch=0)
+    order = []
+
+    def handle(claim: Claim, session: Session) -> None:
+        order.append("backfill" if claim.id == job_id else "other")
+        if claim.id == job_id and 1 in increment(claim, session, 4):
+            harness.add(Job("t"))
+
+    harness.transactional("t", handle)
+    (job_id,) = harness.add(Job("t"))
+    harness.start()
+
+    harness.wait_for_state(job_id, "done")
+    assert order == ["backfill", "other", "backfill"]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_commit_without_a_response(make_harness: MakeHarness, *, is_committed: bool) -> None:
+    harness = make_harness(workers=1)
+
+    def lose_response(connection: Connection) -> None:
+        if is_committed:
+            connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
+        raise OperationalError("COMMIT", {}, ConnectionError("no response"))
+
+    def handle(claim: Claim, session: Session) -> None:
+        if 4 in increment(claim, session) and claim.attempt == 1:
+            event.listen(session.connection(), "commit", lose_response)
+
+    harness.transactional("t", handle)
+    (job_id,) = harness.add(Job("t"))
+    harness.start()
+
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (row["state"], row["progress"]["done"], counters(harness.engine)) == ("done", ROWS, ONCE)
+    assert (row["last_error"] is None) is is_committed
+
+
+@only_sync
+def test_replay_while_the_canceled_batch_still_runs(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+    running, release = threading.Event(), threading.Event()
+
+    def handle(claim: Claim, session: Session) -> None:
+        ids = [row.id for row in claim.next_batch(session, select(Item.id), size=3)]
+        if 4 in ids and not running.is_set():
+            running.set()
+            harness.wait(release)
+        session.execute(update(Item).where(Item.id.in_(ids)).values(n=Item.n + 1))
+
+    harness.transactional("t", handle)
+    (job_id,) = harness.add(Job("t"))
+    harness.start()
+    eventually(running.is_set)
+    with harness.engine.begin() as connection:
+        brooq.cancel(connection, job_id)
+        replay: UUID = brooq.replay(connection, job_id).id
+    harness.wait_for_state(replay, "done")
+    release.set()
+    harness.stop()
+
+    assert counters(harness.engine) == ONCE
+
+
+@only_sync
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("DELETE FROM item WHERE id <= 3", [4, 5, 6, 7]),
+        ("UPDATE item SET n = -1 WHERE id IN (2, 3)", [1, 4, 5, 6, 7]),
+        ("UPDATE item SET id = id + 100 WHERE id IN (2, 3)", [1, 4, 5, 6, 7, 102, 103]),
+        ("UPDATE item SET id = 100 WHERE id = 7", [1, 2, 3, 4, 5, 6, 100]),
+    ],
+)
+def test_rows_change_while_the_batch_waits(make_harness: MakeHarness, change: str, expected: list[int]) -> None:
+    harness = make_harness()
+    seen: list[int] = []
+    statement = select(Item).where(Item.n == 0).with_for_update()
+    harness.transactional(
+        "t", lambda claim, session: seen.extend(i.id for i in claim.next_batch(session, statement, 3))
+    )
+    (job_id,) = harness.add(Job("t"))
+
+    with harness.engine.begin() as connection:
+        connection.execute(text(change))
+        harness.start()
+        waiting = "SELECT count(*) FROM pg_stat_activity WHERE :pid = ANY(pg_blocking_pids(pid))"
+        pid = connection.scalar(func.pg_backend_pid())
+        eventually(lambda: harness.scalar(waiting, pid=pid))
+
+    harness.wait_for_state(job_id, "done")
+    assert seen == expected
+
+
+@only_sync
+def test_retention_deletes_the_cursor(make_harness: MakeHarness) -> None:
+    harness = make_harness(retention_ttl="1ms", retention_period="50ms")
+    harness.transactional("t", increment)
+    harness.add(Job("t"))
+    harness.start()
+
+    eventually(lambda: count_rows(harness.engine, "job") == 0)
+    assert (count_rows(harness.engine, "brooq_step"), counters(harness.engine)) == (0, ONCE)
