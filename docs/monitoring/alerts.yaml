@@ -42,7 +42,7 @@ groups:
       - alert: BrooqMostAttemptsFail
         expr: |
           sum by (topic) (rate(brooq_settle_total{outcome=~"failed|dead"}[15m]))
-            / sum by (topic) (rate(brooq_settle_total[15m])) > 0.5
+            / sum by (topic) (rate(brooq_settle_total[15m]) or rate(brooq_requeued_total{reason="batch"}[15m])) > 0.5
         for: 15m
         labels:
           severity: warning

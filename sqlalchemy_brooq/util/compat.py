@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID, SafeUUID
 
-from sqlalchemy import Connection, Dialect, Engine, Executable, Pool, PoolProxiedConnection, Select, Table
+from sqlalchemy import Connection, Dialect, Engine, Executable, Pool, PoolProxiedConnection, Table
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.collections import collection_adapter
@@ -23,7 +23,6 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.util import concurrency
 
 _T = TypeVar("_T")
-_Select = TypeVar("_Select", bound="Select[*tuple[Any, ...]]")
 
 INSTANCE_STATE: Final = "_sa_instance_state"
 """The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
@@ -106,13 +105,6 @@ def move_table(table: Table, schema: str) -> None:
 def compile_table(compiler: SQLCompiler, table: Table, **options: Any) -> str:
     """Return the SQL that *compiler* writes for an ordinary table."""
     return str(compiler.visit_table(table, **options))  # type: ignore[no-untyped-call]
-
-
-def without_for_update(statement: _Select) -> _Select:
-    """Return a copy of *statement* that locks nothing. ``with_for_update()`` can only replace the clause."""
-    copy = statement.with_for_update()
-    del copy._for_update_arg  # noqa: SLF001 - the default of the class is None
-    return copy
 
 
 def json_serializer(dialect: Dialect) -> Callable[[Any], str] | None:

@@ -7,6 +7,7 @@ passed the fence, so it commits with the handler's writes or not at all.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -80,10 +81,11 @@ class AttemptBatch:
         keyset = Keyset(statement)
         cursor = self._load_cursor(keyset.name)
 
-        keys, rows = self._read(keyset, statement, cursor.after, size)
+        limit = size if keyset.locks_rows else size + 1  # one more tells if this is the end, but must not be locked
+        keys, rows = self._read(keyset, statement, cursor.after, size, limit)
         batch = keys[:size]
         # A row that has left the range meanwhile may have moved ahead.
-        self._has_more = len(keys) > size or len(rows) < len(batch)
+        self._has_more = len(keys) == limit or len(rows) < len(batch)
         after = batch[-1] if batch else cursor.after
         self._cursor = cursor._replace(after=after, rows=cursor.rows + len(rows), batches=cursor.batches + 1)
         return rows
@@ -118,19 +120,19 @@ class AttemptBatch:
         if self._has_more:
             get_state(self._session).record(self._session, self._connection, JobChanges(topics={self._claim.topic}))
 
-    def _read(self, keyset: Keyset, statement: AnySelect, after: Key | None, size: int) -> tuple[list[Key], list[Any]]:
-        """Return up to *size* + 1 keys, and the rows in the range of the first *size*."""
+    def _read(
+        self, keyset: Keyset, statement: AnySelect, after: Key | None, size: int, limit: int
+    ) -> tuple[list[Key], list[Any]]:
+        """Return up to *limit* keys, and the rows in the range of the first *size*."""
         # One bind for all queries: a session might send those without FOR UPDATE to a replica.
         bind = self._session.get_bind(mapper=keyset.mapper, clause=statement)
         require_postgresql(bind.dialect)
         execute = partial(self._session.execute, bind_arguments={"bind": bind})
         merge_joins = execute(SET_MERGE_JOINS, {"enabled": "off"}).scalar()
         types = execute(keyset.types()).one()
-        keys: list[Key] = []
-        for query in keyset.keys_after(after, types):
-            keys += keyset.read_keys(execute(query.limit(size + 1 - len(keys))))
-            if len(keys) > size:
-                break
+        keys = _find_keys(execute, keyset, after, types, limit)
+        if keyset.locks_rows:  # after waiting for a lock, PostgreSQL returns a changed key in the place of the old one
+            keys = _find_keys(execute, keyset, after, types, limit)
         rows = keyset.read_rows(execute(keyset.between(keys[0], keys[:size][-1], types))) if keys else []
         execute(SET_MERGE_JOINS, {"enabled": merge_joins})
         return keys, rows
@@ -144,3 +146,14 @@ class AttemptBatch:
                 " restore the statement and replay the job, or enqueue a new job to start over"
             )
         return cursor
+
+
+def _find_keys(
+    execute: Callable[..., Any], keyset: Keyset, after: Key | None, types: Sequence[str], limit: int
+) -> list[Key]:
+    keys: list[Key] = []
+    for query in keyset.keys_after(after, types):
+        keys += keyset.read_keys(execute(query.limit(limit - len(keys))))
+        if len(keys) == limit:
+            break
+    return keys

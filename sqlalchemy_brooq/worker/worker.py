@@ -262,7 +262,7 @@ class Worker:
         (left,) = self._shared.fetch_all(jobs_left(), parameters)
         if left.overdue:
             self._services[Reaper.name].wake()
-        if left.releasable or left.has_messages:
+        if left.resolvable:
             self._resolver_wakeup.set()
         if left.ready:
             self._dispatchers.planner.search_now()

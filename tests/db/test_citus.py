@@ -12,7 +12,7 @@ from secrets import token_hex
 from typing import Any, Final
 
 import pytest
-from sqlalchemy import Engine, create_engine, text
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, create_engine, select, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -21,6 +21,7 @@ from sqlalchemy_brooq import Claim, Job, testing
 from sqlalchemy_brooq.admin.checks import Level
 from sqlalchemy_brooq.db.errors import is_row_rejected
 from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
 from sqlalchemy_brooq.migrations.runner import database_url
 from tests.support.catalogs import run_sql
 from tests.support.checks import findings_for, single_problem
@@ -167,6 +168,40 @@ def test_messages(engine: Engine, queue: brooq.Queue, session: Session) -> None:
     assert [brooq.send(session, job_id, "m") for job_id in ids] == [True] * REPEATS + [False] * REPEATS
     session.commit()
     eventually(lambda: count_by_state(engine) == {"done": REPEATS, "dead": REPEATS})
+
+
+def test_batches_hooks_and_replay(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    item = Table("item", MetaData(), Column("id", Integer, primary_key=True), Column("n", Integer))
+    item.create(engine)
+    session.execute(item.insert(), [{"id": number, "n": 0} for number in range(2 * REPEATS)])
+    queue.register("hook", lambda claim: [parent.state for parent in claim.parents()], keep_result=True)
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        ids = [row.id for row in claim.next_batch(session, select(item).with_for_update(), 2)]
+        session.execute(item.update().where(item.c.id.in_(ids)).values(n=item.c.n + 1))
+        if REPEATS in ids and claim.id == first:
+            raise brooq.FailJob
+
+    first = brooq.enqueue(session, Job("t", on_failure="hook", unique_key="k")).id
+    session.commit()
+    queue.start()
+    eventually(lambda: count_by_state(engine) == {"dead": 1, "done": 1})
+    brooq.replay(session, first)
+    session.commit()
+    eventually(lambda: count_by_state(engine) == {"dead": 1, "done": 2})
+
+    assert fetch(engine, "SELECT DISTINCT n FROM item") == [(1,)]
+    assert fetch(engine, "SELECT result FROM job WHERE topic = 'hook'") == [(["dead"],)]
+
+
+def test_large_table_is_upgraded_concurrently(engine: Engine) -> None:
+    migrate(engine, to="brooq0002")
+    run_sql(engine, f"INSERT INTO job (topic, state) SELECT 'old', 'done' FROM generate_series(0, {SMALL_TABLE_ROWS})")
+
+    migrate(engine)
+
+    assert [(each.check, each.level) for each in findings_for(engine, topics=frozenset())] == [("schema", Level.NOTE)]
 
 
 def test_progress_heartbeat_and_worker_list(engine: Engine, make_queue: MakeQueue) -> None:

@@ -342,11 +342,11 @@ def test_cost_does_not_depend_on_position(session: Session, queue: brooq.Queue, 
     ):
         job, seen = register(queue, statement, 500, repr)
         costs = []
-        for _ in range(40):
+        while job.state != "done":
             before = session.scalar(buffers)
             run_job(session, queue, job)
             costs.append(session.scalar(buffers) - before)
 
-        assert (len(seen), job.state) == (20_000, "done")
+        assert len(seen) == 20_000
         assert max(costs) <= 2 * costs[0], costs
         assert session.scalar(text("SHOW enable_mergejoin")) == "on"

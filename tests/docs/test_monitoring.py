@@ -69,7 +69,8 @@ def test_metrics_and_labels_exist(expression: str) -> None:
 
 def test_label_values_exist() -> None:
     states = {"pending", "blocked", "processing", "failed", "done", "dead", "canceled"}
-    values = {"outcome": {*OutcomeLabel}, "state": states, "reason": {"lease_expired"}, "created": {"true", "false"}}
+    reasons = {"lease_expired", "batch"}
+    values = {"outcome": {*OutcomeLabel}, "state": states, "reason": reasons, "created": {"true", "false"}}
 
     for expression in expressions().values():
         for label, value in re.findall(r'(\w+)(?:=~|!=|=)"([^"$]*)"', expression):

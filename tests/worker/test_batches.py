@@ -256,12 +256,12 @@ def test_other_jobs_do_not_read_a_cursor(engine: Engine, session: Session, queue
 def test_drain_counts_batches_separately(session: Session, queue: brooq.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     @queue.handler("t", transactional=True)
     def handle(claim: Claim, session: Session) -> None:
-        (last,) = increment(claim, session, 1)
+        ids = increment(claim, session, 1)
         if claim.payload == "endless":
-            session.add(Item(id=last + ROWS))
+            session.add(Item(id=ids[0] + ROWS))
 
     session.add(Job("t"))
-    assert len(drain(session, queue, limit=1)) == ROWS
+    assert len(drain(session, queue, limit=1)) == ROWS + 1  # the last batch is empty
 
     monkeypatch.setattr("sqlalchemy_brooq.testing.worker.BATCHES_PER_ATTEMPT", 10)
     session.add(Job("t", "endless"))
@@ -323,8 +323,8 @@ def test_next_batch_does_not_wait_for_a_poll(
 
     eventually(lambda: job_row(harness.engine, job_id)["state"] == "done", timeout=20)
     assert (counters(harness.engine), harness.outcomes("t")) == (ONCE, {"done": 1})
-    assert harness.registry.get_sample_value("brooq_requeued_total", {"topic": "t", "reason": "batch"}) == ROWS - 1
-    assert caplog.text.count("attempt 1 committed a batch") == ROWS - 1
+    assert harness.registry.get_sample_value("brooq_requeued_total", {"topic": "t", "reason": "batch"}) == ROWS
+    assert caplog.text.count("attempt 1 committed a batch") == ROWS
 
 
 @only_sync
@@ -400,6 +400,7 @@ def test_replay_while_the_canceled_batch_still_runs(make_harness: MakeHarness) -
         ("DELETE FROM item WHERE id <= 3", [4, 5, 6, 7]),
         ("UPDATE item SET n = -1 WHERE id IN (2, 3)", [1, 4, 5, 6, 7]),
         ("UPDATE item SET id = id + 100 WHERE id IN (2, 3)", [1, 4, 5, 6, 7, 102, 103]),
+        ("UPDATE item SET id = 100 WHERE id = 1", [2, 3, 4, 5, 6, 7, 100]),
         ("UPDATE item SET id = 100 WHERE id = 7", [1, 2, 3, 4, 5, 6, 100]),
     ],
 )

@@ -28,10 +28,10 @@ def jobs_left() -> Executable:
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")
     ready = exists().where(served, waiting, JOB.c.topic != all_(fifo), is_due) | exists().where(queued.c.can_start)
     expired = exists().where(waiting, JOB.c.expires_at <= func.now())
+    work = probe().selected_columns
     return select(
         ready.label("ready"),
         exists().where(served, leased()).label("running"),
-        (probe().selected_columns.is_due | probe().selected_columns.has_hooks).label("releasable"),
-        probe().selected_columns.has_messages,
+        (work.is_due | work.has_messages | work.has_hooks).label("resolvable"),
         (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
     )

@@ -1,17 +1,16 @@
 """Keyset pagination over an application's ``select``, in the order of a primary key.
 
-A page takes two queries. The first finds its keys without locking, and the second is the application's statement for
-that range of keys. A single query could not be trusted: after waiting for a lock, PostgreSQL returns a row with its new
-key in the place of its old one.
+A page takes two queries. The first finds its keys, and the second is the application's statement for that range.
 
 PostgreSQL turns keys into text and back, so a key survives whatever its Python type and the driver would do to it.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import eq, ge, gt, le
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from sqlalchemy import (
     Join,
@@ -35,10 +34,11 @@ from sqlalchemy.types import Date, DateTime, Text, UserDefinedType
 
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.errors import mark_misuse
-from sqlalchemy_brooq.util.compat import without_for_update
 
 Key: TypeAlias = Sequence[str]
 """The value of a primary key, with each column as text."""
+
+_LOCKING_CLAUSE: Final = re.compile(r" FOR (UPDATE|NO KEY UPDATE|SHARE|KEY SHARE)")
 
 
 class Keyset:
@@ -51,6 +51,10 @@ class Keyset:
 
     def __init__(self, statement: AnySelect) -> None:
         _validate(statement)
+        sql = str(statement.compile(dialect=PGDialect()))  # type: ignore[no-untyped-call]
+        if " SKIP LOCKED" in sql:
+            raise _invalid("has SKIP LOCKED; remove it, because a skipped row would never be processed")
+        self.locks_rows = bool(_LOCKING_CLAUSE.search(sql))
         self._statement = statement.execution_options(yield_per=None)
         self._source = _first_source(statement)
         self._columns = self._source.key
@@ -70,7 +74,7 @@ class Keyset:
 
         There is one per column. Given ``a = 1 AND (a, b) > (1, 2)``, PostgreSQL would start at the first ``a = 1``.
         """
-        keys = without_for_update(self._statement).with_only_columns(*map(_to_text, self._columns), *self._columns)
+        keys = self._statement.with_only_columns(*map(_to_text, self._columns), *self._columns)
         keys = keys.order_by(*self._columns)
         if key is None:
             yield keys
@@ -171,8 +175,6 @@ def _validate(statement: AnySelect) -> None:
         raise _invalid("has a LIMIT; remove it, and pass size= instead")
     if not statement.compare(statement.offset(None)):
         raise _invalid("has an OFFSET; remove it, because the job keeps its own position")
-    if " SKIP LOCKED" in str(statement.compile(dialect=PGDialect())):  # type: ignore[no-untyped-call]
-        raise _invalid("has SKIP LOCKED; remove it, because a skipped row would never be processed")
 
 
 def _first_source(statement: AnySelect) -> _Source:
