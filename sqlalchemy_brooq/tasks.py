@@ -321,7 +321,8 @@ class Parameters:
         if source.accepts_other_names and not self.accepts_other_names:
             return "add **kwargs"
         if missing := self.required - source.required:  # defaults are not stored
-            return f"a job may not have the argument {min(missing)!r}, so give it a default"
+            fix = "pass transactional=True to get a session" if "session" in missing else "give it a default"
+            return f"a job may not have the argument {min(missing)!r}, so {fix}"
         return None
 
     def make_handler(self) -> Callable[..., Any]:

@@ -111,6 +111,9 @@ class _FakeClaim(Claim):
     def on_success(self, callback: Callable[[Any], Any]) -> None:  # noqa: ARG002
         _reject("on_success")
 
+    def _batch(self) -> NoReturn:
+        _reject("next_batch")
+
 
 class _FakeSteps:
     """Implements `Steps` without storing anything. Methods that are not defined here are rejected."""

@@ -168,7 +168,8 @@ class AttemptSteps:
         if self.suspended is not None:
             raise self.suspended
         if key in self._used:
-            message = f"the {kind} name {key.name!r} was used twice in one attempt; in a loop, add the item's id"
+            fix = "in a loop, add the item's id" if kind == "step" else "a job can wait for each name only once"
+            message = f"the {kind} name {key.name!r} was used twice in one attempt; {fix}"
             # The handler may be retrying a step whose error will not recur.
             raise mark_misuse(LifecycleError(message), repeats=key not in self._failed)
         self._used.add(key)

@@ -10,6 +10,8 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from sqlalchemy import select
+from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Steps
@@ -107,6 +109,8 @@ def test_methods_that_need_a_job_are_rejected() -> None:
     with fake_claim() as claim:
         with pytest.raises(brooq.LifecycleError, match=r"chain\(\).*run_job"):
             claim.chain(brooq.Job("t"))
+        with pytest.raises(brooq.LifecycleError, match=r"next_batch\(\).*run_job"):
+            claim.next_batch(Session(), select(brooq.Job))
         with pytest.raises(brooq.LifecycleError, match=r"on_success\(\).*run_job"):
             claim.on_success(print)
         for name in {*others, "added_later"} - supported:

@@ -121,8 +121,7 @@ class Keyset:
 
     def _duplicate_error(self) -> ValueError:
         return _invalid(
-            f"selects the same {self.name} in several rows; replace the join with EXISTS, add distinct() or group_by(),"
-            " or select the other table first"
+            f"selects the same {self.name} in several rows; use EXISTS instead of the join, or select its table first"
         )
 
 
