@@ -124,8 +124,11 @@ def migrate(
             return MigrationResult(before, before, f"nothing to do: {state.found}")
         if before is None:
             _check_no_table_is_hidden(connection, state)
-        while not _try_migrate(connection, state, target, deadline):
+        while blocked := _try_migrate(connection, state, target, deadline):
             if time.monotonic() >= deadline:
+                if "CONCURRENTLY" in str(blocked):  # it also waits for transactions that do not use the table
+                    reason = "an index build is waiting for older transactions"
+                    raise _blocked_error(connection, reason, catalog_sql.old_sessions(lock_timeout), lock_timeout)
                 raise _blocked_error(connection, "table job is in use", catalog_sql.table_lock_holders(), lock_timeout)
             time.sleep(_RETRY_SECONDS)
     after = None if target == BASE else target
@@ -312,8 +315,8 @@ def _check_no_table_is_hidden(connection: Connection, state: SchemaState) -> Non
             )
 
 
-def _try_migrate(connection: Connection, state: SchemaState, target: str, deadline: float) -> bool:
-    """Run the revisions. Return False if the table could not be locked."""
+def _try_migrate(connection: Connection, state: SchemaState, target: str, deadline: float) -> Exception | None:
+    """Run the revisions. Return the error if a statement has timed out waiting for a lock."""
     from alembic import command
 
     wait = max(min(deadline - time.monotonic(), _MAX_TABLE_WAIT_SECONDS), 0.001)  # zero would disable the timeout
@@ -327,8 +330,8 @@ def _try_migrate(connection: Connection, state: SchemaState, target: str, deadli
     except Exception as error:
         if sqlstate(error) != LOCK_NOT_AVAILABLE:
             raise
-        return False
-    return True
+        return error
+    return None
 
 
 def _drop_version_table(connection: Connection, state: SchemaState) -> None:

@@ -133,8 +133,10 @@ def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
     migrate(empty_engine, to=PREVIOUS)
     fill_table(empty_engine)
 
-    with old_snapshot(empty_engine), pytest.raises(MigrationBlocked):
-        migrate(empty_engine, lock_timeout="100ms")
+    with old_snapshot(empty_engine) as blocker:
+        pid = blocker.scalar(text("SELECT pg_backend_pid()"))
+        with pytest.raises(MigrationBlocked, match=rf"older transactions \(backend pid {pid}\)"):
+            migrate(empty_engine, lock_timeout="100ms")
 
     assert migrate(empty_engine).changed
     assert_current(empty_engine)
