@@ -421,6 +421,11 @@ def _check_lossless(value: Any, dumped: Any, what: str) -> None:
         raise _masked_secret(what)
 
 
+def has_masked_secret(text: str, value: Any) -> bool:
+    """Return whether *text*, which was made from *value*, has asterisks in the place of a secret."""
+    return _SECRET_MASK in text and any(map(_is_secret, walk(value)))
+
+
 def _is_secret(value: Any) -> bool:
     return hasattr(type(value), "get_secret_value")
 

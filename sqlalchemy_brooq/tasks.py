@@ -21,7 +21,7 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions, find_unknown
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, PayloadMismatch, RegistrationError, mark_misuse
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
-from sqlalchemy_brooq.payload import ArgumentCodec, is_scalar_mismatch
+from sqlalchemy_brooq.payload import ArgumentCodec, has_masked_secret, is_scalar_mismatch
 from sqlalchemy_brooq.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
@@ -430,6 +430,15 @@ class DefaultKey:
     def render(self, arguments: dict[str, Any]) -> str | None:
         """Return the key for *arguments*, or raise `InvalidJob`. The exceptions of a function are not caught."""
         arguments = self._defaults | arguments
+        key = self._compute(arguments)
+        if key and has_masked_secret(key, arguments):
+            raise InvalidJob(
+                f"{self._label} shows a secret as asterisks, so different jobs would get the same key:"
+                " use another argument, or a function that hashes the secret"
+            )
+        return key
+
+    def _compute(self, arguments: dict[str, Any]) -> str | None:
         if isinstance(self._key, str):
             try:
                 return self._key.format_map(arguments)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
@@ -61,6 +62,15 @@ def test_invalid_key() -> None:
         task_with(idempotency_key=lambda account, **_: account).job(0)
     with pytest.raises(ZeroDivisionError):
         task_with(idempotency_key=lambda account, **_: str(1 / account)).job(0)
+
+
+@pytest.mark.parametrize("key", ["revoke:{token}", lambda token, **_: f"revoke:{token}"])
+def test_masked_secret_is_not_a_key(key: Any) -> None:
+    def revoke(user: int, token: SecretStr) -> None: ...
+
+    with pytest.raises(brooq.InvalidJob, match="asterisks"):
+        task_with(revoke, unique_key=key).job(1, "private")
+    assert task_with(revoke, unique_key="{user}").job(1, "private").unique_key == "1"
 
 
 def test_periodic_task(engine: Engine, session: Session) -> None:
