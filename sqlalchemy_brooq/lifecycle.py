@@ -102,6 +102,8 @@ class QueueState:
         worker_engine: Engine | None,
     ) -> None:
         """Use the database of *engine*, as `Queue.bind` describes."""
+        if self._cancel_start is not None:  # the holder of the lock may be waiting for the caller
+            raise LifecycleError("cannot bind a queue that is starting: call bind() before start(), not in a lifespan")
         session_factory, worker_engine = session_factory or self._session_factory, worker_engine or self._worker_engine
         database = Database(engine, session_factory, worker_engine, self.registry.session_classes)
         with self._lock:

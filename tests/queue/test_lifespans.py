@@ -328,3 +328,17 @@ def test_lifespan_cannot_register_a_handler(queue: brooq.Queue) -> None:
 
     with pytest.raises(brooq.RegistrationError, match="before start"):
         queue.start()
+
+
+def test_lifespan_cannot_bind_its_queue(queue: brooq.Queue, engine: Engine) -> None:
+    @queue.lifespan
+    def binds() -> Iterator[None]:
+        queue.bind(engine)
+        yield
+
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            with pytest.raises(brooq.LifecycleError, match="not in a lifespan"):
+                pool.submit(queue.start).result(WAIT_TIMEOUT)
+        finally:
+            queue.stop()
