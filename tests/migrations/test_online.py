@@ -131,6 +131,7 @@ def test_interrupted_index_build_is_completed(empty_engine: Engine, tmp_path: Pa
 
 def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
     migrate(empty_engine, to=PREVIOUS)
+    run_sql(empty_engine, "ALTER TABLE job SET (autovacuum_enabled = false)")  # it would block the upgrade earlier
     fill_table(empty_engine)
 
     with old_snapshot(empty_engine) as blocker:
@@ -138,6 +139,7 @@ def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
         with pytest.raises(MigrationBlocked, match=rf"older transactions \(backend pid {pid}\)"):
             migrate(empty_engine, lock_timeout="100ms")
 
+    run_sql(empty_engine, "ALTER TABLE job RESET (autovacuum_enabled)")
     assert migrate(empty_engine).changed
     assert_current(empty_engine)
     with empty_engine.connect() as connection:
