@@ -19,13 +19,20 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq import handlers
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions, find_unknown
-from sqlalchemy_brooq.errors import ConfigError, InvalidJob, PayloadMismatch, RegistrationError, mark_misuse
+from sqlalchemy_brooq.errors import (
+    ConfigError,
+    InvalidJob,
+    PayloadError,
+    PayloadMismatch,
+    RegistrationError,
+    mark_misuse,
+)
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.payload import ArgumentCodec, has_masked_secret, is_scalar_mismatch
 from sqlalchemy_brooq.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
-from sqlalchemy_brooq.util.signatures import get_signature, unpack_keywords, unresolved_annotation
+from sqlalchemy_brooq.util.signatures import get_signature, is_unpack, unpack_keywords, unresolved_annotation
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -93,7 +100,11 @@ class JobFactory(HasTopic, Generic[P]):
             PayloadError: A value does not match its annotation, would not arrive unchanged, or is an ORM instance.
             InvalidJob: A key or another keyword of the job is invalid.
         """
-        payload, arguments = self.parameters.convert(self.parameters.bind(args, kwargs))
+        try:
+            payload, arguments = self.parameters.convert(self.parameters.bind(args, kwargs))
+        except PayloadError as error:
+            error.args = (f"{error} (task {self.topic})",)  # it may become the last_error of another task's job
+            raise
         keywords: dict[str, Any] = {
             name: value.render(arguments) if isinstance(value, DefaultKey) else value
             for name, value in self.keywords.items()
@@ -261,8 +272,11 @@ class Parameters:
         self.accepts_other_names = self._kwargs_codec is not None
 
     def _add_keywords(self, hint: Any) -> None:
-        if (keywords := unpack_keywords(hint)) is None:
+        if not is_unpack(hint):
             self._kwargs_codec = _make_codec(self._kwargs, hint)
+            return
+        if (keywords := unpack_keywords(hint)) is None:
+            self._kwargs_codec = _make_codec(self._kwargs, Any)
             return
         for name, keyword in keywords.items():
             if name in self._call_signature.parameters.keys() - {self._kwargs} or name in self._injected:

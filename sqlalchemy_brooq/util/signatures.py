@@ -26,17 +26,22 @@ class Keyword(NamedTuple):
     is_required: bool
 
 
+def is_unpack(annotation: Any) -> bool:
+    """Return whether *annotation* is ``Unpack[...]``."""
+    return _has_origin(annotation, "Unpack")
+
+
 def unpack_keywords(annotation: Any) -> dict[str, Keyword] | None:
-    """Return the keys of ``Unpack[SomeTypedDict]``, or ``None`` for another annotation.
+    """Return the keys of ``Unpack[SomeTypedDict]``; ``None`` if only type checkers see more than a ``dict`` in it.
 
     Raises:
         TypeError: Something else is unpacked, or the annotation of a key cannot be evaluated.
     """
-    if not _has_origin(annotation, "Unpack"):
-        return None
     (unpacked,) = get_args(annotation)
     cls = get_origin(unpacked) or unpacked
     if not hasattr(cls, "__required_keys__"):
+        if isinstance(cls, type) and issubclass(cls, dict):
+            return None
         raise TypeError(f"Unpack needs a TypedDict, got {unpacked!r}")
     try:
         hints = get_type_hints(cls, include_extras=True)

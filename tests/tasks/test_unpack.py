@@ -116,3 +116,14 @@ def test_key_function_needs_defaults_for_optional_keys() -> None:
 def test_mistakes(annotation: str, options: dict[str, Any], message: str) -> None:
     with pytest.raises(brooq.RegistrationError, match=message):
         task_with(annotation, brooq.Queue(), **options)
+
+
+def test_dict_that_stands_in_for_a_typed_dict() -> None:
+    assert task_with("Unpack[dict]", brooq.Queue()).job(7, anything=ID).payload["anything"] == str(ID)
+
+
+def test_error_names_the_task() -> None:
+    task = task_with("Unpack[Recipient]", brooq.Queue())
+
+    with pytest.raises(brooq.PayloadError, match=rf"user_id.*\(task {task.topic}\)"):
+        task.job(7, user_id="x")
