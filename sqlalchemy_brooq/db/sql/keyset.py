@@ -29,7 +29,8 @@ from sqlalchemy import (
     tuple_,
 )
 from sqlalchemy.dialects.postgresql.base import PGDialect
-from sqlalchemy.sql.expression import ColumnElement, FromClause
+from sqlalchemy.sql import visitors
+from sqlalchemy.sql.expression import BooleanClauseList, ColumnElement, FromClause, Grouping, TextClause
 from sqlalchemy.types import Date, DateTime, Text, UserDefinedType
 
 from sqlalchemy_brooq.db.sql.common import AnySelect
@@ -55,7 +56,7 @@ class Keyset:
         if " SKIP LOCKED" in sql:
             raise _invalid("has SKIP LOCKED; remove it, because a skipped row would never be processed")
         self.locks_rows = bool(_LOCKING_CLAUSE.search(sql))
-        self._statement = statement.execution_options(yield_per=None)
+        self._statement = _group_text(statement).execution_options(yield_per=None)
         self._source = _first_source(statement)
         self._columns = self._source.key
         self._selects_one_entity = self._source.is_entity and len(statement.column_descriptions) == 1
@@ -174,6 +175,18 @@ def _validate(statement: AnySelect) -> None:
         raise _invalid("has a LIMIT; remove it, and pass size= instead")
     if not statement.compare(statement.offset(None)):
         raise _invalid("has an OFFSET; remove it, because the job keeps its own position")
+
+
+def _group_text(statement: AnySelect) -> AnySelect:
+    """Put each ``text()`` condition in parentheses. Otherwise an OR in it would escape the bounds of the page."""
+    texts = [element for element in visitors.iterate(statement.whereclause) if isinstance(element, TextClause)]
+
+    def replace(element: Any, **_: Any) -> Any:
+        if element is statement or isinstance(element, BooleanClauseList):
+            return None  # look inside
+        return Grouping(element) if any(element is text for text in texts) else element
+
+    return visitors.replacement_traverse(statement, {}, replace) if texts else statement  # type: ignore[return-value]
 
 
 def _first_source(statement: AnySelect) -> _Source:
