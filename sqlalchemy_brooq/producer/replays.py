@@ -11,7 +11,6 @@ from sqlalchemy import Connection
 
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.db.sql.batches import copy_cursors
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, mark_misuse
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.producer.graph import parents_first
@@ -63,8 +62,6 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges
         follow_replays(connection, [job.id for job in locked if job.waits_for])  # those that never ran
         rows = connection.execute(jobs_sql.replay_batch(), _parameters(originals)).all()
         inserted = {row.id: originals[row.id] for row in rows}
-        if inserted:
-            connection.execute(copy_cursors(), _parameters(inserted))
         children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
         # A child is skipped while it has a failed parent, so it gets another try after each of them.
         remaining += sorted(child.id for child in children if child.has_failed_parent or child.id in requested)

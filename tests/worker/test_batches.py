@@ -199,6 +199,26 @@ def test_replay_continues_unless_done(session: Session, queue: brooq.Queue) -> N
     assert (outcomes(session, queue), counters(session)) == (["requeued", "requeued", "done"], [2] * ROWS)
 
 
+def test_replay_in_autocommit_mode_is_never_without_its_cursor(
+    engine: Engine, session: Session, queue: brooq.Queue
+) -> None:
+    queue.register("t", increment, transactional=True)
+    session.add(job := Job("t"))
+    run_job(session, queue, job)
+    brooq.cancel(session, job_id := job.id)
+    session.commit()
+
+    def work(*_: object) -> None:
+        drain(session, queue)
+        session.commit()
+
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        event.listen(connection, "after_cursor_execute", work)
+        brooq.replay(connection, job_id)
+
+    assert counters(session) == ONCE
+
+
 def test_misuse_is_dead_at_once(engine: Engine, session: Session, queue: brooq.Queue) -> None:
     def swallow(claim: Claim, session: Session | None = None) -> None:
         with contextlib.suppress(Exception):

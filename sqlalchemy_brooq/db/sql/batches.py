@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Final
 
 from sqlalchemy import bindparam, cast, func, literal_column, null, select, update
@@ -15,6 +14,7 @@ from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,
     WORKER,
     AnySelect,
+    among,
     entering,
     held,
     in_array,
@@ -66,13 +66,17 @@ def requeue_for_next_batch() -> Executable:
     )
 
 
-@cache
-def copy_cursors() -> Executable:
-    """Give the `COPIES` the cursors of their originals, except of those that are done."""
+def with_copied_cursors(new_jobs: AnySelect) -> Executable:
+    """Make *new_jobs*, which inserts `COPIES` and selects their ``id``, also copy the cursors of unsuccessful jobs.
+
+    With two statements in autocommit mode, a worker could claim a copy before it has its cursor, and start over.
+    """
     cursors = select(COPIES.c.id, STEP.c.name, STEP.c.value).where(
         IS_CURSOR,
         STEP.c.job_id == COPIES.c.job_id,
         in_array(STEP.c.job_id, select(COPIES.c.job_id).correlate(None)),
+        among(COPIES.c.id, select(new_jobs.selected_columns.id)),
         job_column("state", STEP.c.job_id) != state_literal(JobState.DONE),
     )
-    return insert(STEP).from_select(["job_id", "name", "value"], materialized(cursors))
+    copied = insert(STEP).from_select(["job_id", "name", "value"], materialized(cursors))
+    return new_jobs.add_cte(copied.cte("cursors"))

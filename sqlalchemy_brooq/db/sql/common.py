@@ -299,6 +299,11 @@ def in_array(target: ColumnElement[Any], values: AnySelect) -> ColumnElement[boo
     return target == func.any(func.array(values.scalar_subquery()))
 
 
+def among(value: ColumnElement[Any], rows: AnySelect) -> ColumnElement[bool]:
+    """Return ``value IN (rows)`` as a hash lookup. A plain IN becomes a join, which may be a quadratic nested loop."""
+    return value.in_(rows).is_(true())
+
+
 JOB_IDS: Final = select(unnest_params("job", {"id": UUID_ARRAY}).c.id)
 """Selects the elements of the array parameter ``job_id``."""
 IN_BATCH: Final = in_array(JOB.c.id, JOB_IDS)

@@ -39,6 +39,7 @@ from sqlalchemy_brooq.db.sql.common import (
     UUID_ARRAY,
     AnySelect,
     PackedArray,
+    among,
     blocked,
     cancel_where,
     in_array,
@@ -104,13 +105,13 @@ def with_new_edges(insert_jobs: Insert) -> Executable:
     return with_edges(insert_jobs, _GIVEN_EDGES)
 
 
-def with_edges(insert_jobs: Insert, edges: AnySelect) -> Executable:
+def with_edges(insert_jobs: Insert, edges: AnySelect) -> AnySelect:
     """Make *insert_jobs*, which returns IDs, also insert the *edges* of the new rows.
 
     With two statements in autocommit mode, the resolver could release a job before it has parents.
     """
     jobs = insert_jobs.cte("inserted")
-    rows = edges.where(_among(edges.selected_columns[0], select(jobs.c.id)))
+    rows = edges.where(among(edges.selected_columns[0], select(jobs.c.id)))
     return select(jobs).add_cte(insert(DEPENDENCY).from_select(list(_EDGE), rows).on_conflict_do_nothing().cte("edges"))
 
 
@@ -380,7 +381,7 @@ def blocking_values() -> dict[str, ColumnElement[Any]]:
     }
 
 
-def with_copied_edges(insert_copies: Insert) -> Executable:
+def with_copied_edges(insert_copies: Insert) -> AnySelect:
     """Apply `with_edges` to give the `COPIES` the parents of their originals."""
     edges = _edges(COPIES.c.job_id).add_columns(_EDGE.required, _EDGE.position).correlate(COPIES).lateral("original")
     return with_edges(insert_copies, select(COPIES.c.id, edges).join_from(COPIES, edges, true()))
@@ -401,7 +402,7 @@ def adopt_children() -> Executable:
         .returning(JOB.c.id, JOB.c.last_error.startswith(FAILURE_PREFIX).label("has_failed_parent"))
         .cte("children")
     )
-    moved = update(DEPENDENCY).where(of_originals, _among(_EDGE.job_id, select(children.c.id)))
+    moved = update(DEPENDENCY).where(of_originals, among(_EDGE.job_id, select(children.c.id)))
     copy_id = _first(select(COPIES.c.id).where(COPIES.c.job_id == _EDGE.parent_id))
     return select(children).add_cte(moved.values(parent_id=copy_id).cte("moved"))
 
@@ -456,8 +457,3 @@ def _first(rows: AnySelect) -> ColumnElement[Any]:
 
 def _is_one_of(state: ColumnElement[str], states: Iterable[JobState]) -> ColumnElement[bool]:
     return state.in_([state_literal(each) for each in sorted(states)])
-
-
-def _among(value: ColumnElement[Any], rows: AnySelect) -> ColumnElement[bool]:
-    # IS TRUE makes this a hash lookup. A plain IN becomes a join, which may be a quadratic nested loop.
-    return value.in_(rows).is_(true())

@@ -13,7 +13,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
 from sqlalchemy.types import Interval, Text
 
-from sqlalchemy_brooq.db.sql.batches import IS_CURSOR
+from sqlalchemy_brooq.db.sql.batches import IS_CURSOR, with_copied_cursors
 from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
     TIMESTAMP,
@@ -255,7 +255,7 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
 
 @cache
 def replay_batch() -> Executable:
-    """Insert the `COPIES` of finished jobs, with their parents; returns (id, topic, waits_for).
+    """Insert the `COPIES` of finished jobs, with their parents and cursors; returns (id, topic, waits_for).
 
     Jobs that have a replay, a cleared payload or a failed parent are skipped. The payload is copied on the server,
     because decoding it in Python could change a number.
@@ -270,7 +270,7 @@ def replay_batch() -> Executable:
     is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
     rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
     replays = insert(JOB).from_select(list(values), materialized(rows), include_defaults=False).on_conflict_do_nothing()
-    return with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for"]))
+    return with_copied_cursors(with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for"])))
 
 
 @cache

@@ -16,6 +16,7 @@ from sqlalchemy_brooq.db.sql.common import (
     TEXT_ARRAY,
     UUID_ARRAY,
     AnySelect,
+    among,
     in_array,
     in_states,
     job_column,
@@ -129,7 +130,7 @@ def mark_resolved() -> Executable:
     """Mark those of the messages of `wake_receivers` that their job will find without further help."""
     job = JOB.alias("receiver")
     is_suspended = select(_is_suspended_for(job, MESSAGE.c.name)).where(job.c.id == MESSAGE.c.job_id).scalar_subquery()
-    is_given = tuple_(*_KEY).in_(select(_GIVEN)).is_(true())  # IS TRUE: a hash lookup instead of a join
+    is_given = among(tuple_(*_KEY), select(_GIVEN))
     given = update(MESSAGE).where(in_array(MESSAGE.c.job_id, select(_GIVEN.c.job_id)), is_given)
     return given.where(or_(is_suspended, _may_suspend()).is_not(true())).values(resolved=true())
 
