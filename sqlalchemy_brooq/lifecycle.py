@@ -276,7 +276,7 @@ class QueueState:
             return
         if not self.registry.handlers.keys().isdisjoint(changes.topics):
             worker.check_for_jobs(changes.topics)
-        if changes.has_blocked:
+        if changes.wakes_resolver:
             worker.check_blocked()
         if worker.name in changes.holders:
             worker.check_leases()

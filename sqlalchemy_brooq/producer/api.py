@@ -264,7 +264,7 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
     if is_stored is None:
         raise JobNotFound(job_id)
     if is_stored:
-        _record(target, connection, JobChanges(has_blocked=True))
+        _record(target, connection, JobChanges(wakes_resolver=True))
     return bool(is_stored)
 
 

@@ -150,7 +150,7 @@ def insert_graph(
     rows = complete_graph(connection, rows)
     if _has_children(rows):
         results = _insert_parents_first(connection, rows, options)
-        changes.has_blocked = True
+        changes.wakes_resolver = True
     else:
         results = insert_rows(connection, rows, **options)
     inserted = list(zip(rows, results, strict=True))

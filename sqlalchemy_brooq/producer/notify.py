@@ -49,7 +49,7 @@ class JobChanges:
     """The topics whose workers should look for jobs."""
     holders: set[str] = field(default_factory=set)
     """The workers that hold the leases of the canceled jobs."""
-    has_blocked: bool = False
+    wakes_resolver: bool = False
     """Whether the resolver has work: some of the new jobs have parents, or a message was sent."""
     tables: set[int] = field(default_factory=set)
     """The OIDs of the job tables that were written. After the commit, the ``search_path`` may find another one."""
@@ -65,7 +65,7 @@ class JobChanges:
         self.counts.update(other.counts)
         self.topics |= other.topics
         self.holders |= other.holders
-        self.has_blocked |= other.has_blocked
+        self.wakes_resolver |= other.wakes_resolver
         self.tables |= other.tables
 
     def find_table(self, connection: Connection) -> None:
@@ -77,7 +77,7 @@ class JobChanges:
         """Return the ``NOTIFY`` payloads for these changes."""
         cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
         wakeups = self.topics.union(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_PAYLOAD_BYTES)
-        if self.has_blocked:
+        if self.wakes_resolver:
             wakeups.add(RESOLVE_WAKEUP)
         return wakeups
 
@@ -119,7 +119,7 @@ def report(connection: Connection, changes: JobChanges) -> None:
 
 
 def _publish(connection: Connection, changes: JobChanges) -> None:
-    if changes.counts or changes.topics or changes.holders or changes.has_blocked:
+    if changes.counts or changes.topics or changes.holders or changes.wakes_resolver:
         for callback in _subscribers.copy().values():
             try:
                 callback(changes, translated_schema(connection))

@@ -68,7 +68,7 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges
         for row in rows:
             copies[originals[row.id]] = row.id
             changes.count(row.topic, created=True)
-            changes.has_blocked |= bool(children or row.waits_for)
+            changes.wakes_resolver |= bool(children or row.waits_for)
         parents += inserted if children else ()
     if parents:
         _move_descendants_back(connection, parents)
