@@ -32,6 +32,8 @@ from sqlalchemy_brooq.util import short_repr
 LOAD_CURSOR: Final = load_cursor()
 SAVE_CURSOR: Final = save_cursor()
 SET_MERGE_JOINS: Final = set_merge_joins()
+_MAX_KEY_CHECKS: Final = 10
+"""How often the keys of a batch are read again. With a condition such as ``random() < 0.1``, they always differ."""
 
 
 class BatchCursor(NamedTuple):
@@ -131,8 +133,12 @@ class AttemptBatch:
         merge_joins = execute(SET_MERGE_JOINS, {"enabled": "off"}).scalar()
         types = execute(keyset.types()).one()
         keys = _find_keys(execute, keyset, after, types, limit)
-        if keyset.locks_rows:  # after waiting for a lock, PostgreSQL returns a changed key in the place of the old one
-            keys = _find_keys(execute, keyset, after, types, limit)
+        # After waiting for a lock, PostgreSQL returns a changed key in the place of the old one. Keys that are found
+        # twice were locked the first time, so they are in order.
+        for _ in range(_MAX_KEY_CHECKS if keyset.locks_rows else 0):
+            previous, keys = keys, _find_keys(execute, keyset, after, types, limit)
+            if keys == previous:
+                break
         rows = keyset.read_rows(execute(keyset.between(keys[0], keys[:size][-1], types))) if keys else []
         execute(SET_MERGE_JOINS, {"enabled": merge_joins})
         return keys, rows

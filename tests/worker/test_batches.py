@@ -6,6 +6,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -442,6 +443,25 @@ def test_rows_change_while_the_batch_waits(make_harness: MakeHarness, change: st
 
     harness.wait_for_state(job_id, "done")
     assert seen == expected
+
+
+@only_sync
+def test_keys_change_twice_while_the_batch_waits(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+    harness.transactional("t", lambda claim, session: increment(claim, session, 2))
+    (job_id,) = harness.add(Job("t"))
+    waiting = "SELECT count(*) FROM pg_stat_activity WHERE :pid = ANY(pg_blocking_pids(pid))"
+
+    with harness.engine.connect() as first, harness.engine.connect() as second:
+        first.execute(text("UPDATE item SET id = id + 100 WHERE id IN (1, 2)"))
+        second.execute(text("UPDATE item SET id = id + 100 WHERE id IN (3, 4)"))
+        harness.start()
+        for connection in (first, second):
+            eventually(partial(harness.scalar, waiting, pid=connection.scalar(func.pg_backend_pid())))
+            connection.commit()
+
+    harness.wait_for_state(job_id, "done")
+    assert counters(harness.engine) == ONCE
 
 
 @only_sync
