@@ -45,7 +45,7 @@ from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.leases import Reaper
 from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
-from sqlalchemy_brooq.worker.messages import MessageBatch
+from sqlalchemy_brooq.worker.messages import MessageResolver
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
@@ -213,7 +213,7 @@ class InlineWorker:
     def _resolve(self) -> None:
         """Wake receivers, release and cancel blocked jobs and their descendants, and enqueue hooks."""
         with short_transaction(self.engine) as connection:
-            messages, last = MessageBatch(connection), None
+            messages, last = MessageResolver(connection), None
             while last := messages.run(last):
                 pass
             batch, count = ResolverBatch(connection), -1

@@ -29,7 +29,7 @@ MessageKey = tuple[UUID, str]
 """The ``job_id`` and ``name`` of a message."""
 
 
-class MessageBatch:
+class MessageResolver:
     """Resolves due messages in the transaction of *connection*, and records what it did."""
 
     def __init__(self, connection: Connection) -> None:

@@ -37,7 +37,7 @@ from sqlalchemy_brooq.producer.replays import follow_replays
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.hooks import HookEnqueuer
-from sqlalchemy_brooq.worker.messages import MessageBatch, MessageKey
+from sqlalchemy_brooq.worker.messages import MessageKey, MessageResolver
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, Service, ServiceConnection
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
@@ -201,7 +201,7 @@ class Resolver(Service):
         cursor: MessageKey | None = None
         while not self._stopping.is_set():
             with notify.transaction(self._connection.transaction) as (connection, changes):
-                batch = MessageBatch(connection)
+                batch = MessageResolver(connection)
                 cursor = batch.run(cursor)
                 changes.topics |= batch.topics
             if batch.topics:
