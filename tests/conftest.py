@@ -24,7 +24,8 @@ from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 
 # For subprocesses. In this process, pytest's "filterwarnings" turns every warning into an error.
-DEPRECATIONS_ARE_ERRORS: Final = "error::DeprecationWarning,error::PendingDeprecationWarning"
+# WebOb imports cgi, and Sentry imports WebOb if Pyramid is installed.
+DEPRECATIONS_ARE_ERRORS: Final = "error::DeprecationWarning,error::PendingDeprecationWarning,ignore:'cgi' is deprecated"
 
 if TYPE_CHECKING:  # the module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor

@@ -32,8 +32,9 @@ def test_paginate_and_cancel_all_matches(
     page.fill("#filter-topic", "bulk.topic")
     page.check("#filter-pending")
     page.click("#filter-submit")
+    page.wait_for_url("**/jobs?*bulk.topic*")
+    expect(page.locator("[id^=select-]:not(#select-all)")).to_have_count(5)
     first = listed_ids(page)
-    assert len(first) == 5
 
     visited = [first]
     for number in (2, 3, 4):
