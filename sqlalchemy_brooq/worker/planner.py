@@ -232,7 +232,7 @@ class ClaimPlanner:
         equal_shares = prefetch > 0 and self._executor.prefetch.equal_shares
         if want >= min_batch_size(self._executor.slots + prefetch):
             return _Plan(-math.inf, want, backlogs, equal_shares)
-        if self._free_slots(self._executor.prefetch.count) > 0:
+        if min(want, self._free_slots(self._executor.prefetch.count)) > 0:  # handlers may have finished since `want`
             return _Plan(self._claimed_at + FAST_POLL_INTERVAL, want, backlogs, equal_shares)
         return _Plan(math.inf, 0, backlogs)  # every slot has work, so wait for a larger batch
 

@@ -153,7 +153,7 @@ class Simulation:
         self.now = 0.0
         monkeypatch.setattr(planner_module, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr("sqlalchemy_brooq.worker.search.random", random.Random(0))
-        executor = SimpleNamespace(slots=10, free=lambda _: 10, prefetch=Prefetch(), running=tuple)
+        self.executor = executor = SimpleNamespace(slots=10, free=lambda _: 10, prefetch=Prefetch(), running=tuple)
         self.planners = [ClaimPlanner(["t"], LimitedTopics(), cast(Any, executor), 1.0) for _ in range(workers)]
         self.statements = self.full_searches = 0
         self.latencies: list[float] = []
@@ -293,6 +293,15 @@ def test_reserved_slots_are_not_requested_twice(monkeypatch: pytest.MonkeyPatch)
     assert planner.take(3.0) is None
     planner.done(first, None, 1.0, 1.0)
     assert planner.take(3.0) == first
+
+
+def test_slots_that_become_free_during_planning(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    (planner,), _ = simulation.planners, simulation.request()  # another dispatcher has reserved all ten slots
+    free = iter([4, 14])  # it has just submitted six jobs, and then handlers finish
+    simulation.executor.free = lambda _: next(free)
+
+    assert planner.take(3.0) is None
 
 
 def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
