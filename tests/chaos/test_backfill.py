@@ -108,7 +108,7 @@ def test_every_row_is_written_once(postgres_server: LocalPostgres, tmp_path: Pat
     assert (row["state"], row["progress"]["done"]) == ("done", ROWS)
     assert query("SELECT n, count(*) FROM item GROUP BY n") == [(1, ROWS)]
     batches = query("SELECT * FROM batch ORDER BY id")
-    assert batches[-1].buffers <= 2 * batches[0].buffers
+    assert max(batch.buffers for batch in batches[-2:]) <= 2 * batches[0].buffers  # the very last one is empty
     memory = [batch.kb for batch in batches if batch.pid == batches[-1].pid]
     assert len(memory) > 50
     assert median(memory[-10:]) - median(memory[10:20]) < 5_000
