@@ -7,6 +7,7 @@ import random
 import re
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
@@ -39,13 +40,12 @@ def send(server: HealthServer, data: bytes) -> bytes:
     """Send *data* and return everything received until the connection closes."""
     with socket.create_connection(server.address, timeout=10) as client:
         received = b""
-        try:
+        with suppress(OSError):  # the server may have responded and closed the connection already
             client.sendall(data)
             client.shutdown(socket.SHUT_WR)
+        with suppress(OSError):
             while part := client.recv(65_536):
                 received += part
-        except OSError:  # the server closed the connection early
-            pass
         return received
 
 
