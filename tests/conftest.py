@@ -24,8 +24,11 @@ from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 
 # For subprocesses. In this process, pytest's "filterwarnings" turns every warning into an error.
-# WebOb imports cgi, and Sentry imports WebOb if Pyramid is installed.
-DEPRECATIONS_ARE_ERRORS: Final = "error::DeprecationWarning,error::PendingDeprecationWarning,ignore:'cgi' is deprecated"
+# Pyramid imports cgi and pkg_resources, and Sentry imports Pyramid if it is installed.
+DEPRECATIONS_ARE_ERRORS: Final = (
+    "error::DeprecationWarning,error::PendingDeprecationWarning,ignore:'cgi' is deprecated,"
+    "ignore:pkg_resources is deprecated,ignore:Deprecated call to `pkg_resources"
+)
 
 if TYPE_CHECKING:  # the module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor
