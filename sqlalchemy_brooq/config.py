@@ -328,6 +328,9 @@ def _declared(owner: Any) -> Mapping[str, Setting[Any, Any]]:
 class Config(_Settings):
     """The settings of a queue, given as keyword arguments. Instances are immutable.
 
+    Most applications change only a few: ``workers`` for throughput, ``max_attempts`` for retries, ``attempt_timeout``
+    and ``shutdown_grace`` for long jobs, and ``retention_ttl`` for the size of the table.
+
     A duration is a ``timedelta`` or a string with a unit, such as ``"30s"`` or ``"1h30m"``; the attribute is always a
     ``timedelta``, which is ``timedelta.max`` for a timeout of ``"never"``. Defaults that derive from other settings are
     recomputed by ``dataclasses.replace``.
@@ -532,6 +535,9 @@ class _HandlerOnlyOptions(_Settings):
 @_settings_class
 class HandlerOptions(_HandlerOnlyOptions):
     """The options of a handler, given as keyword arguments. ``None`` selects the queue's setting.
+
+    The most common options are ``transactional`` for writes that happen exactly once, ``max_attempts`` and ``backoff``
+    for retries, ``attempt_timeout`` for long jobs, ``cron`` for periodic ones, and ``rate_limit`` for an API's quota.
 
     Durations are given as for `Config`. Instances are immutable.
 

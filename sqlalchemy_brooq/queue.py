@@ -188,6 +188,14 @@ class Queue:
         A ``transactional`` task takes the session first. A return value other than ``None`` is stored, unless
         ``keep_result`` is false.
 
+        The most common options are:
+
+        - for retries and time limits: ``max_attempts``, ``backoff``, ``retry_on`` and ``attempt_timeout``;
+        - for writes that happen exactly once: ``transactional``;
+        - for periodic jobs: ``cron`` or ``every``;
+        - for limits across all workers: ``rate_limit`` and ``global_concurrency``;
+        - against duplicates: ``unique_key`` or ``idempotency_key``.
+
         Args:
             topic: By default the function's name in lower case, without leading underscores.
             options: The options of `HandlerOptions`, and defaults for the keywords of `Job`, except ``available_at``,

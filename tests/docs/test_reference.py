@@ -18,6 +18,7 @@ from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.config import OPTIONS, SETTINGS, Setting
 from sqlalchemy_brooq.models import JOB, STORAGE_PARAMETERS
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, JobState
+from sqlalchemy_brooq.tasks import JobKeywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from tests.support.doc_pages import blocks, read_table
 from tests.support.processes import ROOT
@@ -28,9 +29,19 @@ DOCS = ROOT / "docs"
 
 def test_settings_table() -> None:
     page = DOCS / "reference/settings.md"
+    settings = [[f"`{row.variable}`", *setting_cells(row)] for row in SETTINGS.values()]
+    options = [[f"`{row.name}`", *setting_cells(row)] for row in OPTIONS.values()]
 
-    assert read_table(page, "variable") == [[f"`{row.variable}`", *setting_cells(row)] for row in SETTINGS.values()]
-    assert read_table(page, "option") == [[f"`{row.name}`", *setting_cells(row)] for row in OPTIONS.values()]
+    assert sorted(read_table(page, "variable")) == sorted(settings)
+    assert sorted(read_table(page, "option")) == sorted(options)
+
+
+def test_defaults_of_the_most_used_settings() -> None:
+    defaults = {name: row.default_text for name, row in {**OPTIONS, **SETTINGS}.items()}
+    defaults |= dict.fromkeys(JobKeywords.__optional_keys__, "none")
+
+    for link, _, default, _ in read_table(DOCS / "reference/settings.md", "name"):
+        assert default == defaults[link.split("`")[1]], link
 
 
 def setting_cells(row: Setting[object, object]) -> list[str]:

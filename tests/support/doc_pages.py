@@ -99,10 +99,10 @@ def creates_table(page: Path) -> bool:
 
 
 def read_table(page: Path, first: str) -> list[list[str]]:
-    """Return the cells of the one table of *page* whose first column is called *first*."""
+    """Return the rows of the tables of *page* whose first column is called *first*."""
     found = re.findall(rf"^\| {first} \|.*\n\|[-|]+\n((?:\|.*\n)+)", page.read_text(), re.MULTILINE)
-    assert len(found) == 1, f"{page} has {len(found)} tables that begin with {first!r}"
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in found[0].splitlines()]
+    assert found, f"{page} has no table that begins with {first!r}"
+    return [[cell.strip() for cell in line.strip("|").split("|")] for line in "".join(found).splitlines()]
 
 
 class PageRunner:
