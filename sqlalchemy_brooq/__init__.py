@@ -50,6 +50,7 @@ from sqlalchemy_brooq.producer.api import (
     areplay,
     aresume,
     asend,
+    aset_limits,
     cancel,
     enqueue,
     enqueue_many,
@@ -57,6 +58,7 @@ from sqlalchemy_brooq.producer.api import (
     replay,
     resume,
     send,
+    set_limits,
 )
 from sqlalchemy_brooq.queue import Queue, service_app
 from sqlalchemy_brooq.schedules import Schedule
@@ -124,6 +126,7 @@ __all__ = [
     "areplay",
     "aresume",
     "asend",
+    "aset_limits",
     "cancel",
     "current_claim",
     "delay_of",
@@ -138,6 +141,7 @@ __all__ = [
     "resume",
     "send",
     "service_app",
+    "set_limits",
     "set_schema",
     "tracing",
 ]

@@ -465,6 +465,18 @@ PAUSE: Final = _MovableTable(
 )
 """The paused topics."""
 
+OVERRIDE: Final = _MovableTable(
+    "brooq_override",
+    metadata,
+    sa.Column("topic", sa.Text, primary_key=True),
+    sa.Column("rate_limit", sa.Text),
+    sa.Column("global_concurrency", sa.Integer),
+    sa.Column("changed_by", sa.Text),
+    sa.Column("reason", sa.Text),
+    sa.Column("changed_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+)
+"""The limits from `set_limits`. They are not in ``brooq_limit``, where an uncommitted change would block claims."""
+
 DEPENDENCY: Final = _MovableTable(
     "brooq_dependency",
     metadata,

@@ -1,4 +1,4 @@
-"""The public functions that enqueue, cancel and replay jobs, send them messages, and pause and resume topics.
+"""The public functions that enqueue, cancel and replay jobs, send them messages, and pause and limit topics.
 
 They run in the transaction of the application's session or connection. Arguments are validated before any SQL is sent,
 so invalid input never aborts that transaction. The async functions call the sync ones through ``run_sync()``.
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, TypeVar, cast
 from uuid import UUID
@@ -25,6 +25,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
+from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable, mark_misuse
@@ -37,6 +38,7 @@ from sqlalchemy_brooq.models import (
     validate_name,
     validate_topic,
 )
+from sqlalchemy_brooq.overrides import validate_override
 from sqlalchemy_brooq.payload import encode_payload
 from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
 from sqlalchemy_brooq.producer import session as orm
@@ -306,6 +308,59 @@ def resume(session: SessionLike, topic: TopicLike) -> bool:
     return was_paused
 
 
+def set_limits(
+    session: SessionLike,
+    topic: TopicLike,
+    *,
+    rate_limit: str | None = None,
+    global_concurrency: int | None = None,
+    by: str | None = None,
+    reason: str | None = None,
+) -> bool:
+    """Replace the override of the limits of *topic*, in the transaction of *session*.
+
+    Each given limit wins over the one in the topic's code, if there is one. A call without limits removes the override.
+    Workers obey within two seconds of the commit, and jobs that are running continue. The override outlasts restarts.
+
+    Args:
+        session: As for `enqueue`.
+        topic: A task or any valid topic, even one without jobs or a handler.
+        rate_limit: A rate such as ``"5/s"``. It uses the default burst, whatever the ``rate_burst`` in the code.
+        global_concurrency: How many jobs of the topic may run across all workers.
+        by: Who made the change. It is stored with the override, and shown to operators.
+        reason: Why, likewise.
+
+    Returns:
+        Whether this call changed anything.
+
+    Raises:
+        ConfigError: A limit is invalid.
+        InvalidJob: *topic*, *by* or *reason* is invalid.
+        TypeError: *session* has the wrong type.
+    """
+    limits = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
+    return change_limits(resolve_session("set_limits", session), topic, limits, by=by, reason=reason)
+
+
+def change_limits(
+    target: Session | Connection, topic: TopicLike, limits: Mapping[str, Any], *, by: str | None, reason: str | None
+) -> bool:
+    """Like `set_limits`, but keep the limits of the override that *limits* does not name. ``None`` removes one."""
+    topic = validate_topic(topic)
+    validate_override(limits)
+    extensions.announce_write(target)
+    connection = orm.get_connection(target)
+    use_tables(connection.dialect)
+    if any(limits.values()):
+        changed = connection.scalar(overrides_sql.set_values(topic, {**limits, "changed_by": by, "reason": reason}))
+    else:
+        changed = connection.scalar(overrides_sql.clear_values(topic, limits, by, reason))
+        connection.execute(overrides_sql.delete_empty(topic))
+    if changed:
+        _record(target, connection, JobChanges(topics={topic}))
+    return bool(changed)
+
+
 async def aenqueue(session: AsyncSessionLike, job: Job) -> Enqueued:
     """`enqueue` in the transaction of an async session."""
     return await run_sync("aenqueue", session, lambda target: enqueue(target, job))
@@ -339,6 +394,22 @@ async def apause(session: AsyncSessionLike, topic: TopicLike) -> bool:
 async def aresume(session: AsyncSessionLike, topic: TopicLike) -> bool:
     """`resume` in the transaction of an async session."""
     return await run_sync("aresume", session, lambda target: resume(target, topic))
+
+
+async def aset_limits(
+    session: AsyncSessionLike,
+    topic: TopicLike,
+    *,
+    rate_limit: str | None = None,
+    global_concurrency: int | None = None,
+    by: str | None = None,
+    reason: str | None = None,
+) -> bool:
+    """`set_limits` in the transaction of an async session."""
+    limits = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
+    return await run_sync(
+        "aset_limits", session, lambda target: change_limits(target, topic, limits, by=by, reason=reason)
+    )
 
 
 def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:

@@ -18,13 +18,14 @@ from flask import current_app
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
-from sqlalchemy_brooq.admin import bulk, jobs, schedules, stats
+from sqlalchemy_brooq.admin import bulk, jobs, limits, schedules, stats
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
+from sqlalchemy_brooq.overrides import describe_limits, split_override
 from sqlalchemy_brooq.states import CANCELABLE, Enqueued, JobState
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
@@ -179,6 +180,29 @@ class Backend:
         """Pause or resume a topic, and return whether that changed anything."""
         event = "paused" if paused else "resumed"
         return self._change(event, f"topics={topic}", user, bulk.set_paused, topic, paused, self._timeout)
+
+    def list_limits(self, topics: Collection[str] = ()) -> list[limits.TopicLimits]:
+        """Return the limits of each of *topics*; by default, of all topics that have some."""
+        return self._query(limits.topic_limits, topics)
+
+    def set_limits(
+        self,
+        topic: str,
+        user: str,
+        *,
+        rate_limit: str | None = None,
+        global_concurrency: int | None = None,
+        reason: str | None = None,
+    ) -> bool:
+        """Replace a topic's override, or remove it if no limit is given. Return whether that changed anything."""
+        values = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
+        given, problems = split_override(values)
+        if problems:
+            raise InvalidQuery("; ".join(problems))
+        subject = f"topics={topic} {describe_limits(given) or '(override removed)'}"
+        return self._change(
+            "limited", subject, user, limits.change_override, topic, values, user, reason, self._timeout
+        )
 
     def list_schedules(self, search: ScheduleSearch) -> schedules.SchedulePage:
         """Return a page of schedules."""

@@ -40,6 +40,11 @@ def live(topic: str | None = None) -> AnySelect:
     return workers if topic is None else workers.where(WORKERS.c.topics.contains([topic]))
 
 
+def declared_limits() -> AnySelect:
+    """Select (topics, limits) of the live workers, newest first."""
+    return select(WORKERS.c.topics, WORKERS.c.limits).where(_IS_LIVE).order_by(WORKERS.c.started_at.desc())
+
+
 def served_topics() -> AnySelect:
     """Select the topics that have a live worker."""
     return select(func.jsonb_array_elements_text(WORKERS.c.topics)).where(_IS_LIVE)

@@ -78,6 +78,17 @@ def _tables(metadata: sa.MetaData) -> list[sa.Table]:
         sa.Index("brooq_message_unresolved", "name", "job_id", postgresql_where=sa.text("NOT resolved")),
     )
     sa.Table(
+        "brooq_override",
+        metadata,
+        sa.Column("topic", sa.Text(), nullable=False),
+        sa.Column("rate_limit", sa.Text()),
+        sa.Column("global_concurrency", sa.Integer()),
+        sa.Column("changed_by", sa.Text()),
+        sa.Column("reason", sa.Text()),
+        sa.Column("changed_at", sa.DateTime(timezone=True), nullable=False, server_default=sa.func.now()),
+        sa.PrimaryKeyConstraint("topic", name="brooq_override_pkey"),
+    )
+    sa.Table(
         "brooq_wait",
         metadata,
         sa.Column("job_id", sa.Uuid(), nullable=False),
