@@ -17,7 +17,7 @@ from uuid import UUID
 
 from sqlalchemy import Executable
 
-from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, fetch_rows
+from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso, indent_json
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
@@ -129,21 +129,12 @@ class Relatives:
     has_more: bool
 
 
-@dataclass(frozen=True, slots=True)
-class RelatedJob:
-    """A reference to another job."""
-
-    id: UUID
-    state: JobState
-
-
 @dataclass(kw_only=True)
 class JobDetails(JobView):
     """A job with all its fields, its latest steps and messages (oldest first) and its related jobs."""
 
     chained_by: str | None
     replays: str | None
-    replayed_by: RelatedJob | None
     on_failure: str | None
     hook: RelatedJob | None
     hook_for: str | None
@@ -214,7 +205,6 @@ def get_details(
     parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
     details = JobDetails.from_row(
         row,
-        replayed_by=row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state)),
         hook=row.hook_state and RelatedJob(row.hook_id, JobState(row.hook_state)),
         reason=_explain(fetch, row, parents, messages),
         scheduled_at=_parse_timestamp(row.scheduled_at),

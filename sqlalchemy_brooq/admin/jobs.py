@@ -25,7 +25,7 @@ from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
-from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, TimeBound
+from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, TimeBound, Waiting
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr
@@ -59,6 +59,7 @@ class JobQuery:
 
     topics: tuple[str, ...] = ()
     states: frozenset[JobState] = frozenset()
+    waiting: Waiting | None = None
     key: str | None = None
     """The exact idempotency key, or the unique key of an unfinished job."""
     created_since: TimeBound | None = None
@@ -78,6 +79,8 @@ class JobQuery:
                 raise InvalidQuery("a payload path must be names separated by dots, such as customer.id")
             if len(self.payload) > MAX_PATHS or path.count(".") >= MAX_PATH_DEPTH:
                 raise InvalidQuery(f"a payload filter can have at most {MAX_PATHS} paths of {MAX_PATH_DEPTH} names")
+        if self.waiting and not self.possible_states:
+            raise InvalidQuery(f"only pending and failed jobs can be {self.waiting}")
         if not self.possible_states:
             states = ", ".join(sorted(self.states))
             raise InvalidQuery(f"ended_since and ended_until only apply to finished jobs, got state {states}")
@@ -91,6 +94,8 @@ class JobQuery:
     def possible_states(self) -> frozenset[JobState]:
         """The states that a matching job can be in."""
         states = self.states or frozenset(JobState)
+        if self.waiting:
+            states &= CLAIMABLE
         return states & TERMINAL if self.has_end_range else states
 
     @property
@@ -117,10 +122,19 @@ class JobQuery:
         return [
             *jobs_sql.match_topics(self.topics, self.key),
             *jobs_sql.match_states(self.possible_states, ended),
+            *([] if self.waiting is None else [jobs_sql.match_waiting(self.waiting)]),
             *jobs_sql.match_range("created_at", self.created_since, self.created_until, now),
             *(jobs_sql.match_payload(path.split("."), value) for path, value in self.payload),
             *([] if self.error_type is None else [jobs_sql.error_type() == self.error_type]),
         ]
+
+
+@dataclass(frozen=True, slots=True)
+class RelatedJob:
+    """A reference to another job."""
+
+    id: UUID
+    state: JobState
 
 
 @dataclass(kw_only=True)
@@ -128,6 +142,8 @@ class JobView:
     """A snapshot of a job. The key, error, payload and result are only present on request; masked values are •••.
 
     `is_ready` means that a worker may claim the job now, and `is_blocked` that it waits for its parents.
+    `is_worker_gone` means that it is processing, but its worker is not among the live ones. That is also the case
+    while a worker shuts down.
     """
 
     id: UUID
@@ -138,6 +154,7 @@ class JobView:
     requeues: int
     is_ready: bool = False
     is_blocked: bool = False
+    is_worker_gone: bool = False
     created_at: datetime
     available_at: datetime
     claimed_at: datetime | None
@@ -146,6 +163,7 @@ class JobView:
     ran_seconds: float | None = None
     locked_by: str | None
     locked_until: datetime | None
+    replayed_by: RelatedJob | None = None
     idempotency_key: str | None = OMITTED
     last_error: str | None = OMITTED
     payload: Any = OMITTED
@@ -163,6 +181,7 @@ class JobView:
     def from_row(cls, row: Any, **overrides: Any) -> Self:
         """Take each field from *overrides*, or else from the column of the same name."""
         values = row._asdict() | overrides
+        values["replayed_by"] = row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state))
         values |= {name: RawJson(values[name]) for name in JSON_FIELDS if values.get(name) is not None}
         return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
 

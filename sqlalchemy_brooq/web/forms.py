@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, NonNegativeInt
 from werkzeug.datastructures import MultiDict
 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
-from sqlalchemy_brooq.states import CANCELABLE, TERMINAL, JobState
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import Action
 from sqlalchemy_brooq.web.schemas import JobSearch, validate
 
@@ -24,6 +24,7 @@ class SearchForm(BaseModel):
     """The search fields as entered, so that invalid input can be displayed again. `to_query` validates them."""
 
     topic: str = ""
+    waiting: str = ""
     key: str = ""
     error_type: str = ""
     path: str = ""
@@ -53,12 +54,13 @@ class SearchForm(BaseModel):
     @property
     def cancelable_states(self) -> frozenset[JobState]:
         """The states that canceling all matches applies to."""
-        return frozenset() if self.clock == "ended" else CANCELABLE.intersection(self.states or CANCELABLE)
+        states = CLAIMABLE if self.waiting else CANCELABLE
+        return frozenset() if self.clock == "ended" else states.intersection(self.states or states)
 
     @property
     def replayable_states(self) -> frozenset[JobState]:
         """The states that replaying all matches applies to: only ``dead`` unless states are selected."""
-        return TERMINAL.intersection(self.states or [JobState.DEAD])
+        return frozenset() if self.waiting else TERMINAL.intersection(self.states or [JobState.DEAD])
 
     def to_query(self) -> JobQuery:
         """Return the query, or raise `InvalidQuery`."""
@@ -72,6 +74,7 @@ class SearchForm(BaseModel):
         search = {
             "topic": [self.topic] if self.topic else [],
             "state": self.states,
+            "waiting": self.waiting,
             "key": self.key,
             "error_type": self.error_type,
             "payload": {self.path: self.value} if self.path else {},

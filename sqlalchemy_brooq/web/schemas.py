@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
+from sqlalchemy_brooq.db.sql.jobs import Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
@@ -117,6 +118,7 @@ class RequestModel(BaseModel):
 class _JobFilter(RequestModel):
     topics: list[_Name] = Field([], min_length=1, description="Only jobs with one of these topics. Omit it for all.")
     states: list[Any] = []
+    waiting: Waiting | None = Field(None, description="Only waiting jobs that are ready, scheduled or blocked.")
     key: _Name | None = Field(None, description="Only jobs that hold this idempotency or unique key.")
     error_type: _Name | None = Field(None, description="Only jobs whose last error has this exception type.")
     created_since: _TimeBound | None = Field(None, description="Only jobs enqueued since this timestamp or age.")
@@ -131,6 +133,7 @@ class _JobFilter(RequestModel):
         return JobQuery(
             topics=tuple(self.topics),
             states=frozenset(map(JobState, self.states)),
+            waiting=self.waiting,
             key=self.key,
             error_type=self.error_type,
             payload=tuple(self.payload.items()),

@@ -76,6 +76,8 @@ def test_jobs_json(engine: Engine, database_url: URL) -> None:
         "requeues": 0,
         "is_ready": False,
         "is_blocked": False,
+        "is_worker_gone": True,
+        "replayed_by": None,
         "locked_by": "w1",
         "idempotency_key": "k",
         "payload": {"n": 1.5},

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
@@ -36,6 +36,7 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
 from sqlalchemy_brooq.db.sql.messages import messages_and_waits
+from sqlalchemy_brooq.db.sql.workers import worker_gone
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, DEPENDENCY, JOB, OPTION_COLUMNS, STEP
 from sqlalchemy_brooq.states import (
     CANCELABLE,
@@ -52,6 +53,8 @@ from sqlalchemy_brooq.states import (
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 TimeBound: TypeAlias = datetime | timedelta
 """An aware timestamp, or an age measured on the database clock."""
+Waiting: TypeAlias = Literal["ready", "scheduled", "blocked"]
+"""What a ``pending`` or ``failed`` job waits for: a worker, its time or its parents."""
 
 PRIVATE_FIELDS: Final[Mapping[str, str]] = {
     "key": "idempotency_key",
@@ -117,6 +120,14 @@ def match_states(states: frozenset[JobState], if_finished: Conditions) -> Condit
     return [or_(*(and_(in_states(states & group), *extra) for group, extra in groups.items() if states & group))]
 
 
+def match_waiting(waiting: Waiting) -> ColumnElement[bool]:
+    """Match the jobs that are ready, scheduled or blocked, among those that can be claimed."""
+    if waiting == "blocked":
+        return blocked()
+    is_due = JOB.c.available_at <= func.now()
+    return is_due if waiting == "ready" else and_(~is_due, JOB.c.waits_for.is_(None))
+
+
 def match_range(name: str, since: TimeBound | None, until: TimeBound | None, now: datetime | None) -> Conditions:
     """Match jobs whose column *name* lies in [*since*, *until*). Ages count back from *now*, by default ``now()``."""
     origin = func.now() if now is None else bindparam(None, now, TIMESTAMP)
@@ -150,7 +161,6 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(counts.scalar_subquery().label("batch_counts"))
-        .add_columns(_REPLAY.c.id.label("replay_id"), _REPLAY.c.state.label("replay_state"))
         .add_columns(JOB.c.hook_id, job_column("state", JOB.c.hook_id).label("hook_state"))
         .outerjoin_from(JOB, _REPLAY, _IS_REPLAY)
         .where(JOB.c.id == job_id)
@@ -201,11 +211,13 @@ def page(where: Conditions, private: Collection[str], limit: int, *, by_end: boo
     """
     key = (JOB.c.updated_at, JOB.c.id) if by_end else (JOB.c.id,)
     ended = func.to_jsonb(JOB.c.updated_at).op("#>>")(literal_column("'{}'")).label("ended")
-    statement = _select_jobs(private).add_columns(ended).where(*where)
+    order = [column.desc() for column in key]
+    ids = select(JOB.c.id).where(*where).order_by(*order).limit(limit).correlate(None)
     if after:
         values = (cast(bindparam(None, value), column.type) for value, column in zip(after, key, strict=True))
-        statement = statement.where(tuple_(*key) < tuple_(*values))
-    return statement.order_by(*(column.desc() for column in key)).limit(limit)
+        ids = ids.where(tuple_(*key) < tuple_(*values))
+    # In a single SELECT, the columns could be computed for all matches before they are sorted.
+    return _select_jobs(private).add_columns(ended).where(in_array(JOB.c.id, ids)).order_by(*order)
 
 
 def longest_running(limit: int) -> AnySelect:
@@ -282,12 +294,16 @@ def job_statuses() -> AnySelect:
 
 def _select_jobs(private: Collection[str], *, max_bytes: int | None = MAX_LISTED_BYTES) -> AnySelect:
     timestamps = JOB.c["available_at", "claimed_at", "locked_until", "created_at", "updated_at"]
+    replay = select(_REPLAY.c.id, _REPLAY.c.state).where(_IS_REPLAY).limit(1).correlate(JOB).lateral()
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
         *(clamp_nullable(column).label(column.name) for column in timestamps),
         func.now().label("as_of"),
         blocked().label("is_blocked"),
-    )
+        worker_gone().label("is_worker_gone"),
+        replay.c.id.label("replay_id"),
+        replay.c.state.label("replay_state"),
+    ).outerjoin_from(JOB, replay, true())
     for name in sorted(set(private)):
         column = JOB.c[PRIVATE_FIELDS[name]]
         value = _json_text(column, max_bytes) if name in JSON_FIELDS else column

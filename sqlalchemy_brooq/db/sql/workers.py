@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from sqlalchemy import delete, func, select
+from sqlalchemy import and_, delete, exists, func, select
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import Executable
+from sqlalchemy.sql.expression import ColumnElement, Executable
 
 from sqlalchemy_brooq.db.sql.common import AnySelect, leased
 from sqlalchemy_brooq.models import JOB, WORKERS
@@ -43,6 +43,14 @@ def live(topic: str | None = None) -> AnySelect:
 def declared_limits() -> AnySelect:
     """Select (topics, limits) of the live workers, newest first."""
     return select(WORKERS.c.topics, WORKERS.c.limits).where(_IS_LIVE).order_by(WORKERS.c.started_at.desc())
+
+
+def worker_gone() -> ColumnElement[bool]:
+    """Match running jobs whose worker is not listed.
+
+    This proves nothing: a worker also leaves the list when it begins to stop, or if it cannot write its row.
+    """
+    return and_(leased(), ~exists().where(WORKERS.c.name == JOB.c.locked_by, _IS_LIVE).correlate(JOB))
 
 
 def served_topics() -> AnySelect:
