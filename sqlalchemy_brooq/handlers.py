@@ -8,8 +8,8 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from types import MappingProxyType, SimpleNamespace
-from typing import Any, Final, NoReturn, Protocol, TypeVar, get_type_hints, overload
+from types import MappingProxyType
+from typing import Any, Final, NoReturn, Protocol, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -17,14 +17,22 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, RegistrationError
-from sqlalchemy_brooq.payload import ReturnType, is_payload_type, union_classes
+from sqlalchemy_brooq.payload import ReturnType, is_payload_type
 from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
 from sqlalchemy_brooq.util import suggest
-from sqlalchemy_brooq.util.signatures import get_signature
+from sqlalchemy_brooq.util.signatures import (
+    POSITIONAL,
+    can_receive,
+    evaluate_annotation,
+    get_signature,
+    is_generator,
+    is_subclass,
+    qualified_name,
+    union_classes,
+)
 from sqlalchemy_brooq.worker.attempt import Handler
 from sqlalchemy_brooq.worker.middleware import Middleware
 
-POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 TASK_HINT: Final = "for a function with ordinary arguments, use @queue.task"
 _PAYLOAD_HINT: Final = "for typed arguments, use @queue.task, or call Model.model_validate(claim.payload)"
 
@@ -121,7 +129,7 @@ class Registry:
 
     def add_middleware(self, function: Middleware, topics: str, *, outermost: bool) -> None:
         """Wrap the present and future handlers that match *topics*, or raise `RegistrationError`."""
-        if not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)):
+        if not is_generator(function):
             raise RegistrationError(f"middleware must be a generator function that yields once, got {function!r}")
         try:
             get_signature(function).bind("claim")
@@ -211,7 +219,7 @@ def check_callable(function: Callable[..., Any]) -> None:
     """Raise `TypeError` unless calling *function* runs it."""
     if not callable(function):
         raise TypeError(f"{function!r} is not a function")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if is_generator(function):
         raise TypeError(f"{function!r} is a generator and would never run")
 
 
@@ -246,20 +254,6 @@ def check_session_type(hints: dict[str, Any], function: Callable[..., Any]) -> N
             raise TypeError(f"parameter {name!r} of {kind} handler must be {expected.__name__}, got {hint.__name__}")
 
 
-def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
-    """Return the evaluated annotation, or the exception, which matters only for the arguments of a task."""
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return evaluate_annotation(annotation, function.func)
-    if not inspect.isroutine(function):
-        function = inspect.unwrap(type(function).__call__)
-    holder = SimpleNamespace(__annotations__={"value": Any if annotation is inspect.Parameter.empty else annotation})
-    try:
-        return get_type_hints(holder, getattr(function, "__globals__", {}), {}, include_extras=True)["value"]
-    except Exception as error:  # noqa: BLE001 - an annotation can be any expression
-        return error
-
-
 def _evaluate_return_annotation(function: Callable[..., Any]) -> Any:
     try:
         return evaluate_annotation(get_signature(function).return_annotation, function)
@@ -267,27 +261,8 @@ def _evaluate_return_annotation(function: Callable[..., Any]) -> Any:
         return Any
 
 
-def can_receive(hint: Any, *classes: type) -> bool:
-    """Return whether a parameter annotated with *hint* may be meant for an instance of one of *classes*."""
-    return any(
-        not isinstance(cls, type) or cls in (Any, object) or Protocol in cls.__bases__ or issubclass(cls, classes)
-        for cls in union_classes(hint)
-    )
-
-
-def qualified_name(function: Callable[..., Any]) -> str:
-    """Return the module and name of *function*, for messages."""
-    function = inspect.unwrap(function)
-    return f"{function.__module__}.{function.__qualname__}" if inspect.isroutine(function) else repr(function)
-
-
 def _is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-
-
-def is_subclass(hint: Any, *classes: type) -> bool:
-    """Like ``issubclass``, for any annotation."""
-    return isinstance(hint, type) and issubclass(hint, classes)
 
 
 # The static types of `Queue.handler`. A handler that takes only a claim, or a claim and a session, keeps its own type.

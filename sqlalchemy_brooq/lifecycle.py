@@ -67,7 +67,7 @@ class QueueState:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._lifespans: Lifespans | None = None  # unless they belong to a group
-        self._cancel_start: threading.Event | None = None  # while the queue is starting
+        self._start_canceled: threading.Event | None = None
         self._unsubscribe: Callable[[], object] = lambda: None
         register_after_fork(self._reset_after_fork)
 
@@ -102,7 +102,7 @@ class QueueState:
         worker_engine: Engine | None,
     ) -> None:
         """Use the database of *engine*, as `Queue.bind` describes."""
-        if self._cancel_start is not None:  # the holder of the lock may be waiting for the caller
+        if self._is_starting:  # the holder of the lock may be waiting for the caller
             raise LifecycleError("cannot bind a queue that is starting: call bind() before start(), not in a lifespan")
         session_factory, worker_engine = session_factory or self._session_factory, worker_engine or self._worker_engine
         database = Database(engine, session_factory, worker_engine, self.registry.session_classes)
@@ -180,10 +180,14 @@ class QueueState:
                 if self._database is not None:
                     self._database.close()
 
+    @property
+    def _is_starting(self) -> bool:
+        return self._start_canceled is not None
+
     @contextlib.contextmanager
     def _before_start(self, error: Exception) -> Iterator[None]:
         """Hold the lock, or raise *error* if the queue was started."""
-        if self._cancel_start is not None:  # the caller may be a lifespan, for which the holder of the lock waits
+        if self._is_starting:  # the caller may be a lifespan, for which the holder of the lock waits
             raise error
         with self._lock:
             if self.worker is not None or self.is_closed:
@@ -202,11 +206,11 @@ class QueueState:
             use_tables(self.database.engine.dialect)
             self.database.check_pool()
             self.database.check_sessions(has_transactional=self.registry.has_transactional)
-            self._cancel_start = canceled
+            self._start_canceled = canceled
             try:
                 yield
             finally:
-                self._cancel_start = None
+                self._start_canceled = None
 
     def _start_worker(self, lifespans: Lifespans, options: RunOptions, is_canceled: Callable[[], bool]) -> Worker:
         context = lifespans.enter(self.registry.lifespans, is_canceled)
@@ -235,7 +239,7 @@ class QueueState:
     def _reset_after_fork(self) -> None:
         """Reset the queue in a forked child process: the worker and its connections belong to the parent."""
         self._lock = threading.Lock()
-        self._lifespans = self._cancel_start = None
+        self._lifespans = self._start_canceled = None
         worker, self.worker, self._loop = self.worker, None, None
         if worker is not None:
             worker.detach_after_fork()
@@ -249,7 +253,7 @@ class QueueState:
         worker = self.worker
         if worker is not None and in_handler_of(worker.name):
             raise LifecycleError("stop() in a handler would deadlock; stop the queue from another thread")
-        if (canceled := self._cancel_start) is not None:
+        if (canceled := self._start_canceled) is not None:
             canceled.set()
 
     def _stop(self) -> StopReport | None:
@@ -277,7 +281,7 @@ class QueueState:
         if not self.registry.handlers.keys().isdisjoint(changes.topics):
             worker.check_for_jobs(changes.topics)
         if changes.wakes_resolver:
-            worker.check_blocked()
+            worker.wake_resolver()
         if worker.name in changes.holders:
             worker.check_leases()
 

@@ -18,11 +18,14 @@ from typing import Any, Final
 
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.handlers import qualified_name
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util import forks
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.util.signatures import get_signature
+from sqlalchemy_brooq.util.signatures import (
+    get_signature,
+    is_generator,
+    qualified_name,
+)
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, running_loop
 from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT
 
@@ -43,7 +46,7 @@ class StartCanceled(LifecycleError):  # noqa: N818 - like the public errors
 
 def validate_lifespan(function: LifespanFunction) -> None:
     """Raise `RegistrationError` unless *function* is a generator function without arguments."""
-    if not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)):
+    if not is_generator(function):
         raise RegistrationError(
             "a lifespan must be a generator function that yields once, without @contextmanager or"
             f" @asynccontextmanager, got {qualified_name(function)}"

@@ -696,14 +696,11 @@ def is_plain(job: Job) -> bool:
     return not parents_of(job) and all(values.get(name) is None for name in _NOT_PLAIN_COLUMNS)
 
 
-def conflict_key(job: Job) -> str | None:
-    """Return the key on which writing the new *job* may have to wait for another transaction."""
-    identity = key_identity(job)
-    return identity[1] if identity else None
+def conflict_key(job: Job) -> tuple[str, str, str] | None:
+    """Return (topic, key, column) if the new *job* has a key with a unique index. It is equal for duplicates.
 
-
-def key_identity(job: Job) -> tuple[str, str, str] | None:
-    """Return (topic, key, column) for the `conflict_key` of the new *job*. It is equal for jobs that are duplicates."""
+    Writing such a job may have to wait for another transaction.
+    """
     values = job.__dict__
     for name in CONFLICT_COLUMNS:
         if key := values.get(name):

@@ -70,6 +70,10 @@ class Outcome:
 
 SUCCESS: Final = Outcome(Event.DONE)
 """The outcome of a job that has succeeded, without a result. Most attempts end with this object."""
+RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
+"""The outcome that makes a job pending again without counting the attempt."""
+RETURNED: Final = replace(RELEASED, returned=True)
+"""The outcome of a prefetched job that did not start in time."""
 NEXT_BATCH: Final = Outcome(Event.REQUEUED, next_batch=True)
 """The outcome of a batch that more rows may follow."""
 JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")

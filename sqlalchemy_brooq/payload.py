@@ -22,11 +22,14 @@ from datetime import date
 from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property, lru_cache, partial
-from types import NoneType, UnionType
-from typing import Annotated, Any, Final, NamedTuple, NewType, Union, get_args, get_origin
+from types import NoneType
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
+from sqlalchemy_brooq.util.signatures import (
+    union_classes,
+)
 from sqlalchemy_brooq.util.values import (
     JSON_SCALARS,
     REDACTED_KEY,
@@ -259,20 +262,6 @@ def is_payload_type(annotation: Any) -> bool:
     """Return whether *annotation* is a model or a union of models, optionally with ``None``."""
     classes = union_classes(annotation)
     return bool(classes) and all(map(_is_model, classes))
-
-
-def union_classes(annotation: Any) -> list[Any]:
-    """Return the classes other than ``None`` that *annotation* allows, looking through ``Annotated`` and aliases."""
-    origin = get_origin(annotation) or annotation
-    if origin in (Union, UnionType):
-        return [cls for member in get_args(annotation) for cls in union_classes(member)]
-    if origin is Annotated:
-        return union_classes(annotation.__origin__)
-    if isinstance(origin, NewType):
-        return union_classes(origin.__supertype__)
-    if type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions
-        return union_classes(origin.__value__)
-    return [] if origin is NoneType else [origin]
 
 
 def _is_convertible(value: Any) -> bool:
@@ -681,13 +670,6 @@ def _format_msgspec_error(text: str, path: str) -> str:
 
 
 # The arguments of tasks
-
-
-def is_scalar_mismatch(given: Any, expected: Any) -> bool:
-    """Return whether both annotations are scalar types, and the JSON form of *given* does not load as *expected*."""
-    scalars = (bool, int, float, str, UUID)
-    is_compatible = given is expected or (given, expected) in ((int, float), (UUID, str))
-    return given in scalars and expected in scalars and not is_compatible
 
 
 class ArgumentCodec:

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.group import QueueGroup, describe_health
-from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator, qualified_name
+from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator
 from sqlalchemy_brooq.lifecycle import QueueState
 from sqlalchemy_brooq.lifespans import validate_lifespan
 from sqlalchemy_brooq.models import Job, validate_topic
@@ -39,6 +39,7 @@ from sqlalchemy_brooq.tasks import (
     TaskKeywords,
     TransactionalTask,
     TransactionalTaskDecorator,
+    parameters_of,
     tick_keywords,
 )
 from sqlalchemy_brooq.telemetry.metrics import Metrics
@@ -49,6 +50,9 @@ from sqlalchemy_brooq.util.compat import greenlet_spawn
 from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.log import late_logger
 from sqlalchemy_brooq.util.platforms import require_native_threads
+from sqlalchemy_brooq.util.signatures import (
+    qualified_name,
+)
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
 from sqlalchemy_brooq.worker.signals import StopSignals
@@ -220,7 +224,7 @@ class Queue:
             with _logging_invalid(function):
                 task: Task[P, R] = task_class(function, topic, options)
             with self._state.registering(f"the handler for {task.topic!r}") as registry:
-                handler = task.parameters.make_handler()
+                handler = parameters_of(task).make_handler()
                 registry.add(task.topic, handler, task.options, self.config, is_task=True, **tick_keywords(task))
                 registry.tasks[task.topic] = task
             return task

@@ -16,7 +16,6 @@ from uuid import UUID
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import handlers
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions, find_unknown
 from sqlalchemy_brooq.errors import (
@@ -27,12 +26,23 @@ from sqlalchemy_brooq.errors import (
     RegistrationError,
     mark_misuse,
 )
+from sqlalchemy_brooq.handlers import check_callable, check_session_type
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
-from sqlalchemy_brooq.payload import ArgumentCodec, has_masked_secret, is_scalar_mismatch
+from sqlalchemy_brooq.payload import ArgumentCodec, has_masked_secret
 from sqlalchemy_brooq.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
-from sqlalchemy_brooq.util.signatures import get_signature, is_unpack, unpack_keywords, unresolved_annotation
+from sqlalchemy_brooq.util.signatures import (
+    POSITIONAL,
+    can_receive,
+    evaluate_annotation,
+    get_signature,
+    is_subclass,
+    is_unpack,
+    qualified_name,
+    unpack_keywords,
+    unresolved_annotation,
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -85,9 +95,8 @@ class JobFactory(HasTopic, Generic[P]):
 
     def __init__(self, topic: str, parameters: Parameters, keywords: Mapping[str, Any]) -> None:
         self.topic = topic
-        # These two are internal.
-        self.parameters = parameters
-        self.keywords = keywords
+        self._parameters = parameters
+        self._keywords = keywords
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
         """Return a `Job` that calls the task with these arguments. Add it to a session to enqueue it.
@@ -101,15 +110,15 @@ class JobFactory(HasTopic, Generic[P]):
             InvalidJob: A key or another keyword of the job is invalid.
         """
         try:
-            payload, arguments = self.parameters.convert(self.parameters.bind(args, kwargs))
+            payload, arguments = self._parameters.convert(self._parameters.bind(args, kwargs))
         except PayloadError as error:
             error.args = (f"{error} (task {self.topic})",)  # it may become the last_error of another task's job
             raise
         keywords: dict[str, Any] = {
             name: value.render(arguments) if isinstance(value, DefaultKey) else value
-            for name, value in self.keywords.items()
+            for name, value in self._keywords.items()
         }
-        if self.keywords.get("debounce_key") and not keywords["debounce_key"]:
+        if self._keywords.get("debounce_key") and not keywords["debounce_key"]:
             keywords.pop("max_delay", None)  # the key's function has exempted this job from debouncing
         return Job(self.topic, payload, **keywords)
 
@@ -129,12 +138,12 @@ class JobFactory(HasTopic, Generic[P]):
         _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
         if problem := _find_hook_mismatch(self, given.get("on_failure")):
             raise InvalidJob(problem)
-        inherited = dict(self.keywords)
+        inherited = dict(self._keywords)
         if any(given.get(name) not in (None, [], ()) for name in ("available_at", "delay", "depends_on", "after")):
             inherited.update(available_at=None, delay=None)  # each of these says when the job starts
         if not keywords.get("debounce_key", True):
             inherited.pop("max_delay", None)
-        return JobFactory(self.topic, self.parameters, inherited | given)
+        return JobFactory(self.topic, self._parameters, inherited | given)
 
 
 class Task(JobFactory[P], Generic[P, R]):
@@ -178,12 +187,17 @@ class TransactionalTask(Task[P, R], Generic[S, P, R]):
             """Call the function."""
 
 
+def parameters_of(task: JobFactory[...]) -> Parameters:
+    """Return the parameters of *task*, which are not part of the public API."""
+    return task._parameters  # noqa: SLF001
+
+
 def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
     """Return the job defaults of a periodic task as JSON values, or raise `RegistrationError`. Empty for others."""
     if not (task.options.cron or task.options.every):
         return {}
-    keywords = {name: value for name, value in task.keywords.items() if value}
-    if required := ", ".join(sorted(task.parameters.required)):
+    keywords = {name: value for name, value in task._keywords.items() if value}  # noqa: SLF001
+    if required := ", ".join(sorted(parameters_of(task).required)):
         raise RegistrationError(f"periodic task {task.topic!r} gets no arguments: give {required} a default")
     for name, value in keywords.items():
         if name in CONFLICT_COLUMNS or isinstance(value, datetime):
@@ -201,7 +215,7 @@ def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
 
 def _find_hook_mismatch(task: JobFactory[...], hook: object) -> str | None:
     """Return why *hook* could not run with the payload of *task*. A topic cannot be checked."""
-    if isinstance(hook, JobFactory) and (problem := hook.parameters.find_mismatch(task.parameters)):
+    if isinstance(hook, JobFactory) and (problem := parameters_of(hook).find_mismatch(parameters_of(task))):
         return f"on_failure: {hook.topic!r} does not accept the arguments of {task.topic!r}: {problem}"
     return None
 
@@ -250,7 +264,7 @@ class Parameters:
     """
 
     def __init__(self, function: Callable[..., Any], injected: frozenset[str], *, transactional: bool) -> None:
-        handlers.check_callable(function)
+        check_callable(function)
         self._function, self._injected = function, injected
         self._call_signature = _remove_injected(function, injected)
         parameters = list(self._call_signature.parameters.values())
@@ -330,7 +344,7 @@ class Parameters:
                 return f"{name!r} is injected, so rename one of the two parameters"
             if (expected := self._find_codec(name)) is None:
                 return f"add the parameter {name!r}, or **kwargs"
-            if is_scalar_mismatch(given.annotation, expected.annotation):
+            if _is_scalar_mismatch(given.annotation, expected.annotation):
                 return f"annotate {name!r} with {given.annotation.__name__} instead of {expected.annotation.__name__}"
         if source.accepts_other_names and not self.accepts_other_names:
             return "add **kwargs"
@@ -361,7 +375,7 @@ class Parameters:
         return call
 
     def _call_error(self, problem: str) -> TypeError:
-        return mark_misuse(TypeError(f"{handlers.qualified_name(self._function)}.job(): {problem}"))
+        return mark_misuse(TypeError(f"{qualified_name(self._function)}.job(): {problem}"))
 
     def _find_codec(self, name: str) -> ArgumentCodec | None:
         return None if name in self._injected else self._codecs.get(name, self._kwargs_codec)
@@ -371,6 +385,13 @@ class Parameters:
             return codec
         # A key that cannot be the name of a parameter is data, and may be a secret.
         raise PayloadMismatch(f"{name if name.isidentifier() else 'payload'}: unknown argument")
+
+
+def _is_scalar_mismatch(given: Any, expected: Any) -> bool:
+    """Return whether both annotations are scalar types, and the JSON form of *given* does not load as *expected*."""
+    scalars = (bool, int, float, str, UUID)
+    is_compatible = given is expected or (given, expected) in ((int, float), (UUID, str))
+    return given in scalars and expected in scalars and not is_compatible
 
 
 def _remove_injected(function: Callable[..., Any], injected: frozenset[str]) -> inspect.Signature:
@@ -388,20 +409,20 @@ def _find_session_keyword(session: Parameter, function: Callable[..., Any]) -> s
     if is_first or session.kind is session.POSITIONAL_ONLY:
         return None
     wrapper_parameters = get_signature(function, follow_wrapped=False).parameters.values()
-    return None if any(each.kind in handlers.POSITIONAL for each in wrapper_parameters) else session.name
+    return None if any(each.kind in POSITIONAL for each in wrapper_parameters) else session.name
 
 
 def _check_session(parameter: Parameter | None, function: Callable[..., Any]) -> None:
-    if parameter is not None and parameter.kind in handlers.POSITIONAL:
-        hint = handlers.evaluate_annotation(parameter.annotation, function)
-        if handlers.can_receive(hint, Session, AsyncSession):
-            handlers.check_session_type({parameter.name: hint}, function)
+    if parameter is not None and parameter.kind in POSITIONAL:
+        hint = evaluate_annotation(parameter.annotation, function)
+        if can_receive(hint, Session, AsyncSession):
+            check_session_type({parameter.name: hint}, function)
             return
     raise TypeError("the first parameter of a transactional task must receive the session")
 
 
 def _evaluate(parameter: Parameter, function: Callable[..., Any]) -> Any:
-    name, hint = parameter.name, handlers.evaluate_annotation(parameter.annotation, function)
+    name, hint = parameter.name, evaluate_annotation(parameter.annotation, function)
     if parameter.kind is parameter.VAR_POSITIONAL:
         raise TypeError(f"*{name} cannot be stored by name: use a list, or functools.wraps if this is a decorator")
     if isinstance(hint, Exception):
@@ -412,7 +433,7 @@ def _evaluate(parameter: Parameter, function: Callable[..., Any]) -> Any:
 def _make_codec(name: str, hint: Any) -> ArgumentCodec:
     if hint is Claim:
         raise TypeError(f"parameter {name!r} is a Claim: call brooq.current_claim() in the task, or use @queue.handler")
-    if handlers.is_subclass(hint, Session, AsyncSession):
+    if is_subclass(hint, Session, AsyncSession):
         raise TypeError(f"parameter {name!r} is a session: put it first and set transactional=True")
     try:
         return ArgumentCodec(name, hint)
@@ -434,7 +455,7 @@ class DefaultKey:
             self._label = f"{keyword}: {short_repr(key)}"
             self._check_template(key, parameters)
         else:
-            self._label = f"{keyword}: the function {handlers.qualified_name(key)}"
+            self._label = f"{keyword}: the function {qualified_name(key)}"
             self._check_function(key, parameters)
         self._defaults = dict(parameters.defaults)
         for name, default in parameters.defaults.items():

@@ -26,7 +26,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED, is_autocommit
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
@@ -233,7 +233,7 @@ def _ensure_transaction(session: Session) -> None:
     """Begin a transaction, even if the engine is in autocommit mode."""
     _begin(session)
     connection = session.connection(bind_arguments=BIND_ARGUMENTS)
-    if getattr(connection.connection.dbapi_connection, "autocommit", False):
+    if is_autocommit(connection):
         session.rollback()
         _begin(session)
         begin_read_committed(session)

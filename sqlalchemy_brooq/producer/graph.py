@@ -14,7 +14,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
-from sqlalchemy_brooq.models import Job, key_identity, parents_of
+from sqlalchemy_brooq.models import Job, conflict_key, parents_of
 
 
 def new_ancestors(jobs: Iterable[Job]) -> list[Job]:
@@ -65,7 +65,7 @@ def keep_parents(connection: Connection, ids: Collection[UUID]) -> set[UUID]:
 def reject_cycles(jobs: Iterable[Job]) -> None:
     """Raise `InvalidJob` if *jobs* wait for each other. Jobs with the same topic and key are one job."""
     by_id = {job.id: job for job in jobs}
-    nodes = {id_: key_identity(job) or (job.topic, id_) for id_, job in by_id.items()}
+    nodes = {id_: conflict_key(job) or (job.topic, id_) for id_, job in by_id.items()}
     sorter: TopologicalSorter[tuple[object, ...]] = TopologicalSorter()
     for id_, job in by_id.items():
         sorter.add(nodes[id_], *(nodes[parent] for parent in map(_id_of, parents_of(job)) if parent in nodes))

@@ -35,7 +35,6 @@ from sqlalchemy_brooq.models import (
     Job,
     NowPlus,
     conflict_key,
-    key_identity,
     validate_keys,
     validate_topic,
 )
@@ -311,7 +310,7 @@ def _insert_and_keep(
 
 def _lock_order(row: InsertParams) -> tuple[str, ...]:
     """Sort the rows that have a conflict key last, by topic, key and the kind of key."""
-    return (key_identity(row.job) or ()) if row.extra else ()
+    return (conflict_key(row.job) or ()) if row.extra else ()
 
 
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:

@@ -16,7 +16,7 @@ from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.tasks import JobFactory
+from sqlalchemy_brooq.tasks import JobFactory, parameters_of
 from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import pluralize
 
@@ -118,7 +118,7 @@ def _find_matches(jobs: list[Job], topic: TopicLike, payload: Any, key: str | No
         payload = dict(payload)
         for name, value in payload.items():
             with suppress(PayloadError, PayloadMismatch):  # it contains ANY, or job() would reject it
-                payload |= topic.parameters.convert({name: value})[0]
+                payload |= parameters_of(topic).convert({name: value})[0]
     payload = copy_payload(payload)  # compare it in its stored form
     return [job for job in jobs if (topic_of(topic), payload, key) == (job.topic, job.payload, _key_of(job))]
 

@@ -1,12 +1,27 @@
-"""Inspection of the application's functions and of their parameters."""
+"""Inspection of the application's functions, their parameters and their annotations."""
 
 from __future__ import annotations
 
+import functools
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Annotated, Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from types import NoneType, SimpleNamespace, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    NamedTuple,
+    NewType,
+    Protocol,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
+POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly")
 
 
@@ -17,6 +32,58 @@ def get_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) 
 
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
     return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def qualified_name(function: Callable[..., Any]) -> str:
+    """Return the module and name of *function*, for messages."""
+    function = inspect.unwrap(function)
+    return f"{function.__module__}.{function.__qualname__}" if inspect.isroutine(function) else repr(function)
+
+
+def is_generator(function: Callable[..., Any]) -> bool:
+    """Return whether *function* is a generator function, sync or async."""
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
+    """Return the evaluated annotation, or the exception, which matters only for the arguments of a task."""
+    function = inspect.unwrap(function)
+    if isinstance(function, functools.partial):
+        return evaluate_annotation(annotation, function.func)
+    if not inspect.isroutine(function):
+        function = inspect.unwrap(type(function).__call__)
+    holder = SimpleNamespace(__annotations__={"value": Any if annotation is inspect.Parameter.empty else annotation})
+    try:
+        return get_type_hints(holder, getattr(function, "__globals__", {}), {}, include_extras=True)["value"]
+    except Exception as error:  # noqa: BLE001 - an annotation can be any expression
+        return error
+
+
+def union_classes(annotation: Any) -> list[Any]:
+    """Return the classes other than ``None`` that *annotation* allows, looking through ``Annotated`` and aliases."""
+    origin = get_origin(annotation) or annotation
+    if origin in (Union, UnionType):
+        return [cls for member in get_args(annotation) for cls in union_classes(member)]
+    if origin is Annotated:
+        return union_classes(annotation.__origin__)
+    if isinstance(origin, NewType):
+        return union_classes(origin.__supertype__)
+    if type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions
+        return union_classes(origin.__value__)
+    return [] if origin is NoneType else [origin]
+
+
+def is_subclass(hint: Any, *classes: type) -> bool:
+    """Like ``issubclass``, for any annotation."""
+    return isinstance(hint, type) and issubclass(hint, classes)
+
+
+def can_receive(hint: Any, *classes: type) -> bool:
+    """Return whether a parameter annotated with *hint* may be meant for an instance of one of *classes*."""
+    return any(
+        not isinstance(cls, type) or cls in (Any, object) or Protocol in cls.__bases__ or issubclass(cls, classes)
+        for cls in union_classes(hint)
+    )
 
 
 class Keyword(NamedTuple):

@@ -12,6 +12,9 @@ from uuid import UUID
 from sqlalchemy_brooq.util.compat import uuid_from_int
 from sqlalchemy_brooq.util.forks import register_after_fork
 
+MIN_ID: Final = UUID(int=0)
+"""Sorts before all other ids, so a scan in their order starts here."""
+
 _VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 _RANDOM_MASK: Final = 0x0FFF_0FFF_FFFF_FFFF_FFFF
 """The bits that start out random. The two after the variant are left for the steps to carry into."""

@@ -24,7 +24,7 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.outcomes import RELEASED, Outcome
 from sqlalchemy_brooq.payload import ReturnType
 from sqlalchemy_brooq.producer.insert import InsertParams
 from sqlalchemy_brooq.states import Event, JobState, Progress
@@ -382,12 +382,12 @@ class AttemptTracker:
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
         """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
-        outcome = retry.misused(error) or retry.failure(claim.attempt, claim.requeues, options, error)
+        outcome = retry.permanent_failure(error) or retry.failure(claim.attempt, claim.requeues, options, error)
         if min_delay and outcome.delay is not None:
             outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
 
-    def release(self, attempt: Attempt, outcome: Outcome = retry.RELEASED) -> None:
+    def release(self, attempt: Attempt, outcome: Outcome = RELEASED) -> None:
         """Requeue an attempt whose handler has not started, unless it is already concluded."""
         if attempt.conclude():
             self.settle(attempt, outcome)

@@ -15,7 +15,7 @@ from typing import Final
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
-from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
+from sqlalchemy_brooq.outcomes import RETURNED, SUCCESS, Outcome
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
@@ -141,7 +141,7 @@ class Dispatcher(Service):
                 self._tracker.outcomes.put_back(batch)
             raise
 
-        if result.awaited:
+        if result.wakes_resolver:
             self._tracker.wake_resolver()
         unwritten = {batch[index] for index in result.unwritten}
         written = [attempt for attempt in batch if attempt not in unwritten] if unwritten else batch
@@ -154,7 +154,7 @@ class Dispatcher(Service):
         finally:
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
-        if returned := {attempt.claim.topic for attempt in written if attempt.outcome is retry.RETURNED}:
+        if returned := {attempt.claim.topic for attempt in written if attempt.outcome is RETURNED}:
             self._store.notify(returned)
         return result.claims
 

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Final
 
 from sqlalchemy_brooq.errors import Shutdown
+from sqlalchemy_brooq.outcomes import RELEASED, RETURNED
 from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import resident_memory
-from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.prefetch import Prefetch
@@ -182,7 +182,7 @@ class Executor:
                 overdue.append(self._waiting.popleft())
             self.quota += len(overdue)
         for attempt in overdue:
-            self._tracker.release(attempt, retry.RETURNED)
+            self._tracker.release(attempt, RETURNED)
 
     def requeue_unstarted(self) -> None:
         """Requeue the async attempts whose handlers have not started, and free their slots."""
@@ -199,7 +199,7 @@ class Executor:
         for attempt in self.running():
             cause = Shutdown(SHUTDOWN_MESSAGE)
             if attempt.give_up_if_connecting(cause):
-                self._tracker.settle(attempt, retry.RELEASED)
+                self._tracker.settle(attempt, RELEASED)
             else:
                 attempt.interrupt(cause)
 
@@ -284,7 +284,7 @@ class Executor:
         """Free the slot of *attempt* and return the attempts admitted in its place."""
         seconds = time.monotonic() - attempt.started_at
         self._reporter.handler_finished(attempt.claim, seconds)
-        if attempt.outcome is not retry.RELEASED:  # its handler may not have run
+        if attempt.outcome is not RELEASED:  # its handler may not have run
             self.prefetch.record(attempt, seconds)
         if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.

@@ -15,17 +15,15 @@ from uuid import UUID
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.db.connection import Transactions
-from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
+from sqlalchemy_brooq.db.errors import isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import hooks as sql
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.util.uuid7 import new_id
-from sqlalchemy_brooq.worker.service import BatchSize
+from sqlalchemy_brooq.util.uuid7 import MIN_ID, new_id
+from sqlalchemy_brooq.worker.service import BatchSize, RejectionLog
 
 BATCH_SIZE: Final = 200
 """Hooks per transaction."""
-_MIN_ID: Final = UUID(int=0)
 
 
 class HookEnqueuer:
@@ -34,8 +32,8 @@ class HookEnqueuer:
     def __init__(self, transactions: Transactions) -> None:
         self._transactions = transactions
         self._batch_size = BatchSize(BATCH_SIZE)
-        self._cursor = _MIN_ID
-        self._rejected: set[UUID] = set()
+        self._cursor = MIN_ID
+        self._rejections = RejectionLog("enqueue the hook of")
 
     def run_batch(self) -> bool:
         """Enqueue the next hooks, and return whether the pass has more."""
@@ -43,15 +41,14 @@ class HookEnqueuer:
         with self._transactions() as connection:
             ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "batch": size}))
         try:
-            for job_id, error in isolate_rejected_rows([ids] if ids else [], self._enqueue):
-                self._log_rejected(job_id, error)
+            self._rejections.report(isolate_rejected_rows([ids] if ids else [], self._enqueue))
         except DBAPIError as error:
             if self._batch_size.reduce_after(error, "resolver: enqueuing the hooks of failed jobs"):
                 return True
             raise
         self._batch_size.record_success()
         has_more = len(ids) == size
-        self._cursor = ids[-1] if has_more else _MIN_ID
+        self._cursor = ids[-1] if has_more else MIN_ID
         return has_more
 
     def _enqueue(self, ids: list[UUID]) -> None:
@@ -63,9 +60,3 @@ class HookEnqueuer:
             edges = edge_parameters((hook_id, job_id, False, 0) for job_id, hook_id in hook_ids.items())
             for hook in connection.execute(sql.insert_hooks(), {"job_id": list(hook_ids), **edges}):
                 changes.count(hook.topic, created=True)
-
-    def _log_rejected(self, job_id: UUID, error: Exception) -> None:
-        if job_id not in self._rejected:
-            self._rejected.add(job_id)
-            extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
-            log.error("could not enqueue the hook of job %s: %s", job_id, format_error(error), extra=extra)

@@ -28,6 +28,7 @@ from sqlalchemy_brooq.db.sql.schedules import lateness
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
 from sqlalchemy_brooq.worker.service import BatchSize, Service
 
 MAINTENANCE_TIMEOUT: Final = 60.0
@@ -133,7 +134,7 @@ class Retention(Service):
             with self._transactions() as connection:
                 connection.execute(configure_transaction(lock_timeout="0"))
                 for table in retention_sql.OWNED_TABLES:
-                    parameters = {"after_id": self._swept_until.get(table) or UUID(int=0), "batch": size}
+                    parameters = {"after_id": self._swept_until.get(table) or MIN_ID, "batch": size}
                     self._swept_until[table] = connection.scalar(retention_sql.sweep(table), parameters)
         except DBAPIError as error:
             # Deleting jobs is more important, so the smaller batch waits for the next period.

@@ -21,6 +21,7 @@ from sqlalchemy import Connection
 
 from sqlalchemy_brooq.db.errors import isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import messages as sql
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
 BATCH_SIZE: Final = 200
 """Messages per transaction."""
@@ -41,7 +42,7 @@ class MessageResolver:
 
     def run(self, cursor: MessageKey | None) -> MessageKey | None:
         """Resolve the messages after *cursor*, and return the next cursor. A pass begins and ends with ``None``."""
-        after_id, after_name = cursor or (UUID(int=0), "")
+        after_id, after_name = cursor or (MIN_ID, "")
         parameters = {"after_id": after_id, "after_name": after_name, "batch": BATCH_SIZE}
         keys = [(row.job_id, row.name) for row in self._connection.execute(sql.lock_due(), parameters)]
         if not keys:

@@ -29,16 +29,16 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_rejected_rows
+from sqlalchemy_brooq.db.errors import is_row_rejected, isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.replays import follow_replays
-from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.messages import MessageKey, MessageResolver
-from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, Service, ServiceConnection
+from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, RejectionLog, Service, ServiceConnection
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 BATCH_SIZE: Final = 200
@@ -51,7 +51,6 @@ MIN_DELAY: Final = 0.005
 MAX_DELAY: Final = 1.0
 """Bounds of the seconds between two probes. The delay grows while nothing happens."""
 BACKOFF_FACTOR: Final = 2
-_MIN_ID: Final = UUID(int=0)
 
 Cursor = tuple[UUID, UUID]
 """The ``waits_for`` and ``id`` of a blocked job."""
@@ -80,10 +79,10 @@ class ResolverBatch:
             isolate: Use savepoints to skip jobs that an application's trigger or constraint rejects.
         """
         connection = self._connection
-        after_parent, after_id = cursor or (_MIN_ID, _MIN_ID)
+        after_parent, after_id = cursor or (MIN_ID, MIN_ID)
         ended = connection.scalars(sql.ended_parents(), {"after_parent": after_parent, "batch": BATCH_SIZE}).all()
         parents = sorted(id_ for id_ in {*ended, *lost, UNRESOLVED} if id_ >= after_parent)[:BATCH_SIZE]
-        after_ids = [after_id if id_ == after_parent else _MIN_ID for id_ in parents]
+        after_ids = [after_id if id_ == after_parent else MIN_ID for id_ in parents]
         parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": self._size}
         children = connection.execute(sql.lock_children(), parameters).all()
         ids = [child.id for child in children]
@@ -173,8 +172,8 @@ class Resolver(Service):
         self._delay = self._max_delay = min(config.poll_interval.total_seconds(), MAX_DELAY)
         self._repair_interval = config.reaper_period.total_seconds()
         self._repair_at = 0.0
-        self._repair_cursor = _MIN_ID
-        self._rejected: set[UUID] = set()
+        self._repair_cursor = MIN_ID
+        self._rejections = RejectionLog("resolve")
         self._batch_size = BatchSize(BATCH_SIZE)
         self._hooks = HookEnqueuer(connection.transaction)
 
@@ -206,7 +205,7 @@ class Resolver(Service):
                 changes.topics |= batch.topics
             if batch.topics:
                 self._on_ready()
-            self._log_rejected(batch.rejected)
+            self._rejections.report(batch.rejected.items())
             if cursor is None:
                 return
             self._on_success()
@@ -219,7 +218,7 @@ class Resolver(Service):
         parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
         with self._connection.transaction() as connection:
             parents = connection.execute(sql.watched_parents(), parameters).all()
-        self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else _MIN_ID
+        self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else MIN_ID
         self._repair_at = time.monotonic() + self._repair_interval
         return [parent.id for parent in parents if parent.is_lost]
 
@@ -250,10 +249,4 @@ class Resolver(Service):
         for job in batch.canceled:
             self._reporter.canceled(job, job.last_error)
             self.wake()  # it may have children
-        self._log_rejected(batch.rejected)
-
-    def _log_rejected(self, rejected: dict[UUID, Exception]) -> None:
-        for job_id in rejected.keys() - self._rejected:
-            self._rejected.add(job_id)
-            extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
-            log.error("could not resolve job %s: %s", job_id, format_error(rejected[job_id]), extra=extra)
+        self._rejections.report(batch.rejected.items())

@@ -14,14 +14,10 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions, RetryOn
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.outcomes import RELEASED, Outcome
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util.durations import format_duration, parse_bounded_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
-
-RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
-"""Makes the job pending again without counting the attempt."""
-RETURNED: Final = replace(RELEASED, returned=True)
 
 DEPLOYMENT_WINDOW: Final = timedelta(minutes=15)
 """The age up to which a job whose arguments cannot be converted waits for a newer worker, without using attempts."""
@@ -66,7 +62,7 @@ def decide(
         retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
     """
     if cause is None or not is_interruption(error):
-        if outcome := _outcome_for_signal(attempts, requeues, options, error) or misused(error):
+        if outcome := _outcome_for_signal(attempts, requeues, options, error) or permanent_failure(error):
             return outcome
         # A library may have turned the interruption into an exception of its own.
         if _is_permanent(options, error, exempt=retryable or cause is not None):
@@ -91,7 +87,7 @@ def failure(
     return Outcome(Event.FAILED, delay=delay, error=format_error(error))
 
 
-def misused(error: BaseException) -> Outcome | None:
+def permanent_failure(error: BaseException) -> Outcome | None:
     """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
     if (misuse := errors.find_message_timeout(error) or find_misuse(error)) is None:
         return None

@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
+from uuid import UUID
 
 from sqlalchemy import Connection, Engine, Executable
 
@@ -63,6 +64,22 @@ class BatchSize:
         self._successes += 1
         if self._successes >= SUCCESSES_PER_DOUBLING:
             self.value, self._successes = min(self.value * 2, self.maximum), 0
+
+
+class RejectionLog:
+    """Logs once per job that the database has rejected an *action* on it, such as "resolve"."""
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._logged: set[UUID] = set()
+
+    def report(self, rejections: Iterable[tuple[UUID, Exception]]) -> None:
+        """Log the errors of the jobs that were not reported before."""
+        for job_id, error in rejections:
+            if job_id not in self._logged:
+                self._logged.add(job_id)
+                extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
+                log.error("could not %s job %s: %s", self._action, job_id, format_error(error), extra=extra)
 
 
 class Service(ABC):

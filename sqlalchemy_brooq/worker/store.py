@@ -110,7 +110,7 @@ class DispatchResult(NamedTuple):
     """The error for each claim whose payload could not be decoded."""
     sent_at: float | None = None
     """The monotonic time at which the statement was sent, if known."""
-    awaited: bool = False
+    wakes_resolver: bool = False
     """Whether a blocked job watches one of the settled jobs, or its hook is due."""
 
 
@@ -334,11 +334,11 @@ class JobStore:
         else:
             rows, sent_at = self.execute(statement, worker=self._worker, **parameters), self._connection.sent_at
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
-        awaited = bool(settlements) and rows[0].awaited
+        wakes_resolver = bool(settlements) and rows[0].awaited
         # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
-        return DispatchResult(unwritten, *self._load_claims(rows), sent_at, awaited)
+        return DispatchResult(unwritten, *self._load_claims(rows), sent_at, wakes_resolver)
 
     def _execute_and_chain(
         self, chains: Mapping[int, Sequence[insert.InsertParams]], settle: Executable, **parameters: Any
@@ -466,7 +466,7 @@ def mark_done(connection: Connection, claim: Claim, *, if_marked: bool) -> bool:
 
 
 def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:
-    """Write *outcome* in the open transaction. Return whether it was written, and whether the job is awaited."""
+    """Write *outcome* in the open transaction. Return whether it was written, and whether the resolver has work."""
     if outcome.next_batch:
         progress = {"outcome_progress": outcome.progress and _encode_progress(outcome.progress)}
         return bool(connection.execute(REQUEUE_FOR_NEXT_BATCH, _fence(claim) | progress).rowcount), False

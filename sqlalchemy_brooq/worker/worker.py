@@ -219,8 +219,8 @@ class Worker:
         """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
         self._dispatchers.check_for_jobs(topics)
 
-    def check_blocked(self) -> None:
-        """Examine the parents of new jobs without waiting for the next poll."""
+    def wake_resolver(self) -> None:
+        """Examine the parents of new jobs, and new messages, without waiting for the next poll."""
         self._resolver_wakeup.set()
 
     def check_leases(self) -> None:

@@ -38,8 +38,8 @@ def test_any_other_column_makes_a_job_not_plain(name: str, value: object) -> Non
 
 
 def test_only_keys_with_a_unique_index_can_conflict() -> None:
-    assert conflict_key(Job("t", idempotency_key="a")) == "a"
-    assert conflict_key(Job("t", debounce_key="b")) == "b"
+    assert conflict_key(Job("t", idempotency_key="a")) == ("t", "a", "idempotency_key")
+    assert conflict_key(Job("t", debounce_key="b")) == ("t", "b", "debounce_key")
     assert conflict_key(Job("t", concurrency_key="c")) is None
 
 

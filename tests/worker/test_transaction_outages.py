@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.worker.transaction import GuardedSession
+from sqlalchemy_brooq.worker.guard import GuardedSession
 from tests.support.local_postgres import LocalPostgres
 from tests.support.proxies import muted
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
-from uuid import UUID
 
 from sqlalchemy import Table, and_, bindparam, case, delete, func, select, text, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
@@ -24,8 +23,9 @@ from sqlalchemy_brooq.db.sql.common import (
 from sqlalchemy_brooq.db.sql.dependencies import child_ids, is_needed
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, STEP, WAIT
 from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
-START_CURSOR: Final[Mapping[str, Any]] = {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": UUID(int=0)}
+START_CURSOR: Final[Mapping[str, Any]] = {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": MIN_ID}
 """The cursor parameters of the first batch."""
 OWNED_TABLES: Final = (DEPENDENCY, STEP, MESSAGE, WAIT)
 """The tables whose rows belong to the job ``job_id``."""
