@@ -462,6 +462,8 @@ PAUSE: Final = _MovableTable(
     metadata,
     sa.Column("topic", sa.Text, primary_key=True),
     sa.Column("paused_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+    sa.Column("paused_by", sa.Text),
+    sa.Column("reason", sa.Text),
 )
 """The paused topics."""
 

@@ -1,4 +1,4 @@
-"""Cancels and replays many jobs in short transactions, while workers keep running.
+"""Cancels, replays and retries many jobs in short transactions, while workers keep running.
 
 Locked jobs are skipped and retried a few times. If an application's constraint or trigger rejects a job, the error is
 raised after all other jobs are processed. Each commit notifies the workers, as a producer's does.
@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Executable
 
 from sqlalchemy_brooq.admin.jobs import JobQuery
+from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, isolate_rejected_rows, sqlstate
@@ -25,7 +26,9 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.replays import replay_many
-from sqlalchemy_brooq.states import CANCELABLE, TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, JobState
+
+Action: TypeAlias = Literal["cancel", "replay", "retry"]
 
 BATCH_SIZE: Final = 500
 """Jobs changed per transaction."""
@@ -75,11 +78,13 @@ class BulkResult:
 
     changed: int = 0
     already: int = 0
-    """Jobs that had already finished (cancel) or been replayed (replay)."""
+    """Jobs that had already finished (cancel), been replayed (replay) or become ready (retry)."""
     ineligible: int = 0
     """Jobs skipped because of their state, or that of a parent."""
     cleared: int = 0
     """Jobs that cannot be replayed because their payload was cleared."""
+    suspended: int = 0
+    """Jobs that cannot be retried because they sleep, or wait for a message or for their parents."""
     locked: int = 0
     """Jobs skipped because another transaction kept them locked."""
     missing: list[UUID] = field(default_factory=list)
@@ -90,7 +95,8 @@ class BulkResult:
     @property
     def total(self) -> int:
         """The number of jobs processed so far."""
-        return self.changed + self.already + self.ineligible + self.cleared + self.locked + len(self.missing)
+        skipped = self.already + self.ineligible + self.cleared + self.suspended + self.locked
+        return self.changed + skipped + len(self.missing)
 
 
 def select_jobs(transactions: Transactions, query: JobQuery, *, for_replay: bool = False) -> Selection:
@@ -118,6 +124,7 @@ def cancel_jobs(
     *,
     counts: BulkResult,
     states: Collection[JobState] = CANCELABLE,
+    attribution: Attribution = ANONYMOUS,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
     """Cancel the given jobs.
@@ -127,6 +134,7 @@ def cancel_jobs(
         ids: The jobs, sorted by ID so that concurrent actions cannot deadlock.
         counts: Updated after each transaction.
         states: Skip jobs that are no longer in one of these states.
+        attribution: Stored with each job that is changed.
         progress: Called after each batch.
 
     Raises:
@@ -135,7 +143,7 @@ def cancel_jobs(
     statement = jobs_sql.cancel_batch(states)
 
     def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
-        rows = connection.execute(statement, {"job_id": batch}).all()
+        rows = connection.execute(statement, {"job_id": batch, **asdict(attribution)}).all()
         changes.holders.update(row.locked_by for row in rows if row.locked_by)
         return {row.id: row.starts_hook for row in rows}
 
@@ -148,7 +156,7 @@ def cancel_jobs(
             return False
         return True
 
-    _BulkAction(transactions, write, skip, counts).run(ids, progress)
+    _BulkAction(transactions, write, jobs_sql.job_statuses(), skip, counts).run(ids, progress)
 
 
 def replay_jobs(
@@ -157,6 +165,7 @@ def replay_jobs(
     *,
     counts: BulkResult,
     replays: dict[UUID, Enqueued] | None = None,
+    attribution: Attribution = ANONYMOUS,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
     """Replay each of the given jobs that is finished and has no replay yet.
@@ -167,7 +176,7 @@ def replay_jobs(
 
     def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-        copies = replay_many(connection, batch, changes)
+        copies = replay_many(connection, batch, changes, attribution)
         if replays is not None:
             replays.update((job_id, Enqueued(copy_id, created=True)) for job_id, copy_id in copies.items())
         return dict.fromkeys(copies.keys() & batch, False)
@@ -187,21 +196,50 @@ def replay_jobs(
             return False
         return True
 
-    _BulkAction(transactions, write, skip, counts).run(ids, progress)
+    _BulkAction(transactions, write, jobs_sql.job_statuses(), skip, counts).run(ids, progress)
 
 
-def run_now(transactions: Transactions, job_id: UUID) -> bool:
-    """Make a scheduled or retrying job ready. Return false for any other job, including a blocked or locked one."""
-    with notify.transaction(transactions) as (connection, changes):
-        changes.topics.update(connection.scalars(jobs_sql.make_ready(job_id)))
-    return bool(changes.topics)
+def retry_jobs(
+    transactions: Transactions,
+    ids: IdList,
+    *,
+    counts: BulkResult,
+    states: Collection[JobState] = CLAIMABLE,
+    progress: Callable[[], object] = lambda: None,
+) -> None:
+    """Make the given jobs ready if they only wait for their time. Arguments and errors are as for `cancel_jobs`."""
+    statement = jobs_sql.retry_batch(states)
+
+    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
+        rows = connection.execute(statement, {"job_id": batch}).all()
+        changes.topics.update(row.topic for row in rows)
+        return {row.id: False for row in rows}
+
+    def skip(job: Any) -> bool:
+        if job.state not in states:
+            counts.ineligible += 1
+        elif job.is_due:
+            counts.already += 1
+        elif job.is_suspended:
+            counts.suspended += 1
+        else:
+            return False
+        return True
+
+    _BulkAction(transactions, write, jobs_sql.retry_statuses(), skip, counts).run(ids, progress)
 
 
-def set_paused(transactions: Transactions, topic: str, paused: bool, timeout: timedelta = timedelta(0)) -> bool:
+def set_paused(
+    transactions: Transactions,
+    topic: str,
+    paused: bool,
+    timeout: timedelta = timedelta(0),
+    attribution: Attribution = ANONYMOUS,
+) -> bool:
     """Pause or resume a topic, and return whether that changed it. A *timeout* of zero means no limit."""
     with transactions() as connection:
         connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(timeout)})
-        return pause(connection, topic) if paused else resume(connection, topic)
+        return pause(connection, topic, **asdict(attribution)) if paused else resume(connection, topic)
 
 
 @dataclass(slots=True)
@@ -209,6 +247,8 @@ class _BulkAction:
     transactions: Transactions
     write: Callable[[Connection, list[UUID], JobChanges], Mapping[UUID, bool]]
     """Changes the jobs that it can without waiting, and returns whether each starts a hook, by ID."""
+    statuses: Executable
+    """Selects what `skip` needs to know about the jobs in the array ``job_id``."""
     skip: Callable[[Any], bool]
     """Counts an unchanged job as skipped, or returns false if it is eligible and must therefore have been locked."""
     counts: BulkResult
@@ -238,7 +278,7 @@ class _BulkAction:
         with notify.transaction(self.transactions) as (connection, changes):
             changed = self.write(connection, batch, changes)
             unchanged = [job_id for job_id in batch if job_id not in changed]
-            rows = connection.execute(jobs_sql.job_statuses(), {"job_id": unchanged}) if unchanged else ()
+            rows = connection.execute(self.statuses, {"job_id": unchanged}) if unchanged else ()
             jobs = {row.id: row for row in rows}
         self.counts.changed += len(changed)  # right after the commit, in case of Ctrl-C
         self.counts.hooks += sum(changed.values())

@@ -19,6 +19,7 @@ from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso, indent_json
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
@@ -35,6 +36,7 @@ MAX_LISTED: Final = 20
 """How many steps, messages, parents and children are listed."""
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
+_ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
 
@@ -131,10 +133,16 @@ class Relatives:
 
 @dataclass(kw_only=True)
 class JobDetails(JobView):
-    """A job with all its fields, its latest steps and messages (oldest first) and its related jobs."""
+    """A job with all its fields, its latest steps and messages (oldest first) and its related jobs.
+
+    `canceled` and `replayed` say who did that to this job, and why. For a replay, `enqueued` says who asked for it.
+    """
 
     chained_by: str | None
     replays: str | None
+    enqueued: Attribution | None
+    canceled: Attribution | None
+    replayed: Attribution | None
     on_failure: str | None
     hook: RelatedJob | None
     hook_for: str | None
@@ -157,6 +165,11 @@ class JobDetails(JobView):
     message_count: int
     parents: Relatives
     children: Relatives
+
+    @property
+    def attributions(self) -> dict[str, Attribution]:
+        """Those of `enqueued`, `canceled` and `replayed` that are known, by name."""
+        return {name: value for name in _ATTRIBUTIONS if (value := getattr(self, name))}
 
     @property
     def options(self) -> dict[str, Any]:
@@ -205,6 +218,7 @@ def get_details(
     parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
     details = JobDetails.from_row(
         row,
+        **{name: _to_attribution(getattr(row, name)) for name in _ATTRIBUTIONS},
         hook=row.hook_state and RelatedJob(row.hook_id, JobState(row.hook_state)),
         reason=_explain(fetch, row, parents, messages),
         scheduled_at=_parse_timestamp(row.scheduled_at),
@@ -293,6 +307,8 @@ def _explain_delayed(job: Any) -> Reason:
     delay = " ".join(largest_units(job.available_at - job.as_of)) or "less than 1s"
     if job.state == JobState.FAILED:
         return Reason("retry", f"waiting for a retry in {delay}")
+    if job.is_sleeping:
+        return Reason("sleep", f"sleeping; it continues in {delay}")
     return Reason("scheduled", f"scheduled to {'run' if job.claimed_at is None else 'continue'} in {delay}")
 
 
@@ -341,6 +357,11 @@ def _find_limit(worker: Any, topic: str, running: Sequence[Any], ahead: UUID | N
 def _to_attempt(entry: dict[str, Any]) -> FailedAttempt:
     texts = (_if_instance(entry.get(name), str) for name in ("worker", "error", "traceback"))
     return FailedAttempt(_if_instance(entry.get("attempt"), int), _parse_timestamp(entry.get("at")), *texts)
+
+
+def _to_attribution(document: str | None) -> Attribution | None:
+    value = _if_instance(json.loads(document or "null"), dict) or {}
+    return Attribution(_if_instance(value.get("by"), str), _if_instance(value.get("reason"), str)) or None
 
 
 def _to_progress(value: dict[str, Any]) -> Progress | None:

@@ -70,9 +70,16 @@ class JobQuery:
     """Pairs of a dotted path and a value, compared as text: ``"42"`` matches both 42 and "42"."""
     error_type: str | None = None
     """The exception type that ``last_error`` starts with."""
+    error: str | None = None
+    """Text that ``last_error`` contains, in the same case."""
+    since: TimeBound | None = None
+    until: TimeBound | None = None
+    """With `since`, the range of ``updated_at``: the last change of a job in any state."""
 
     def __post_init__(self) -> None:
-        _validate_strings(*self.topics, self.key or "", self.error_type or "")
+        _validate_strings(*self.topics, self.key or "", self.error_type or "", self.error or "")
+        if self.error == "":
+            raise InvalidQuery("the error text must not be empty")
         for path, value in self.payload:
             _validate_strings(path, value)
             if not all(path.split(".")):
@@ -108,11 +115,15 @@ class JobQuery:
         """How far back a bounded search looks for finished jobs; ``None`` if it needs no bound.
 
         The table may hold millions of them. Unless an index narrows the search anyway, it covers the `DEFAULT_PERIOD`
-        before `ended_until` or now.
+        before `ended_until` or now. `since` and `until` replace that default, as they do in the commands.
         """
         if self.ended_since is not None:
             return self.ended_since
-        if self.key is not None or self == JobQuery() or not self.possible_states & TERMINAL:
+        if not self.possible_states & TERMINAL:
+            return None
+        if self.since is not None or self.until is not None:
+            return self.since
+        if self.key is not None or self == JobQuery():
             return None
         return _default_start(self.ended_until) if self.created_since is None else self.created_since
 
@@ -124,8 +135,10 @@ class JobQuery:
             *jobs_sql.match_states(self.possible_states, ended),
             *([] if self.waiting is None else [jobs_sql.match_waiting(self.waiting)]),
             *jobs_sql.match_range("created_at", self.created_since, self.created_until, now),
+            *jobs_sql.match_range("updated_at", self.since, self.until, now),
             *(jobs_sql.match_payload(path.split("."), value) for path, value in self.payload),
             *([] if self.error_type is None else [jobs_sql.error_type() == self.error_type]),
+            *([] if self.error is None else [jobs_sql.match_error(self.error)]),
         ]
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from datetime import UTC, datetime
 from secrets import token_hex
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.models import OPTION_COLUMNS
 
@@ -83,14 +84,21 @@ class Redactor:
         return RawJson("".join([*parts, document.text[position:]]))
 
     def redact_fields(self, view: _View) -> _View:
-        """Return a copy of the dataclass *view* in which the documents and the `_TEXT_FIELDS` are masked."""
+        """Return a copy of the dataclass *view* with its documents, attributions and `_TEXT_FIELDS` masked."""
         masked: dict[str, object] = {}
         for name, value in ((field.name, getattr(view, field.name)) for field in fields(view)):
             if isinstance(value, RawJson):
                 masked[name] = self.redact(value, name)
+            elif isinstance(value, Attribution):
+                masked[name] = self.redact_attribution(value, name)
             elif name in _TEXT_FIELDS and isinstance(value, str) and self.covers([name]):
                 masked[name] = HIDDEN
         return replace(view, **masked)
+
+    def redact_attribution(self, attribution: Attribution, *parents: str) -> Attribution:
+        """Return *attribution* with ``by`` and ``reason`` masked. *parents* is as for `redact`."""
+        hidden = {name: HIDDEN for name, text in asdict(attribution).items() if text and self.covers([*parents, name])}
+        return replace(attribution, **hidden)
 
     def _masked_spans(self, text: str, parents: Sequence[str]) -> Iterator[tuple[int, int]]:
         # Iterative, because JSON can be nested more deeply than the recursion limit.

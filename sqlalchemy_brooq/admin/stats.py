@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.redact import NOT_IN_JSON
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
@@ -37,7 +38,7 @@ MAX_FAILURE_GROUPS: Final = 20
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
-_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "unserved"})
+_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "unserved"})
 """The fields that are not counts. They take a few index lookups per topic, and cannot be estimated."""
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
@@ -60,6 +61,8 @@ class TopicCounts:
     last_hour: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
     """Jobs that finished in the last hour, by state."""
     paused: bool | None = False
+    pause: Attribution | None = None
+    """Who paused the topic and why, if either is known."""
     unserved: bool | None = False
     """Whether the topic has ready jobs and no live worker, and is not paused."""
 
@@ -273,7 +276,7 @@ def _count_by_topic(
         ("ready", "scheduled", "blocked", "failed"): stats_sql.waiting(topics),
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
-        ("paused",): stats_sql.paused(topics),
+        ("paused", "pause"): stats_sql.paused(topics),
         ("unserved",): stats_sql.unserved(),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
         **{(name,): statement for name, statement in extra.items()},
@@ -310,6 +313,8 @@ def _estimate(transactions: Transactions, queries: _Queries, timeout: timedelta)
 def _field_value(name: str, row: Any, scale: int = 1) -> Any:
     if name in ("last_hour", "last_day"):
         return {state.value: getattr(row, state) * scale for state in FINISHED_STATES}
+    if name == "pause":
+        return Attribution(row.paused_by, row.reason) or None
     if name == "oldest_ready_seconds":
         return None if row.seconds is None else min(row.seconds, MAX_AGE)
     return getattr(row, name) if name in _LOOKUPS else getattr(row, name) * scale

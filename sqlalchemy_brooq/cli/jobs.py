@@ -1,4 +1,4 @@
-"""The commands that inspect jobs and workers, enqueue, cancel and replay jobs, and pause topics."""
+"""The commands that inspect jobs and workers, enqueue, cancel, replay and retry jobs, and pause topics."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import chain, islice
 from textwrap import indent
-from typing import Any, Final, Literal
+from typing import Any, Final
 from uuid import UUID
 
 import click
 
 from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, Selection
+from sqlalchemy_brooq.admin.bulk import Action, BulkResult, IdList, Selection
 from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, Relatives, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, iter_jobs
 from sqlalchemy_brooq.admin.redact import Redactor, to_json
 from sqlalchemy_brooq.admin.stats import LiveWorker, TopicStats, known_topics, live_workers, topic_stats
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.options import (
@@ -33,6 +34,7 @@ from sqlalchemy_brooq.cli.options import (
     json_option,
     limit_option,
     option_group,
+    reason_option,
 )
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
@@ -56,14 +58,13 @@ _STATS_COLUMNS: Final = (
     "",  # "paused" or "no worker"
 )
 _WORKER_COLUMNS: Final = ("WORKER", "VERSION", "BUSY>", "SLOTS>", "UP>", "SEEN>", "TOPICS")
+_PAST_TENSE: Final = {"cancel": "canceled", "replay": "replayed", "retry": "retried"}
 _PROGRESS_WIDTH: Final = 20
 _WIDTH_SAMPLE_SIZE: Final = 200
 """Number of jobs that determine the column widths. The rest are streamed."""
 _TOPIC_LOOKUP_TIMEOUT: Final = timedelta(seconds=2)
 _STDIN_TIMEOUT: Final = 1.0
 """Seconds to wait for a confirmation from a pipe."""
-
-_Action = Literal["cancel", "replay"]
 
 
 # Selecting jobs
@@ -83,6 +84,15 @@ def _parse_condition(text: str) -> tuple[str, str]:
     return path, value
 
 
+def _parse_timestamp(text: str) -> datetime:
+    with suppress(ValueError, OverflowError):
+        if (timestamp := datetime.fromisoformat(text)).tzinfo:
+            return timestamp.astimezone(UTC)
+    examples = "2026-12-01T08:30Z or 2026-12-01T09:30+01:00"
+    raise ValueError(f"expected a timestamp with a time zone, such as {examples}, got {short_repr(text)}")
+
+
+_timestamp: Final = Parsed("time", _parse_timestamp)
 _job_id: Final = Parsed("id", _parse_id)
 _topic_option: Final = click.option("--topic", "topics", multiple=True, help="Only jobs of this topic. Repeatable.")
 _filter_options: Final = option_group(
@@ -96,6 +106,11 @@ _filter_options: Final = option_group(
     ),
     click.option("--key", help="Only jobs that hold this idempotency or unique key."),
     click.option("--error-type", metavar="NAME", help="Only jobs whose last error has this type, such as KeyError."),
+    click.option("--error", help="Only jobs whose last error contains this text. Case matters."),
+    click.option(
+        "--since", type=_timestamp, help="Only jobs last changed at or after this time, such as 2026-12-01T08:30Z."
+    ),
+    click.option("--until", type=_timestamp, help="Only jobs last changed before this time."),
     duration_option("--older-than", "created_until", help="Only jobs enqueued more than this long ago, such as 2h."),
     duration_option("--newer-than", "created_since", help="Only jobs enqueued less than this long ago."),
     duration_option("--ended-within", "ended_since", help="Only jobs that finished less than this long ago."),
@@ -110,7 +125,6 @@ _bulk_options: Final = option_group(
     click.argument("ids", metavar="[ID]...", nargs=-1, type=_job_id),
     _filter_options,
     click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
-    database_options,
 )
 
 
@@ -124,6 +138,8 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
     older_than, newer_than = filters["created_until"], filters["created_since"]
     if older_than is not None and newer_than is not None and older_than >= newer_than:
         raise UsageError("--older-than must be less than --newer-than")
+    if filters["since"] and filters["until"] and filters["since"] >= filters["until"]:
+        raise UsageError("--since must be before --until")
     try:
         return JobQuery(states=selected, **filters)
     except InvalidQuery as error:
@@ -251,6 +267,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "chained by": job.chained_by,
         "replays": job.replays,
         "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
+        **{name: output.escape(str(attribution)) for name, attribution in job.attributions.items()},
         "hook": job.hook and f"{job.hook.id} ({job.hook.state})",
         "hook for": job.hook_for,
         "schedule": job.schedule,
@@ -348,6 +365,9 @@ def stats_command(
         output.print_json_array(stats)
     elif rows := list(map(_stats_row, stats)):
         output.print_table(_STATS_COLUMNS, rows, shrink="TOPIC")
+        for topic in stats:
+            if topic.pause:
+                click.echo(output.escape(f"{topic.topic} was paused {topic.pause}"))
     else:
         click.echo("no jobs are waiting, running or dead, and none finished in the last hour", err=True)
 
@@ -397,14 +417,15 @@ def _worker_row(worker: LiveWorker) -> list[str]:
 
 @click.command("pause", short_help="Pause a topic.")
 @click.argument("topic", type=Parsed("topic", validate_topic))
+@reason_option
 @database_options
-def pause_command(topic: str, url: str | None, schema: str | None) -> None:
+def pause_command(topic: str, attribution: Attribution, url: str | None, schema: str | None) -> None:
     """Stop all workers from claiming the jobs of TOPIC, until it is resumed.
 
     Running jobs finish, and jobs can still be enqueued. The pause outlasts restarts and deploys.
     """
     with connect(url, schema) as transactions:
-        changed = bulk.set_paused(transactions, topic, paused=True)
+        changed = bulk.set_paused(transactions, topic, paused=True, attribution=attribution)
         click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
         with suppress(QueryTimeout):  # the pause has succeeded even if the job table is locked
             if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT)):
@@ -451,7 +472,11 @@ def enqueue_command(topic: str, payload: str, url: str | None, schema: str | Non
 
 @click.command("cancel", short_help="Cancel jobs.")
 @_bulk_options
-def cancel_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: str | None, **filters: Any) -> None:
+@reason_option
+@database_options
+def cancel_command(
+    ids: tuple[UUID, ...], yes: bool, attribution: Attribution, url: str | None, schema: str | None, **filters: Any
+) -> None:
     """Cancel jobs by ID, or all waiting and running jobs that match the filters.
 
     Running handlers are interrupted, and their results are discarded. With filters, the command counts the jobs and
@@ -468,12 +493,18 @@ def cancel_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: st
     with connect(url, schema) as transactions:
         selection = _select("cancel", transactions, ids, replace(query, states=states), yes)
         with _report("cancel", selection, by_id=bool(ids)) as (result, progress):
-            bulk.cancel_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
+            bulk.cancel_jobs(
+                transactions, selection.ids, counts=result, states=states, attribution=attribution, progress=progress
+            )
 
 
 @click.command("replay", short_help="Run finished jobs again.")
 @_bulk_options
-def replay_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: str | None, **filters: Any) -> None:
+@reason_option
+@database_options
+def replay_command(
+    ids: tuple[UUID, ...], yes: bool, attribution: Attribution, url: str | None, schema: str | None, **filters: Any
+) -> None:
     """Replay finished jobs by ID, or all that match filters such as "--topic email.send --state dead".
 
     A replay is a new job with the same topic, payload and priority; the original is unchanged. Each job is replayed
@@ -491,12 +522,42 @@ def replay_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: st
         selection = _select("replay", transactions, ids, query, yes)
         try:
             with _report("replay", selection, by_id=bool(ids)) as (result, progress):
-                bulk.replay_jobs(transactions, selection.ids, counts=result, replays=replays, progress=progress)
+                bulk.replay_jobs(
+                    transactions,
+                    selection.ids,
+                    counts=result,
+                    replays=replays,
+                    attribution=attribution,
+                    progress=progress,
+                )
         finally:
             for job_id in dict.fromkeys(ids):
                 if replays and job_id in replays:
                     new_id, created = replays[job_id]
                     click.echo(f"{job_id} {'replayed' if created else 'already replayed'} as {new_id}")
+
+
+@click.command("retry", short_help="Run waiting jobs now.")
+@_bulk_options
+@database_options
+def retry_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: str | None, **filters: Any) -> None:
+    """Make waiting jobs ready now, by ID or all that match the filters.
+
+    Without --state, filters match only failed jobs, which wait for their next attempt; "--state pending" selects
+    scheduled jobs. With filters, the command counts the jobs and asks for confirmation. It never ends a sleep, or a
+    wait for a message or for parents. Pauses and limits still apply. For dead jobs, use "replay".
+
+    Exits with code 1 if an ID was not found or its job cannot be made ready, or if a job stayed locked by another
+    transaction. A job that is already ready is not an error.
+    """
+    query = _bulk_query(ids, filters)
+    states = CLAIMABLE if ids else query.states or frozenset({JobState.FAILED})
+    if not states <= CLAIMABLE:
+        raise UsageError("only pending and failed jobs can be retried: use replay for finished jobs")
+    with connect(url, schema) as transactions:
+        selection = _select("retry", transactions, ids, replace(query, states=states), yes)
+        with _report("retry", selection, by_id=bool(ids)) as (result, progress):
+            bulk.retry_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
 
 
 def _bulk_query(ids: Sequence[UUID], filters: dict[str, Any]) -> JobQuery:
@@ -507,7 +568,7 @@ def _bulk_query(ids: Sequence[UUID], filters: dict[str, Any]) -> JobQuery:
     return query
 
 
-def _select(action: _Action, transactions: Transactions, ids: Sequence[UUID], query: JobQuery, yes: bool) -> Selection:
+def _select(action: Action, transactions: Transactions, ids: Sequence[UUID], query: JobQuery, yes: bool) -> Selection:
     if ids:
         return Selection(IdList(sorted(set(ids))))
     selection = bulk.select_jobs(transactions, query, for_replay=action == "replay")
@@ -515,7 +576,7 @@ def _select(action: _Action, transactions: Transactions, ids: Sequence[UUID], qu
         details = ", ".join(f"{selection.counts[state]:,} {state}" for state in JobState if state in selection.counts)
         if selection.replayed:
             details += f"; {selection.replayed:,} more already replayed"
-        if selection.hooks:
+        if selection.hooks and action == "cancel":
             details += f"; starts {pluralize(selection.hooks, 'hook')}"
         if not _confirm(f"{action} {pluralize(len(selection.ids), 'job')} ({details})"):
             raise CommandError("nothing was changed")
@@ -542,7 +603,7 @@ def _read_piped_line() -> str:
 
 
 @contextmanager
-def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[tuple[BulkResult, Callable[[], None]]]:
+def _report(action: Action, selection: Selection, *, by_id: bool) -> Iterator[tuple[BulkResult, Callable[[], None]]]:
     """Yield a result to fill in and a progress callback, then print a summary, even after an interruption.
 
     Raises:
@@ -560,6 +621,10 @@ def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[t
     problems = [str(JobNotFound(job_id)) for job_id in result.missing] if by_id else []
     if by_id and result.ineligible and action == "replay":
         problems.append("only done, dead and canceled jobs can be replayed, unless a required parent has failed")
+    if by_id and result.ineligible and action == "retry":
+        problems.append("only pending and failed jobs can be retried: use replay for finished jobs")
+    if by_id and result.suspended:
+        problems.append("a job that sleeps, or waits for a message or for its parents, cannot be retried")
     if by_id and result.cleared:
         problems.append("a job whose payload was cleared (keep_payload=False) cannot be replayed")
     if result.locked:
@@ -568,9 +633,15 @@ def _report(action: _Action, selection: Selection, *, by_id: bool) -> Iterator[t
         raise CommandError(*problems)
 
 
-def _summarize(action: _Action, result: BulkResult) -> str:
+def _summarize(action: Action, result: BulkResult) -> str:
     if action == "cancel":
         skipped = {"already finished": result.already, "changed state": result.ineligible}
+    elif action == "retry":
+        skipped = {
+            "already ready": result.already,
+            "running or finished": result.ineligible,
+            "waiting for a sleep, a message or parents": result.suspended,
+        }
     else:
         skipped = {
             "already replayed": result.already,
@@ -581,4 +652,4 @@ def _summarize(action: _Action, result: BulkResult) -> str:
     details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)
     if result.hooks:
         details = f", which starts {pluralize(result.hooks, 'hook')}{details}"
-    return f"{action}ed {pluralize(result.changed, 'job')}{details}"
+    return f"{_PAST_TENSE[action]} {pluralize(result.changed, 'job')}{details}"

@@ -5,6 +5,7 @@ Options override the environment, which overrides a ``.env`` file, which overrid
 
 from __future__ import annotations
 
+import getpass
 import importlib
 import inspect
 import os
@@ -23,6 +24,7 @@ import click
 from sqlalchemy import URL, Dialect, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from sqlalchemy_brooq.attribution import Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line, mask_secrets
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
@@ -101,6 +103,14 @@ def targets_argument(*, required: bool) -> _Decorator:
     return click.argument("targets", metavar=metavar, nargs=-1, callback=apply_default)
 
 
+def _attribute_to_user(reason: str) -> Attribution:
+    try:
+        user = user_label(getpass.getuser())
+    except (KeyError, OSError):  # in a container, the user ID may have no name
+        user = f"uid {os.getuid()}" if IS_POSIX else ""
+    return validate_attribution(user, reason)
+
+
 def _setting_option(name: str) -> _Decorator:
     # The value stays a string, so that `read_overrides` can report all invalid settings together.
     setting = SETTINGS[name]
@@ -112,6 +122,14 @@ def _setting_option(name: str) -> _Decorator:
 setting_options: Final = option_group(*map(_setting_option, SETTING_FLAGS))
 json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 limit_option: Final = partial(click.option, "--limit", metavar="N", type=click.IntRange(1, 10**6), show_default=True)
+reason_option: Final = click.option(
+    "--reason",
+    "attribution",
+    type=Parsed("text", _attribute_to_user),
+    default="",
+    help="Why you do this. It is stored with your user name.",
+)
+"""Passes an `Attribution` with the name of the operating system's user, also if the option is omitted."""
 app_dir_option: Final = click.option(
     "--app-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),

@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any, Final, TypeAlias, TypeVar, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
@@ -22,6 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
+from sqlalchemy_brooq.attribution import validate_attribution
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
@@ -161,7 +163,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     return results
 
 
-def cancel(session: SessionLike, job_id: UUID | str) -> bool:
+def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, reason: str | None = None) -> bool:
     """Cancel a waiting or running job in the transaction of *session*.
 
     The handler of a running job is interrupted once the transaction has committed. Its return value is not stored.
@@ -169,22 +171,25 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
     Args:
         session: As for `enqueue`.
         job_id: The job's ``id``, as a UUID or a string.
+        by: Who cancels the job, such as a user name: at most 255 characters.
+        reason: Why, in at most 1,000 characters. Both are stored if this call cancels the job, and are shown by
+            ``brooq-worker show``, the dashboard and the HTTP API.
 
     Returns:
         Whether this call canceled the job; False if it was already done, dead or canceled.
 
     Raises:
         JobNotFound: There is no such job.
-        InvalidJob: *job_id* is not a UUID.
+        InvalidJob: *job_id* is not a UUID, or *by* or *reason* is invalid.
         TypeError: *session* has the wrong type.
     """
     target = resolve_session("cancel", session)
-    job_id = parse_job_id(job_id)
+    job_id, attribution = parse_job_id(job_id), validate_attribution(by, reason)
     extensions.announce_write(target)
     connection, shard = orm.locate(target, job_id)
     # Another transaction may change the job between the two statements.
     for _ in range(insert.MAX_TRIES):
-        canceled = connection.execute(cancel_job(), {"job_id": job_id}).one_or_none()
+        canceled = connection.execute(cancel_job(), {"job_id": job_id, **asdict(attribution)}).one_or_none()
         row = canceled or connection.execute(find_job(), {"job_id": job_id}).one_or_none()
         if row is None:
             raise JobNotFound(job_id)
@@ -200,7 +205,7 @@ def cancel(session: SessionLike, job_id: UUID | str) -> bool:
     )
 
 
-def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
+def replay(session: SessionLike, job_id: UUID | str, *, by: str | None = None, reason: str | None = None) -> Enqueued:
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
@@ -215,6 +220,8 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     Args:
         session: As for `enqueue`.
         job_id: The ``id`` of the job to replay, as a UUID or a string.
+        by: Who replays the job, as for `cancel`.
+        reason: Why. Both are stored with the jobs that this call creates, and also shown with their originals.
 
     Returns:
         The id of the new job, and whether this call created it.
@@ -222,16 +229,16 @@ def replay(session: SessionLike, job_id: UUID | str) -> Enqueued:
     Raises:
         JobNotFound: There is no such job.
         InvalidJob: The job is not done, dead or canceled, its payload was cleared, a parent in its ``depends_on``
-            has failed or was deleted, or *job_id* is not a UUID.
+            has failed or was deleted, or *job_id*, *by* or *reason* is invalid.
         BrooqError: The new job could be neither inserted nor found, for example because a trigger skips it.
         TypeError: *session* has the wrong type.
     """
     target = resolve_session("replay", session)
-    job_id = parse_job_id(job_id)
+    job_id, attribution = parse_job_id(job_id), validate_attribution(by, reason)
     extensions.announce_write(target)
     connection, _ = orm.locate(target, job_id)
     changes = JobChanges()
-    result = replay_one(connection, job_id, changes)
+    result = replay_one(connection, job_id, changes, attribution)
     _record(target, connection, changes)
     return result
 
@@ -270,7 +277,7 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
     return bool(is_stored)
 
 
-def pause(session: SessionLike, topic: TopicLike) -> bool:
+def pause(session: SessionLike, topic: TopicLike, *, by: str | None = None, reason: str | None = None) -> bool:
     """Stop all workers from claiming jobs of *topic*, once the transaction of *session* commits.
 
     Jobs that are already claimed still run, and enqueuing continues. The pause lasts until `resume`.
@@ -278,23 +285,26 @@ def pause(session: SessionLike, topic: TopicLike) -> bool:
     Args:
         session: As for `enqueue`.
         topic: A task or any valid topic, even one without jobs or a handler.
+        by: Who pauses the topic, as for `cancel`.
+        reason: Why. Both are stored if this call pauses the topic, until it is resumed.
 
     Returns:
         Whether this call paused the topic; False if it was paused already.
 
     Raises:
-        InvalidJob: *topic* is not a valid topic.
+        InvalidJob: *topic*, *by* or *reason* is invalid.
         TypeError: *session* has the wrong type.
     """
     target, topic = resolve_session("pause", session), validate_topic(topic)
+    attribution = validate_attribution(by, reason)
     extensions.announce_write(target)
     connection = orm.get_connection(target)
     use_tables(connection.dialect)
-    return connection.scalar(pause_topic(topic)) is not None
+    return connection.scalar(pause_topic(topic, attribution.by, attribution.reason)) is not None
 
 
 def resume(session: SessionLike, topic: TopicLike) -> bool:
-    """End the `pause` of *topic* in the transaction of *session*. Arguments and errors are as for `pause`.
+    """End the `pause` of *topic* in the transaction of *session*. These arguments and the errors are as for `pause`.
 
     Returns:
         Whether this call resumed the topic; False if it was not paused.
@@ -371,14 +381,18 @@ async def aenqueue_many(session: AsyncSessionLike, jobs: Iterable[Job]) -> list[
     return await run_sync("aenqueue_many", session, lambda target: enqueue_many(target, jobs))
 
 
-async def acancel(session: AsyncSessionLike, job_id: UUID | str) -> bool:
+async def acancel(
+    session: AsyncSessionLike, job_id: UUID | str, *, by: str | None = None, reason: str | None = None
+) -> bool:
     """`cancel` in the transaction of an async session."""
-    return await run_sync("acancel", session, lambda target: cancel(target, job_id))
+    return await run_sync("acancel", session, lambda target: cancel(target, job_id, by=by, reason=reason))
 
 
-async def areplay(session: AsyncSessionLike, job_id: UUID | str) -> Enqueued:
+async def areplay(
+    session: AsyncSessionLike, job_id: UUID | str, *, by: str | None = None, reason: str | None = None
+) -> Enqueued:
     """`replay` in the transaction of an async session."""
-    return await run_sync("areplay", session, lambda target: replay(target, job_id))
+    return await run_sync("areplay", session, lambda target: replay(target, job_id, by=by, reason=reason))
 
 
 async def asend(session: AsyncSessionLike, job_id: UUID | str, name: str, value: Any = None) -> bool:
@@ -386,9 +400,11 @@ async def asend(session: AsyncSessionLike, job_id: UUID | str, name: str, value:
     return await run_sync("asend", session, lambda target: send(target, job_id, name, value))
 
 
-async def apause(session: AsyncSessionLike, topic: TopicLike) -> bool:
+async def apause(
+    session: AsyncSessionLike, topic: TopicLike, *, by: str | None = None, reason: str | None = None
+) -> bool:
     """`pause` in the transaction of an async session."""
-    return await run_sync("apause", session, lambda target: pause(target, topic))
+    return await run_sync("apause", session, lambda target: pause(target, topic, by=by, reason=reason))
 
 
 async def aresume(session: AsyncSessionLike, topic: TopicLike) -> bool:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from dataclasses import asdict
 from typing import Final
 from uuid import UUID
 
 from sqlalchemy import Connection
 
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, mark_misuse
@@ -22,11 +24,11 @@ from sqlalchemy_brooq.util.uuid7 import new_id
 _MAX_STATEMENT_JOBS: Final = 500
 
 
-def replay_one(connection: Connection, job_id: UUID, changes: JobChanges) -> Enqueued:
+def replay_one(connection: Connection, job_id: UUID, changes: JobChanges, attribution: Attribution) -> Enqueued:
     """Replay a job, find its existing replay, or raise the reason why it cannot have one."""
     require_postgresql(connection.dialect)
     for _ in range(MAX_TRIES):
-        if copies := replay_many(connection, [job_id], changes):
+        if copies := replay_many(connection, [job_id], changes, attribution):
             return Enqueued(copies[job_id], created=True)
         job = connection.execute(jobs_sql.job_statuses(), {"job_id": [job_id]}).one_or_none()
         if job is None:
@@ -46,7 +48,9 @@ def replay_one(connection: Connection, job_id: UUID, changes: JobChanges) -> Enq
     raise BrooqError(f"could not insert or find the replay of job {job_id} {CONFLICT_HINT}")
 
 
-def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges) -> dict[UUID, UUID]:
+def replay_many(
+    connection: Connection, ids: Sequence[UUID], changes: JobChanges, attribution: Attribution
+) -> dict[UUID, UUID]:
     """Replay those of *ids* that can be, and the descendants that were canceled because of them.
 
     Returns:
@@ -60,7 +64,7 @@ def replay_many(connection: Connection, ids: Sequence[UUID], changes: JobChanges
         del remaining[:_MAX_STATEMENT_JOBS]
         locked = connection.execute(dependencies_sql.lock_originals(), {"job_id": list(originals.values())})
         follow_replays(connection, [job.id for job in locked if job.waits_for])  # those that never ran
-        rows = connection.execute(jobs_sql.replay_batch(), _parameters(originals)).all()
+        rows = connection.execute(jobs_sql.replay_batch(), _parameters(originals) | asdict(attribution)).all()
         inserted = {row.id: originals[row.id] for row in rows}
         children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
         # A child is skipped while it has a failed parent, so it gets another try after each of them.

@@ -10,17 +10,20 @@ from flask import request
 from werkzeug.exceptions import Conflict
 
 from sqlalchemy_brooq.admin import stats
+from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails
 from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import schemas
-from sqlalchemy_brooq.web.auth import current_user
-from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, Action, current_backend
+from sqlalchemy_brooq.web.auth import current_attribution, current_user
+from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, current_backend
 from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
 from sqlalchemy_brooq.web.openapi import ApiBlueprint
 
 api: Final = ApiBlueprint()
+
+_NO_REASON: Final = schemas.ReasonRequest()
 
 
 @api.operation("GET", "/openapi.json")
@@ -36,9 +39,11 @@ def list_topics() -> schemas.TopicList:
 
 
 @api.operation("POST", "/topics/{topic}/pause")
-def pause_topic(topic: str) -> schemas.PauseState:
+def pause_topic(topic: str, body: schemas.ReasonRequest = _NO_REASON) -> schemas.PauseState:
     """Pause a topic."""
-    return schemas.PauseState(paused=True, changed=current_backend().set_paused(topic, current_user(), paused=True))
+    attribution = current_attribution(body.reason)
+    changed = current_backend().set_paused(topic, current_user(), paused=True, attribution=attribution)
+    return schemas.PauseState(paused=True, changed=changed)
 
 
 @api.operation("POST", "/topics/{topic}/resume")
@@ -117,57 +122,62 @@ def show_job(job_id: UUID) -> JobDetails:
 @api.operation("POST", "/jobs/cancel")
 def cancel_jobs(body: schemas.CancelRequest) -> schemas.Changes | schemas.DryRun:
     """Cancel jobs."""
-    return _apply_to_many("cancel", body)
+    return _apply_to_many("cancel", body, body.reason)
 
 
 @api.operation("POST", "/jobs/replay")
 def replay_jobs(body: schemas.ReplayRequest) -> schemas.Changes | schemas.DryRun:
     """Replay finished jobs."""
-    return _apply_to_many("replay", body)
+    return _apply_to_many("replay", body, body.reason)
+
+
+@api.operation("POST", "/jobs/retry")
+def retry_jobs(body: schemas.RetryRequest) -> schemas.Changes | schemas.DryRun:
+    """Make scheduled or retrying jobs ready now."""
+    return _apply_to_many("retry", body)
 
 
 @api.operation("POST", "/jobs/{id}/cancel")
-def cancel_job(job_id: UUID) -> schemas.Changes:
+def cancel_job(job_id: UUID, body: schemas.ReasonRequest = _NO_REASON) -> schemas.Changes:
     """Cancel one job."""
-    return _apply_to_one("cancel", job_id)
+    return _apply_to_one("cancel", job_id, body.reason)
 
 
 @api.operation("POST", "/jobs/{id}/replay")
-def replay_job(job_id: UUID) -> schemas.Changes:
+def replay_job(job_id: UUID, body: schemas.ReasonRequest = _NO_REASON) -> schemas.Changes:
     """Replay one finished job."""
-    return _apply_to_one("replay", job_id)
+    return _apply_to_one("replay", job_id, body.reason)
 
 
 @api.operation("POST", "/jobs/{id}/run")
 def run_job(job_id: UUID) -> JobDetails:
     """Make a scheduled or retrying job ready now."""
-    if not current_backend().run_now(job_id, current_user()):
-        raise Conflict(SKIP_MESSAGES["not-delayed"])
+    _apply_to_one("retry", job_id)
     return show_job(job_id)
 
 
-def _apply_to_many(action: Action, body: schemas.BulkRequest) -> schemas.Changes | schemas.DryRun:
-    backend = current_backend()
+def _apply_to_many(action: Action, body: schemas.BulkRequest, reason: str = "") -> schemas.Changes | schemas.DryRun:
+    backend, attribution = current_backend(), current_attribution(reason)
     if body.filter is None:
-        return backend.apply(action, body.ids, current_user())
+        return backend.apply(action, body.ids, current_user(), attribution=attribution)
     query = body.filter.to_query()
     if not body.dry_run:
-        return backend.apply(action, query, current_user(), body.expected)
+        return backend.apply(action, query, current_user(), body.expected, attribution)
     matches = backend.count_jobs(query)
     return schemas.DryRun(
         expected=min(matches.total, MAX_BULK_JOBS),
         has_more=matches.total > MAX_BULK_JOBS,
         states=dict(matches.states),
         replayed=matches.replayed,
-        hooks=matches.hooks,
+        hooks=matches.hooks if action == "cancel" else 0,
         ended_since=_format_time_bound(query.period),
     )
 
 
-def _apply_to_one(action: Action, job_id: UUID) -> schemas.Changes:
-    changes = current_backend().apply_to_job(action, job_id, current_user())
-    if reason := skip_reason(changes):
-        raise Conflict(SKIP_MESSAGES[reason])
+def _apply_to_one(action: Action, job_id: UUID, reason: str = "") -> schemas.Changes:
+    changes = current_backend().apply_to_job(action, job_id, current_user(), current_attribution(reason))
+    if skipped := skip_reason(action, changes):
+        raise Conflict(SKIP_MESSAGES[skipped])
     return changes
 
 

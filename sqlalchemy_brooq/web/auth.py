@@ -30,6 +30,7 @@ from werkzeug.exceptions import BadHost, Forbidden, NotFound, TooManyRequests
 from werkzeug.http import parse_cookie
 from werkzeug.wrappers import Response
 
+from sqlalchemy_brooq.attribution import Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, is_loopback
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.web.backend import audit_log
@@ -293,6 +294,11 @@ def current_auth() -> Auth:
 def current_user() -> str:
     """Return the user name and IP address of the current request, for the audit log."""
     return _describe_user(g.grant)
+
+
+def current_attribution(reason: str | None) -> Attribution:
+    """Return the signed-in user with *reason*, or raise `InvalidJob`."""
+    return validate_attribution(user_label(str(g.grant.user)), reason)
 
 
 def require_write() -> None:

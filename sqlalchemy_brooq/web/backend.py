@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
-from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 from flask import current_app
@@ -19,14 +19,16 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin import bulk, jobs, limits, schedules, stats
+from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.overrides import describe_limits, split_override
-from sqlalchemy_brooq.states import CANCELABLE, Enqueued, JobState
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, Enqueued, JobState
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
@@ -34,7 +36,6 @@ audit_log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web.audit"))
 """Its records are warnings, because an application that has not configured logging drops everything below."""
 
 _T = TypeVar("_T")
-Action: TypeAlias = Literal["cancel", "replay"]
 _Selection: TypeAlias = JobQuery | Sequence[UUID]
 
 MAX_BULK_JOBS: Final = 10_000
@@ -46,6 +47,7 @@ CACHE_TTL: Final = timedelta(seconds=1)
 MAX_CHART_CACHE_TTL: Final = timedelta(seconds=10)
 MAX_CACHE_ENTRIES: Final = 200
 _REFRESHES_PER_BUCKET: Final = 60
+_AUDIT_EVENTS: Final[Mapping[Action, str]] = {"cancel": "canceled", "replay": "replayed", "retry": "expedited"}
 
 
 class DatabaseUnavailableError(BrooqError):
@@ -85,7 +87,8 @@ class Backend:
 
     def list_topics(self) -> list[stats.TopicOverview]:
         """Return the statistics of each topic (cached)."""
-        return self._cache.get("topics", CACHE_TTL, lambda: self._query(stats.topic_overview))
+        topics = self._cache.get("topics", CACHE_TTL, lambda: self._query(stats.topic_overview))
+        return list(map(self._redactor.redact_fields, topics))
 
     def get_throughput(self, period: timedelta, buckets: int, topic: str | None = None) -> stats.Throughput:
         """Count finished jobs per bucket. The wider the buckets, the longer the result is cached."""
@@ -139,47 +142,60 @@ class Backend:
         """Count the hooks that canceling these jobs would start."""
         return self._query(jobs.count_hooks, ids)
 
-    def apply(self, action: Action, selection: _Selection, user: str, expected: int | None = None) -> Changes:
-        """Cancel or replay jobs, and record it in the audit log.
+    def apply(
+        self,
+        action: Action,
+        selection: _Selection,
+        user: str,
+        expected: int | None = None,
+        attribution: Attribution = ANONYMOUS,
+    ) -> Changes:
+        """Cancel, replay or retry jobs, and record it in the audit log.
 
         Args:
-            action: ``"cancel"`` or ``"replay"``.
+            action: ``"cancel"``, ``"replay"`` or ``"retry"``.
             selection: Job IDs, or a query for states that allow the action.
             user: The name for the audit log.
             expected: The number of matches that the user confirmed.
+            attribution: Stored by a cancel or a replay.
 
         Raises:
             TooManyJobsError: The query matches too many jobs. Nothing was changed.
         """
         counts = bulk.BulkResult()
         replays: dict[UUID, Enqueued] = {}
-        with _translate_errors(), self._audit(f"{action}ed", selection, user, counts) as log_progress:
+        with _translate_errors(), self._audit(_AUDIT_EVENTS[action], selection, user, counts) as log_progress:
             ids = bulk.IdList(self._select_ids(selection, expected))
             if action == "cancel":
                 states = selection.states if isinstance(selection, JobQuery) else CANCELABLE
-                bulk.cancel_jobs(self._transaction, ids, counts=counts, states=states, progress=log_progress)
+                bulk.cancel_jobs(
+                    self._transaction, ids, counts=counts, states=states, attribution=attribution, progress=log_progress
+                )
+            elif action == "retry":
+                states = selection.states if isinstance(selection, JobQuery) else CLAIMABLE
+                bulk.retry_jobs(self._transaction, ids, counts=counts, states=states, progress=log_progress)
             else:
-                bulk.replay_jobs(self._transaction, ids, counts=counts, replays=replays, progress=log_progress)
+                bulk.replay_jobs(
+                    self._transaction,
+                    ids,
+                    counts=counts,
+                    replays=replays,
+                    attribution=attribution,
+                    progress=log_progress,
+                )
         return Changes(**asdict(counts), replays={str(job_id): Replay(*new) for job_id, new in replays.items()})
 
-    def apply_to_job(self, action: Action, job_id: UUID, user: str) -> Changes:
-        """Cancel or replay one job, or raise `JobNotFound`."""
-        changes = self.apply(action, [job_id], user)
+    def apply_to_job(self, action: Action, job_id: UUID, user: str, attribution: Attribution = ANONYMOUS) -> Changes:
+        """Cancel, replay or retry one job, or raise `JobNotFound`."""
+        changes = self.apply(action, [job_id], user, attribution=attribution)
         if changes.missing:
             raise JobNotFound(job_id)
         return changes
 
-    def run_now(self, job_id: UUID, user: str) -> bool:
-        """Make a scheduled or retrying job ready, and return whether it was one. Raises `JobNotFound`."""
-        changed = self._change("expedited", [job_id], user, bulk.run_now, job_id)
-        if not changed:
-            self.get_job(job_id, for_page=True)  # raises if there is no such job
-        return changed
-
-    def set_paused(self, topic: str, user: str, *, paused: bool) -> bool:
+    def set_paused(self, topic: str, user: str, *, paused: bool, attribution: Attribution = ANONYMOUS) -> bool:
         """Pause or resume a topic, and return whether that changed anything."""
         event = "paused" if paused else "resumed"
-        return self._change(event, f"topics={topic}", user, bulk.set_paused, topic, paused, self._timeout)
+        return self._change(event, f"topics={topic}", user, bulk.set_paused, topic, paused, self._timeout, attribution)
 
     def list_limits(self, topics: Collection[str] = ()) -> list[limits.TopicLimits]:
         """Return the limits of each of *topics*; by default, of all topics that have some."""
@@ -218,8 +234,8 @@ class Backend:
         changed = self._change(f"{action}d", subject, user, schedules.set_paused, name, action == "pause")
         return ScheduleChange(changed=changed, job_id=None)
 
-    def _change(self, event: str, subject: _Selection | str, user: str, action: Callable[..., _T], *args: object) -> _T:
-        """Call and audit an *action* on one job, topic or schedule. Its result is false if it changed nothing."""
+    def _change(self, event: str, subject: str, user: str, action: Callable[..., _T], *args: object) -> _T:
+        """Call and audit an *action* on a topic or schedule. Its result is false if it changed nothing."""
         counts = bulk.BulkResult()
         with _translate_errors(), self._audit(event, subject, user, counts):
             result = action(self._transaction, *args)
@@ -271,6 +287,8 @@ class Backend:
         """Prevent users from guessing a masked value by searching for it, or for an object that contains it."""
         if query.key is not None and any(self._redactor.covers([name]) for name in ("idempotency_key", "unique_key")):
             raise InvalidQuery("key: Masked fields cannot be searched")
+        if query.error is not None and self._redactor.covers(["last_error"]):
+            raise InvalidQuery("error: Masked fields cannot be searched")
         for path, value in query.payload:
             if self._redactor.covers(["payload", *path.split(".")]):
                 raise InvalidQuery(f"payload.{path:.80}: Masked fields cannot be searched")

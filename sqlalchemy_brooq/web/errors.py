@@ -10,6 +10,7 @@ from typing import Final
 from flask import Response, render_template, request
 from werkzeug.exceptions import BadHost, HTTPException
 
+from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.admin.schedules import ScheduleNotFoundError
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
@@ -34,14 +35,17 @@ SKIP_MESSAGES: Final = {
     "cleared": "The job cannot be replayed because its payload was cleared.",
     "ineligible": "Only done, dead or canceled jobs can be replayed, unless a required parent has failed.",
     "locked": "The job is locked by another transaction. Try again.",
-    "not-delayed": "The job is not scheduled or waiting for a retry, or is locked by another transaction.",
+    "not-delayed": "The job is not scheduled or waiting for a retry.",
+    "suspended": "The job cannot run now, because it sleeps, or waits for a message or for its parents.",
 }
 """Why an action on one job was not possible."""
 
 
-def skip_reason(changes: Changes) -> str | None:
-    """Return the key in `SKIP_MESSAGES` that says why a job could not be canceled or replayed, if any."""
-    return next((name for name in ("cleared", "ineligible", "locked") if getattr(changes, name)), None)
+def skip_reason(action: Action, changes: Changes) -> str | None:
+    """Return the key in `SKIP_MESSAGES` that says why *action* was not possible for a job, if any."""
+    if action == "retry" and (changes.already or changes.ineligible):
+        return "not-delayed"
+    return next((name for name in ("cleared", "ineligible", "suspended", "locked") if getattr(changes, name)), None)
 
 
 def handle_error(error: Exception) -> Response:

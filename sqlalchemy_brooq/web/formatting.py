@@ -94,6 +94,14 @@ def format_since(start: timedelta | datetime) -> str:
 
 
 @_filter
+def format_until(end: timedelta | datetime) -> str:
+    """Describe the end of a period: ``until 1 day ago``, ``until 2026-12-01 08:00:00 UTC``."""
+    if isinstance(end, datetime):
+        return f"until {format_timestamp(end)} UTC"
+    return f"until {format_period(end)} ago"
+
+
+@_filter
 def format_timestamp(value: datetime, timespec: str = "seconds") -> str:
     """Format a date and time in UTC."""
     return value.astimezone(UTC).replace(tzinfo=None).isoformat(" ", timespec)

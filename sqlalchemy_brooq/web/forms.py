@@ -11,13 +11,14 @@ from uuid import UUID
 from pydantic import BaseModel, Field, NonNegativeInt
 from werkzeug.datastructures import MultiDict
 
+from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, JobState
-from sqlalchemy_brooq.web.backend import Action
 from sqlalchemy_brooq.web.schemas import JobSearch, validate
 
 MAX_CURSORS: Final = 12
 """How many pages back the "Previous" link works."""
+_CLOCK_PREFIXES: Final = {"changed": "", "created": "created_", "ended": "ended_"}
 
 
 class SearchForm(BaseModel):
@@ -26,11 +27,12 @@ class SearchForm(BaseModel):
     topic: str = ""
     waiting: str = ""
     key: str = ""
+    error: str = ""
     error_type: str = ""
     path: str = ""
     value: str = ""
     clock: str = ""
-    """The timestamp that `within`, `since` and `until` apply to: ``created`` (the default) or ``ended``."""
+    """What `within`, `since` and `until` apply to: ``changed`` (the default), ``created`` or ``ended``."""
     within: str = ""
     since: str = ""
     until: str = ""
@@ -62,11 +64,18 @@ class SearchForm(BaseModel):
         """The states that replaying all matches applies to: only ``dead`` unless states are selected."""
         return frozenset() if self.waiting else TERMINAL.intersection(self.states or [JobState.DEAD])
 
+    @property
+    def retryable_states(self) -> frozenset[JobState]:
+        """The states that running all matches now applies to: only ``failed`` unless states are selected."""
+        if self.clock == "ended" or self.waiting in ("ready", "blocked"):
+            return frozenset()
+        return CLAIMABLE.intersection(self.states or [JobState.FAILED])
+
     def to_query(self) -> JobQuery:
         """Return the query, or raise `InvalidQuery`."""
-        clock = self.clock or "created"
-        if clock not in ("created", "ended"):
-            raise InvalidQuery("clock: Input should be 'created' or 'ended'")
+        prefix = _CLOCK_PREFIXES.get(self.clock or "changed")
+        if prefix is None:
+            raise InvalidQuery("clock: Input should be 'changed', 'created' or 'ended'")
         if bool(self.path) != bool(self.value):
             raise InvalidQuery("Enter both a payload path and a payload value.")
         if self.within and self.since:
@@ -76,10 +85,11 @@ class SearchForm(BaseModel):
             "state": self.states,
             "waiting": self.waiting,
             "key": self.key,
+            "error": self.error,
             "error_type": self.error_type,
             "payload": {self.path: self.value} if self.path else {},
-            f"{clock}_since": self.within or _assume_utc(self.since),
-            f"{clock}_until": _assume_utc(self.until),
+            f"{prefix}since": self.within or _assume_utc(self.since),
+            f"{prefix}until": _assume_utc(self.until),
         }
         return validate(JobSearch, {name: value for name, value in search.items() if value}).to_query()
 
@@ -91,11 +101,13 @@ class BulkForm(SearchForm):
     ids: list[UUID] = Field([], alias="id")
     everything: bool = False
     expected: NonNegativeInt | None = None
+    reason: str = ""
 
     def to_query(self) -> JobQuery:
         """Return the search, restricted to the states that allow the action."""
         query = super().to_query()
-        states = self.cancelable_states if self.action == "cancel" else self.replayable_states
+        by_action = {"cancel": self.cancelable_states, "replay": self.replayable_states, "retry": self.retryable_states}
+        states = by_action[self.action]
         if not states:
             raise InvalidQuery(f"Cannot {self.action} jobs in the selected states.")
         return replace(query, states=frozenset(map(JobState, states)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
@@ -43,7 +44,8 @@ class ApiBlueprint(Blueprint):
         """Register a view. Its docstring becomes the summary, and its return type the response schema.
 
         The view may take the arguments ``params`` (the query string) and ``body``, annotated with request models, and
-        ``job_id``, ``topic`` or ``name`` if *path* contains ``{id}``, ``{topic}`` or ``{name}``.
+        ``job_id``, ``topic`` or ``name`` if *path* contains ``{id}``, ``{topic}`` or ``{name}``. If ``body`` has a
+        default, a request may omit it.
         """
 
         def register(view: _ViewT) -> _ViewT:
@@ -84,12 +86,14 @@ class _Operation:
         self._view = view
         self._types = get_type_hints(view)
         self._params_model = self._types.get("params", RequestModel)
+        body = inspect.signature(view).parameters.get("body")
+        self._requires_body = body is not None and body.default is body.empty
 
     def handle(self, **arguments: object) -> Response:
         params = validate(self._params_model, _read_query_string(self._params_model))
         if "params" in self._types:
             arguments["params"] = params
-        if "body" in self._types:
+        if "body" in self._types and (self._requires_body or request.get_data()):
             arguments["body"] = validate(self._types["body"], _read_body())
         result = self._view(**arguments)
         # Not model_dump(), which cannot embed a `RawJson`.
@@ -107,7 +111,7 @@ class _Operation:
                 errors.append(404)
         if "body" in self._types:
             body = {_JSON: {"schema": _json_schema(self._types["body"], "validation", schemas)}}
-            operation["requestBody"] = {"required": True, "content": body}
+            operation["requestBody"] = {"required": self._requires_body, "content": body}
             errors += [400, 413, 415]
         success = {_JSON: {"schema": _json_schema(self._types["return"], "serialization", schemas)}}
         problem = {PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}}

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
+from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH
 from sqlalchemy_brooq.db.sql.jobs import Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.states import JobState
@@ -85,6 +86,12 @@ _Name = Annotated[
     AfterValidator(_validate_string),
     WithJsonSchema({"type": "string", "pattern": r"^[^\x00]+$"}),
 ]
+_Reason = Annotated[
+    str,
+    Field(max_length=MAX_REASON_LENGTH),
+    AfterValidator(_validate_string),
+    WithJsonSchema({"type": "string", "pattern": r"^[^\x00]*$", "maxLength": MAX_REASON_LENGTH}),
+]
 _PayloadPath = Annotated[str, AfterValidator(_validate_string)]
 _Count = Annotated[int, Field(strict=True, ge=0), BeforeValidator(_normalize_integer)]
 _Duration = Annotated[timedelta, PlainValidator(_parse_duration), WithJsonSchema(_DURATION_SCHEMA)]
@@ -121,6 +128,9 @@ class _JobFilter(RequestModel):
     waiting: Waiting | None = Field(None, description="Only waiting jobs that are ready, scheduled or blocked.")
     key: _Name | None = Field(None, description="Only jobs that hold this idempotency or unique key.")
     error_type: _Name | None = Field(None, description="Only jobs whose last error has this exception type.")
+    error: _Name | None = Field(None, description="Only jobs whose last error contains this text. Case matters.")
+    since: _TimeBound | None = Field(None, description="Only jobs last changed since this timestamp or age.")
+    until: _TimeBound | None = Field(None, description="Only jobs last changed before this timestamp or age.")
     created_since: _TimeBound | None = Field(None, description="Only jobs enqueued since this timestamp or age.")
     created_until: _TimeBound | None = Field(None, description="Only jobs enqueued before this timestamp or age.")
     payload: dict[_PayloadPath, _String] = Field(
@@ -136,8 +146,9 @@ class _JobFilter(RequestModel):
             waiting=self.waiting,
             key=self.key,
             error_type=self.error_type,
+            error=self.error,
             payload=tuple(self.payload.items()),
-            **{name: value for name, value in self if name.endswith(("_since", "_until"))},
+            **{name: value for name, value in self if name.endswith(("since", "until"))},
         )
 
 
@@ -168,14 +179,29 @@ class ReplayFilter(_FinishedJobFilter):
     states: list[Literal["done", "dead", "canceled"]] = Field(min_length=1)
 
 
+class RetryFilter(_JobFilter):
+    """Selects waiting jobs."""
+
+    states: list[Literal["pending", "failed"]] = Field(["failed"], min_length=1)
+
+
+class ReasonRequest(RequestModel):
+    """The reason for a change, which is stored with the name of the signed-in user."""
+
+    reason: _Reason = ""
+
+
 class BulkRequest(RequestModel):
     """Selects jobs by ID or by filter. The matches of a filter must be counted with a dry run first."""
 
     model_config = ConfigDict(
         json_schema_extra={
             "oneOf": [
-                {"required": ["ids"], "maxProperties": 1},
-                {"required": ["filter", "dry_run"], "maxProperties": 2, "properties": {"dry_run": {"const": True}}},
+                {"required": ["ids"], "properties": {"filter": False, "dry_run": False, "expected": False}},
+                {
+                    "required": ["filter", "dry_run"],
+                    "properties": {"dry_run": {"const": True}, "ids": False, "expected": False},
+                },
                 {"required": ["filter", "expected"], "properties": {"dry_run": {"const": False}, "ids": False}},
             ]
         }
@@ -190,23 +216,29 @@ class BulkRequest(RequestModel):
     def _validate_selection(self) -> Self:
         if ("ids" in self.model_fields_set) == (self.filter is not None):
             raise ValueError("Specify exactly one of ids and filter")
-        if self.filter is None and self.model_fields_set != {"ids"}:
+        if self.filter is None and self.model_fields_set & {"dry_run", "expected"}:
             raise ValueError("dry_run and expected require a filter")
         if self.filter is not None and self.dry_run == (self.expected is not None):
             raise ValueError("A filter requires either dry_run (to count the jobs) or expected (to change them)")
         return self
 
 
-class CancelRequest(BulkRequest):
+class CancelRequest(BulkRequest, ReasonRequest):
     """The jobs to cancel."""
 
     filter: CancelFilter | None = None
 
 
-class ReplayRequest(BulkRequest):
+class ReplayRequest(BulkRequest, ReasonRequest):
     """The jobs to replay."""
 
     filter: ReplayFilter | None = None
+
+
+class RetryRequest(BulkRequest):
+    """The jobs to make ready."""
+
+    filter: RetryFilter | None = None
 
 
 class ThroughputParams(RequestModel):
@@ -307,10 +339,11 @@ class Replay:
 
 @dataclass(kw_only=True)
 class Changes(BulkResult):
-    """The result of canceling or replaying jobs.
+    """The result of canceling, replaying or retrying jobs.
 
-    Jobs are skipped if they were `already` finished or replayed, their state is `ineligible`, their payload was
-    `cleared`, or another transaction had `locked` them. `replays` has the new jobs, by the IDs of the originals.
+    Jobs are skipped if they were `already` finished, replayed or ready, their state is `ineligible`, their payload was
+    `cleared`, they are `suspended` (in a sleep, or waiting for a message or their parents), or another transaction had
+    `locked` them. `replays` has the new jobs, by the IDs of the originals.
     `hooks` is the number of canceled jobs that start an `on_failure` hook.
     """
 

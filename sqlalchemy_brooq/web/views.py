@@ -19,11 +19,12 @@ from flask.typing import ResponseReturnValue
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, MatchCounts, QueryTimeout
+from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, timeline
-from sqlalchemy_brooq.web.auth import current_auth, current_user, require_write
+from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, current_backend
 from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
 from sqlalchemy_brooq.web.forms import BulkForm, Pagination, SearchForm
@@ -64,6 +65,7 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         terminal_states=TERMINAL,
         bar_width=timeline.BAR_WIDTH,
         max_bulk_jobs=MAX_BULK_JOBS,
+        max_reason_length=MAX_REASON_LENGTH,
         max_due_count=stats.MAX_DUE_COUNT,
         max_failures=stats.MAX_FAILURES,
         topics_per_page=TOPICS_PER_PAGE,
@@ -95,7 +97,8 @@ def overview() -> str:
 @views.post("/topics/<any(pause, resume):action>")
 def change_topic(action: str) -> ResponseReturnValue:
     """Pause or resume a topic, and return to the same page of topics."""
-    current_backend().set_paused(request.form.get("topic", ""), current_user(), paused=action == "pause")
+    topic = request.form.get("topic", "")
+    current_backend().set_paused(topic, current_user(), paused=action == "pause", attribution=_read_attribution())
     return redirect(url_for(".overview", page=request.args.get("page", type=int)), HTTPStatus.SEE_OTHER)
 
 
@@ -133,7 +136,7 @@ def bulk_apply() -> ResponseReturnValue:
         raise InvalidQuery("expected: Field required")
     selection = form.to_query() if form.everything else form.ids
     try:
-        counts = current_backend().apply(form.action, selection, current_user(), form.expected)
+        counts = current_backend().apply(form.action, selection, current_user(), form.expected, _read_attribution())
     except TooManyJobsError as error:
         return _render_confirmation(form, str(error)), HTTPStatus.CONFLICT
     return render_template("bulk_result.html", form=form, counts=counts)
@@ -148,23 +151,24 @@ def job(job_id: UUID) -> str:
 @views.post("/jobs/<uuid:job_id>/cancel")
 def cancel(job_id: UUID) -> ResponseReturnValue:
     """Cancel a job."""
-    changes = current_backend().apply_to_job("cancel", job_id, current_user())
-    return _redirect_to_job(job_id, "canceled" if changes.changed else skip_reason(changes) or "finished")
+    changes = current_backend().apply_to_job("cancel", job_id, current_user(), _read_attribution())
+    return _redirect_to_job(job_id, "canceled" if changes.changed else skip_reason("cancel", changes) or "finished")
 
 
 @views.post("/jobs/<uuid:job_id>/run")
 def run_now(job_id: UUID) -> ResponseReturnValue:
     """Make a scheduled or retrying job ready."""
-    return _redirect_to_job(job_id, "expedited" if current_backend().run_now(job_id, current_user()) else "not-delayed")
+    changes = current_backend().apply_to_job("retry", job_id, current_user())
+    return _redirect_to_job(job_id, skip_reason("retry", changes) or "expedited")
 
 
 @views.post("/jobs/<uuid:job_id>/replay")
 def replay(job_id: UUID) -> ResponseReturnValue:
     """Replay a job and redirect to the new one."""
-    changes = current_backend().apply_to_job("replay", job_id, current_user())
+    changes = current_backend().apply_to_job("replay", job_id, current_user(), _read_attribution())
     if new_job := changes.replays.get(str(job_id)):
         return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
-    return _redirect_to_job(job_id, skip_reason(changes))
+    return _redirect_to_job(job_id, skip_reason("replay", changes))
 
 
 @views.get("/schedules")
@@ -289,10 +293,14 @@ def _catch_timeout(query: Callable[..., object], *args: object, **kwargs: object
 def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     query = form.to_query() if form.everything else None
     matches = None if query is None else _catch_timeout(current_backend().count_jobs, query)
-    hooks: object = matches.hooks if isinstance(matches, MatchCounts) else 0
+    hooks: object = matches.hooks if form.action == "cancel" and isinstance(matches, MatchCounts) else 0
     if form.action == "cancel" and form.ids and not form.everything:
         hooks = _catch_timeout(current_backend().count_hooks, form.ids)
     return render_template("bulk_confirm.html", form=form, query=query, matches=matches, hooks=hooks, error=error)
+
+
+def _read_attribution() -> Attribution:
+    return current_attribution(request.form.get("reason", "").strip())
 
 
 def _redirect_to_job(job_id: UUID, note: str | None) -> ResponseReturnValue:

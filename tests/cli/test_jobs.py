@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import json
 import os
 import re
@@ -182,6 +183,7 @@ def test_show_prints_all_fields(engine: Engine, database_url: URL) -> None:
     lines = result.out.splitlines()
     fields = {line[:13].strip(): line[13:] for line in lines if line[0] != " "}
     assert fields.pop("replayed by").endswith(" (pending)")
+    assert fields.pop("replayed") == f"by {getpass.getuser()}"
     assert [fields.pop(name)[-1] for name in ("created", "available", "claimed", "updated")] == ["Z"] * 4
     assert fields == {
         "id": str(job_id),
@@ -281,6 +283,7 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "dead_at_least": None,
             "estimated": [],
             "paused": False,
+            "pause": None,
             "unserved": False,
             "oldest_ready_seconds": None,
             "last_hour": {"done": 2, "dead": 1, "canceled": 0},
@@ -567,7 +570,7 @@ def test_replay_by_id_prints_new_id(engine: Engine, database_url: URL) -> None:
     assert first.out == f"replayed 1 job\n{job_id} replayed as {new}\n"
     assert second.out == f"replayed 0 jobs; 1 already replayed\n{job_id} already replayed as {new}\n"
     assert (first.code, second.code) == (0, 0)
-    assert job_row(engine, new)["meta"] == {"replays": str(job_id)}
+    assert job_row(engine, new)["meta"] == {"replays": str(job_id), "enqueued": {"by": getpass.getuser()}}
 
 
 def test_id_may_be_padded(engine: Engine, database_url: URL) -> None:
@@ -636,7 +639,8 @@ def test_stats_mark_paused_and_unserved_topics(engine: Engine, database_url: URL
 
     assert invoke("pause", "held", url=database_url).out == "paused held\n"
 
-    rows = invoke("stats", url=database_url).out.splitlines()[1:]
+    _, *rows, note = invoke("stats", url=database_url).out.splitlines()
+    assert note == f"held was paused by {getpass.getuser()}"
     assert [row.rpartition("0")[2].strip() for row in rows] == ["paused", "", "", "no worker"]
     assert invoke("resume", "held", url=database_url).out == "resumed held\n"
     assert invoke("resume", "held", url=database_url).out == "held is not paused\n"

@@ -54,7 +54,8 @@ def test_run_now(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixtur
     api.post("jobs/00000000-0000-0000-0000-000000000007/run", code=404)
 
 
-def test_run_now_leaves_other_jobs_alone(engine: Engine, api: ApiClient) -> None:
+def test_run_now_leaves_other_jobs_alone(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.admin.bulk.RETRY_DELAYS", ())
     (ready,) = insert_jobs(engine, "pending")
     locked, canceled = (insert_jobs(engine, state, available_at=LATER)[0] for state in ("pending", "canceled"))
     blocked = insert_child(engine, ready)

@@ -31,6 +31,7 @@ from sqlalchemy.types import DateTime, Double, Integer, Interval, Text, TypeDeco
 
 from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import (
+    CANCEL_ATTRIBUTION,
     MAX_ERRORS,
     PRIORITIES,
     RESULT_DROPPED,
@@ -97,6 +98,8 @@ SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
 LEASE: Final = bindparam("lease", type_=Interval())
+_BY: Final = cast(bindparam("by", None, type_=Text()), Text)
+_REASON: Final = cast(bindparam("reason", None, type_=Text()), Text)
 
 
 def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
@@ -132,6 +135,20 @@ def update_keeping_timestamp(*conditions: ColumnElement[bool]) -> Update:
 def cancel_where(*conditions: ColumnElement[bool]) -> Update:
     """Cancel the jobs that meet *conditions*, which must exclude finished jobs."""
     return update(JOB).where(*conditions).values(state=entering(Event.CANCELED), updated_at=func.statement_timestamp())
+
+
+def cancel_attributed(*conditions: ColumnElement[bool]) -> Update:
+    """Like `cancel_where`, and store the parameters of `attribution` in ``meta``."""
+    entry = func.jsonb_strip_nulls(json_object(**{CANCEL_ATTRIBUTION: attribution()}))
+    meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
+    return cancel_where(*conditions).values(
+        meta=per_row(case((attribution().is_(None), JOB.c.meta), else_=meta.concat(entry)))
+    )
+
+
+def attribution() -> ColumnElement[Any]:
+    """Return the parameters ``by`` and ``reason`` as a JSON object, or NULL if neither has a value."""
+    return case((func.coalesce(_BY, _REASON).is_not(None), json_object(by=_BY, reason=_REASON)))
 
 
 def skip_locked(*conditions: ColumnElement[bool], name: str = "locked") -> ColumnElement[bool]:

@@ -27,7 +27,7 @@ from sqlalchemy_brooq.db.sql.common import (
     UTC_ZONE,
     UUID_ARRAY,
     AnySelect,
-    cancel_where,
+    cancel_attributed,
     holds_unique_key,
     in_states,
     leaving,
@@ -212,9 +212,9 @@ def find_held_key() -> Executable:
 def cancel_job() -> Executable:
     """Cancel a job; returns (updated_at, locked_by), or no row if the job is terminal or doesn't exist.
 
-    Parameter: ``job_id``.
+    Parameters: ``job_id``, ``by`` and ``reason``.
     """
-    return cancel_where(JOB.c.id == JOB_ID, leaving(Event.CANCELED)).returning(JOB.c.updated_at, JOB.c.locked_by)
+    return cancel_attributed(JOB.c.id == JOB_ID, leaving(Event.CANCELED)).returning(JOB.c.updated_at, JOB.c.locked_by)
 
 
 @cache

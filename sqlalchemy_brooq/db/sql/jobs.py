@@ -18,20 +18,23 @@ from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
     TIMESTAMP,
     AnySelect,
+    attribution,
     blocked,
-    cancel_where,
+    cancel_attributed,
     clamp_nullable,
     clamp_timestamp,
     has_unused_hook,
     holds_unique_key,
     in_array,
     in_states,
+    is_json,
     job_column,
     json_object,
     leased,
     materialized,
     result_dropped,
     skip_locked,
+    to_seconds,
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
@@ -39,12 +42,14 @@ from sqlalchemy_brooq.db.sql.messages import messages_and_waits
 from sqlalchemy_brooq.db.sql.workers import worker_gone
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, DEPENDENCY, JOB, OPTION_COLUMNS, STEP
 from sqlalchemy_brooq.states import (
+    CANCEL_ATTRIBUTION,
     CANCELABLE,
     CLAIMABLE,
     HELD,
     HOOK_FOR,
     INHERITED_META,
     PAYLOAD_CLEARED,
+    REPLAY_ATTRIBUTION,
     REPLAY_KEY_PREFIX,
     TERMINAL,
     JobState,
@@ -141,6 +146,11 @@ def match_payload(path: Sequence[str], value: str) -> ColumnElement[bool]:
     return func.jsonb_extract_path_text(JOB.c.payload, *path) == value
 
 
+def match_error(text: str) -> ColumnElement[bool]:
+    """Match jobs whose ``last_error`` contains *text*. Unlike in LIKE, no character is special."""
+    return func.strpos(JOB.c.last_error, text) > 0
+
+
 def error_type() -> ColumnElement[str]:
     """Return the start of ``last_error``, which is the name of the exception's class."""
     return func.btrim(func.substring(JOB.c.last_error, "^[^:\n]{1,100}"))
@@ -150,6 +160,11 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
     """Select a job with its optional columns, its metadata, its replay and its hook."""
     meta = ("chained_by", "replays", "schedule", "scheduled_at", HOOK_FOR)
     documents = {"errors": JOB.c.errors, "progress": JOB.c.progress, "headers": JOB.c.meta["headers"]}
+    documents |= {
+        "canceled": JOB.c.meta[CANCEL_ATTRIBUTION],
+        "enqueued": JOB.c.meta[REPLAY_ATTRIBUTION],
+        "replayed": _REPLAY.c.meta[REPLAY_ATTRIBUTION],
+    }
     # The rest of the cursor is a key from the application's table, which no mask would match.
     batches = json_object(count=STEP.c.value["batches"], rows=STEP.c.value["rows"])
     counts = select(cast(batches, Text)).where(STEP.c.job_id == job_id, IS_CURSOR)
@@ -157,7 +172,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         _select_jobs(private, max_bytes=max_bytes)
         .add_columns(*JOB.c[*SHOWN_OPTIONS, "waits_for"], IS_CLEARED.label("payload_cleared"))
         .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"), result_dropped())
-        .add_columns(cast(JOB.c.receiving, Text).label("receiving"))
+        .add_columns(cast(JOB.c.receiving, Text).label("receiving"), is_sleeping().label("is_sleeping"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(counts.scalar_subquery().label("batch_counts"))
@@ -248,20 +263,45 @@ def count_hooks(ids: Collection[UUID]) -> AnySelect:
     return select(func.count().filter(_STARTS_HOOK)).where(JOB.c.id.in_(ids))
 
 
-def make_ready(job_id: UUID) -> Executable:
-    """Make a job ready if it only waits for its time and is not locked; returns its topic."""
-    is_delayed = in_states(CLAIMABLE), JOB.c.available_at > func.now(), JOB.c.waits_for.is_(None)
-    statement = update_keeping_timestamp(skip_locked(JOB.c.id == job_id, *is_delayed))
-    return statement.values(available_at=func.now()).returning(JOB.c.topic)
+def is_sleeping() -> ColumnElement[bool]:
+    """Match jobs that are suspended in `Claim.sleep`, which stores its duration as a step."""
+    seconds = STEP.c.value["sleep"]
+    elapsed = func.to_jsonb(to_seconds(func.now()) - to_seconds(STEP.c.created_at))
+    # Compared as JSON, because a cast would fail on the result of another step.
+    sleeps = select(STEP.c.name).where(STEP.c.job_id == JOB.c.id, is_json(seconds, "number"), seconds > elapsed)
+    first = sleeps.limit(literal_column("1")).correlate(JOB).scalar_subquery()
+    return and_(in_states([JobState.PENDING]), first.is_not(None))
+
+
+def is_suspended() -> ColumnElement[bool]:
+    """Match the waiting jobs that an earlier start time would not help: they wait for parents, a message or a sleep."""
+    return or_(JOB.c.waits_for.is_not(None), JOB.c.receiving.is_not(None), is_sleeping())
+
+
+def retry_batch(states: Iterable[JobState]) -> Executable:
+    """Make the unlocked jobs in the array ``job_id`` ready that are in *states* and only wait for their time.
+
+    Returns (id, topic) of each.
+    """
+    is_delayed = and_(in_states(CLAIMABLE & frozenset(states)), JOB.c.available_at > func.now())
+    jobs = skip_locked(IN_BATCH, is_delayed.is_(true()), ~is_suspended())  # IS TRUE: by ID, not via a partial index
+    return update_keeping_timestamp(jobs).values(available_at=func.now()).returning(JOB.c.id, JOB.c.topic)
+
+
+@cache
+def retry_statuses() -> AnySelect:
+    """Select (id, state, is_due, is_suspended) of the jobs in the array ``job_id``."""
+    is_due = (JOB.c.available_at <= func.now()).label("is_due")
+    return select(JOB.c.id, JOB.c.state, is_due, is_suspended().label("is_suspended")).where(IN_BATCH)
 
 
 def cancel_batch(states: Iterable[JobState]) -> Executable:
     """Cancel the jobs in the array ``job_id`` that are in *states* and not locked.
 
-    Returns (id, locked_by, starts_hook) of each.
+    Returns (id, locked_by, starts_hook) of each. The other parameters are ``by`` and ``reason``.
     """
     is_cancelable = in_states(CANCELABLE & frozenset(states)).is_(true())  # IS TRUE: by ID, not via a partial index
-    canceled = cancel_where(skip_locked(IN_BATCH, is_cancelable))
+    canceled = cancel_attributed(skip_locked(IN_BATCH, is_cancelable))
     return canceled.returning(JOB.c.id, JOB.c.locked_by, has_unused_hook().label("starts_hook"))
 
 
@@ -270,9 +310,10 @@ def replay_batch() -> Executable:
     """Insert the `COPIES` of finished jobs, with their parents and cursors; returns (id, topic, waits_for).
 
     Jobs that have a replay, a cleared payload or a failed parent are skipped. The payload is copied on the server,
-    because decoding it in Python could change a number.
+    because decoding it in Python could change a number. The other parameters are ``by`` and ``reason``.
     """
-    meta = json_object(replays=JOB.c.id, **{key: JOB.c.meta[key] for key in _COPIED_META})
+    copied = {key: JOB.c.meta[key] for key in _COPIED_META}
+    meta = json_object(replays=JOB.c.id, **copied, **{REPLAY_ATTRIBUTION: attribution()})
     values: dict[str, Any] = {"id": COPIES.c.id, "idempotency_key": _REPLAY_KEY, "meta": func.jsonb_strip_nulls(meta)}
     values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
     # With fifo, the copy must follow the jobs that this transaction has already enqueued.

@@ -75,9 +75,10 @@ _RUNNING: Final = select(select(func.array(_RUNNING_KEYS)).cte("running").prefix
 """An array with the key of each running job. Expired leases count until they are reaped."""
 
 
-def pause_topic(topic: str) -> Executable:
+def pause_topic(topic: str, by: str | None = None, reason: str | None = None) -> Executable:
     """Pause *topic*; returns a row unless it was paused already."""
-    return insert(PAUSE).values(topic=topic).on_conflict_do_nothing().returning(PAUSE.c.topic)
+    pause = insert(PAUSE).values(topic=topic, paused_by=by, reason=reason)
+    return pause.on_conflict_do_nothing().returning(PAUSE.c.topic)
 
 
 def resume_topic(topic: str) -> Executable:

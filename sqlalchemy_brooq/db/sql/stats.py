@@ -96,7 +96,7 @@ def backlog_ages() -> AnySelect:
 
 def paused(topics: Collection[str] = ()) -> AnySelect:
     """Select the paused topics in order: (topic, paused)."""
-    statement = select(PAUSE.c.topic, true().label("paused")).order_by(PAUSE.c.topic)
+    statement = select(PAUSE.c.topic, true().label("paused"), PAUSE.c.paused_by, PAUSE.c.reason).order_by(PAUSE.c.topic)
     return statement.where(PAUSE.c.topic.in_(topics)) if topics else statement
 
 

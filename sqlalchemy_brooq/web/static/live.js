@@ -140,11 +140,12 @@
   if (errorPanel) reloadWhenAvailable(errorPanel);
   if (!statusBar || !window.htmx || !window.Idiomorph) return;
 
-  /* Preserve expanded sections and checkboxes across refreshes. */
+  /* Preserve expanded sections, checkboxes and typed reasons across refreshes. */
   window.Idiomorph.defaults.callbacks.beforeAttributeUpdated = (name, element) =>
     !(
       (name === "open" && element.tagName === "DETAILS") ||
       (name === "checked" && element.tagName === "INPUT") ||
+      (name === "value" && element.classList.contains("reason")) ||
       (name === "hidden" && element.classList.contains("select-all"))
     );
 

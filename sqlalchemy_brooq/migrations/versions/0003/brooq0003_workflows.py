@@ -27,6 +27,8 @@ COLUMNS: list[tuple[str, str, Any]] = [
     ("brooq_schedule", "on_failure", sa.Text()),
     ("job", "on_failure", sa.Text()),
     ("job", "hook_id", sa.Uuid()),
+    ("brooq_pause", "paused_by", sa.Text()),
+    ("brooq_pause", "reason", sa.Text()),
 ]
 INDEXES: list[tuple[str, list[str], str, bool]] = [
     (
