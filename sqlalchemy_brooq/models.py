@@ -467,6 +467,25 @@ PAUSE: Final = _MovableTable(
 )
 """The paused topics."""
 
+HOLD: Final = _MovableTable(
+    "brooq_hold",
+    metadata,
+    sa.Column("topic", sa.Text, primary_key=True),
+    sa.Column("held_until", sa.DateTime(timezone=True), primary_key=True),
+)
+"""The holds on whole topics. Every claim reads all of them, so those on keys are kept apart."""
+
+KEY: Final = _MovableTable(
+    "brooq_key",
+    metadata,
+    sa.Column("key_hash", sa.BigInteger, primary_key=True),
+    sa.Column("topic", sa.Text, primary_key=True),
+    sa.Column("free_at", sa.DateTime(timezone=True), primary_key=True),
+    sa.Column("is_hold", sa.Boolean, primary_key=True),
+    Index("brooq_key_free", "topic", "is_hold", "free_at"),
+)
+"""Each row says that no job of a concurrency key starts before ``free_at``, because of a hold or of its rate limit."""
+
 OVERRIDE: Final = _MovableTable(
     "brooq_override",
     metadata,

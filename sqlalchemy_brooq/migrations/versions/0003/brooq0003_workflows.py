@@ -91,6 +91,23 @@ def _tables(metadata: sa.MetaData) -> list[sa.Table]:
         sa.PrimaryKeyConstraint("topic", name="brooq_override_pkey"),
     )
     sa.Table(
+        "brooq_hold",
+        metadata,
+        sa.Column("topic", sa.Text(), nullable=False),
+        sa.Column("held_until", sa.DateTime(timezone=True), nullable=False),
+        sa.PrimaryKeyConstraint("topic", "held_until", name="brooq_hold_pkey"),
+    )
+    sa.Table(
+        "brooq_key",
+        metadata,
+        sa.Column("key_hash", sa.BigInteger(), nullable=False),
+        sa.Column("topic", sa.Text(), nullable=False),
+        sa.Column("free_at", sa.DateTime(timezone=True), nullable=False),
+        sa.Column("is_hold", sa.Boolean(), nullable=False),
+        sa.PrimaryKeyConstraint("key_hash", "topic", "free_at", "is_hold", name="brooq_key_pkey"),
+        sa.Index("brooq_key_free", "topic", "is_hold", "free_at"),
+    )
+    sa.Table(
         "brooq_wait",
         metadata,
         sa.Column("job_id", sa.Uuid(), nullable=False),
