@@ -14,7 +14,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import click
 
@@ -64,7 +64,27 @@ def _parse_size(text: str) -> int:
     raise ValueError(f"expected a positive size with a unit, such as 300MB or 2GiB, got {text!r}")
 
 
-@click.command("run", short_help="Run a worker.")
+class _RunCommand(click.Command):
+    """Lists its options by purpose. Those that are in no section come last."""
+
+    SECTIONS: Final = {
+        "Throughput": ("--workers", "--processes", "--prefetch", "--wakeup"),
+        "Topics": ("--pool", "--topic", "--exclude-topic"),
+        "Stopping and restarting": ("--burst", "--reload", "--shutdown-grace", "--max-jobs", "--max-memory", "--lease"),
+        "Logs and health checks": ("--log-level", "--log-format", "--listen"),
+    }
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        options = [parameter for parameter in self.get_params(ctx) if isinstance(parameter, click.Option)]
+        records = {option.opts[0]: record for option in options if (record := option.get_help_record(ctx))}
+        for title, flags in self.SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([records.pop(flag) for flag in flags])
+        with formatter.section("Other options"):
+            formatter.write_dl(list(records.values()))
+
+
+@click.command("run", cls=_RunCommand, short_help="Run a worker.")
 @targets_argument(required=True)
 @app_dir_option
 @log_options
