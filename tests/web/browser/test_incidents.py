@@ -41,3 +41,26 @@ def test_pause_inspect_and_retry(engine: Engine, serve: Serve, open_page: OpenPa
     expect(page.locator("#unserved")).to_contain_text("mail")
     insert_worker(engine, topics=["mail"])
     refresh_until(page, "#workers", "0 of 4")
+
+
+def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    later = "now() + interval '1 h'"
+    (job_id,) = insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 502'")
+    insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 402'")
+    page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)) + "jobs")
+
+    page.fill("#filter-error", "502")
+    page.click("#filter-submit")
+    expect(page.locator("#results .id")).to_have_count(1)
+    page.click("#retry-matching")
+    page.click("#confirm")
+    expect(page.locator("h1")).to_have_text("1 job made ready")
+    page.click("#back")
+    page.locator("#results .id").click()
+
+    page.fill("#cancel-reason", "<b>duplicate</b>")
+    page.locator("#cancel-reason").blur()
+    update_job(engine, job_id, progress={"done": 3, "total": 4, "message": None})
+    refresh_until(page, "#job", "3 of 4")
+    page.click("#cancel")
+    expect(page.locator("#attribution-canceled")).to_contain_text("(<b>duplicate</b>)")
