@@ -15,9 +15,9 @@ from sqlalchemy_brooq.testing import drain
 from tests.support.commands import invoke, invoke_json
 from tests.support.incident import insert_child, insert_steps, update_job
 from tests.support.queues import MakeQueue, add_jobs
-from tests.support.recording import capture_notifications
+from tests.support.recording import capture_notifications, committed_jobs
 from tests.support.rows import insert_jobs
-from tests.support.waiting import committed_jobs, job_row
+from tests.support.waiting import job_row
 from tests.support.web import READ_TOKEN, ApiClient, bearer
 
 LATER = "now() + interval '1 h'"
