@@ -44,7 +44,7 @@ from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.leases import Reaper
-from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
+from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, Overrides, override_options
 from sqlalchemy_brooq.worker.messages import MessageResolver
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
@@ -375,11 +375,10 @@ class _SingleJobPlanner(ClaimPlanner):
 
     def __init__(self, handlers: Mapping[str, Handler], executor: Executor) -> None:
         super().__init__((), LimitedTopics(), executor, poll_interval=0.0)
-        topics = [_InlineTopic(name, handler.options) for name, handler in handlers.items()]
-        self._unlocked = [topic.name for topic in topics if not topic.needs_lock]
+        self._handlers = handlers
+        self._overrides: Overrides = {}
         self._order = RoundRobin()
-        self._turns = deque([None, *(topic for topic in reversed(topics) if topic.needs_lock)])
-        """The topics that are claimed separately, and ``None`` for all others."""
+        self._turns = self._create_turns()
         self._remaining_turns = 0
         self._has_searched = False
 
@@ -395,9 +394,17 @@ class _SingleJobPlanner(ClaimPlanner):
 
     def poll(self, store: JobStore, _now: float) -> None:
         """Search once for each requested job."""
-        if self.is_looking and not self._has_searched:
-            self._has_searched = True
-            self._order.update(store.search(self._unlocked).backlogs, complete=True)
+        if not self.is_looking or self._has_searched:
+            return
+        self._has_searched = True
+        result = store.search(list(self._handlers))
+        if result.overrides != self._overrides:
+            self._overrides = result.overrides
+            self._turns = self._create_turns()
+            self._remaining_turns = len(self._turns)
+        locked = {topic.name for topic in self._turns if topic is not None}
+        backlogs = {backlog: cursor for backlog, cursor in result.backlogs.items() if backlog.topic not in locked}
+        self._order.update(backlogs, complete=True)
 
     def take(self, _now: float) -> ClaimRequest | None:
         """Return the request for the topic whose turn it is."""
@@ -415,6 +422,14 @@ class _SingleJobPlanner(ClaimPlanner):
                 return
         self._turns.rotate(-1)
         self._remaining_turns = 0 if claims else self._remaining_turns - 1
+
+    def _create_turns(self) -> deque[LimitedTopic | None]:
+        """Return the topics that are claimed separately, and ``None`` for all others."""
+        topics = [
+            _InlineTopic(name, override_options(handler.options, self._overrides.get(name)))
+            for name, handler in self._handlers.items()
+        ]
+        return deque([None, *(topic for topic in reversed(topics) if topic.needs_lock)])
 
 
 def _make_session(factory: Callable[[], _AnySession]) -> _AnySession:

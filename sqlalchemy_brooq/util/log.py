@@ -54,6 +54,7 @@ class LogEvent(StrEnum):
     JOBS_DELETED = "JobsDeleted"
     DELETION_SKIPPED = "DeletionSkipped"
     BATCH_REDUCED = "BatchReduced"
+    LIMITS_CHANGED = "LimitsChanged"
     SCHEDULE_FAILED = "ScheduleFailed"
     SERVICE_FAILED = "ServiceFailed"
     SERVICE_RECOVERED = "ServiceRecovered"

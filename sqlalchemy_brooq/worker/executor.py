@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
@@ -182,6 +182,15 @@ class Executor:
                 overdue.append(self._waiting.popleft())
             self.quota += len(overdue)
         for attempt in overdue:
+            self._tracker.release(attempt, RETURNED)
+
+    def return_waiting(self, topics: Collection[str]) -> None:
+        """Requeue the attempts of *topics* that are waiting for a slot, without losing their place."""
+        with self._condition:
+            returned = [attempt for attempt in self._waiting if attempt.handler.topic in topics]
+            self._waiting = deque(attempt for attempt in self._waiting if attempt.handler.topic not in topics)
+            self.quota += len(returned)
+        for attempt in returned:
             self._tracker.release(attempt, RETURNED)
 
     def requeue_unstarted(self) -> None:

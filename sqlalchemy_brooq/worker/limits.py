@@ -3,6 +3,8 @@
 Limits that span workers are enforced under a lock on the topic's row (see ``db/sql/limits.py``). They count the jobs
 that hold a lease, so there is no counter that a crash could leave wrong. The state in this module only decides when
 and where to look.
+
+An override can give limits to any topic while the worker runs. The topic then gets a new `LimitedTopic`.
 """
 
 from __future__ import annotations
@@ -12,8 +14,8 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import Connection
@@ -21,7 +23,9 @@ from sqlalchemy import Connection
 from sqlalchemy_brooq.config import ResolvedOptions, parse_rate
 from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.overrides import apply_override, describe_limits, split_override
 from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.util.log import LogEvent, log
 
 MIN_LOCK_RETRY_DELAY: Final = 0.002
 """Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
@@ -49,6 +53,14 @@ LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
 NEXT_JOBS: Final = limits_sql.next_jobs()
 
+Overrides: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""The stored values of each override, by topic. They may be invalid."""
+
+
+def override_options(options: ResolvedOptions, override: Mapping[str, Any] | None) -> ResolvedOptions:
+    """Return the options of a handler with the limits of *override*, if there is one."""
+    return ResolvedOptions(**apply_override(vars(options), override)) if override else options
+
 
 def end_of_pause(started_at: float, finished_at: float, share: float) -> float:
     """Return when to repeat some work so that it takes only this *share* of the time, but within `MAX_PAUSE`."""
@@ -60,12 +72,18 @@ class LimitedTopics:
 
     Such a claim takes several statements, and often finds that no job may start. So a keyed topic is claimed
     only after something has changed: a job has ended here, or one statement for all topics shows a new checksum.
+
+    Args:
+        topics: All topics of the worker, with the options from their code.
     """
 
     def __init__(self, topics: Iterable[LimitedTopic] = ()) -> None:
         self._lock = threading.Lock()
-        self._topics = {topic.name: topic for topic in topics if topic.has_limits}
-        self._idle = list(self._topics.values())  # those without a claim in progress, least recently served first
+        declared = list(topics)
+        self._declared = {topic.name: topic.options for topic in declared}
+        self._overrides: Overrides = {}
+        self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
+        self._claiming: set[str] = set()
         self._checksums: dict[str, object] = {}  # of the topics that have ready jobs; None if unknown
         self._notified_until: dict[str, float] = {}
         self._checked_at = -math.inf
@@ -78,6 +96,30 @@ class LimitedTopics:
     def check_due_at(self) -> float:
         """When `check` has something to do."""
         return max(self._check_at, self._check_allowed_at) if self._checksums else math.inf
+
+    def has_work(self, now: float) -> bool:
+        """Return whether a topic has ready jobs, as far as is known, or is about to be claimed."""
+        with self._lock:
+            return bool(self._checksums) or any(topic.due_at <= now for topic in self._topics.values())
+
+    def follow(self, overrides: Overrides) -> list[str]:
+        """Apply the current *overrides*, and return the topics for which they have changed."""
+        previous, self._overrides = self._overrides, overrides
+        if overrides == previous:
+            return []
+        changed = sorted(name for name in {*previous, *overrides} if previous.get(name) != overrides.get(name))
+        for name in changed:
+            topic = LimitedTopic(name, override_options(self._declared[name], overrides.get(name)))
+            topic.request_claim()
+            with self._lock:
+                if topic.has_limits:
+                    self._topics[name] = topic
+                    self._checksums[name] = None
+                else:
+                    self._topics.pop(name, None)
+                    self._checksums.pop(name, None)
+            _log_override(name, overrides.get(name, {}))
+        return changed
 
     def notify(self, names: Iterable[str], until: float) -> None:
         """Note that jobs were enqueued for these topics, and that more may follow without a notification."""
@@ -111,37 +153,44 @@ class LimitedTopics:
             self._check_allowed_at = end_of_pause(started_at, time.monotonic(), MAX_CHECK_SHARE)
         with self._lock:
             for topic in topics:
-                self._compare(topic, statuses.get(topic.name))
+                if self._topics.get(topic.name) is topic:  # otherwise its override has changed meanwhile
+                    self._compare(topic, statuses.get(topic.name))
             if started_at >= self._reclaim_at:
                 self._reclaim_at = started_at + RECLAIM_INTERVAL
-                if waiting := [topic for topic in self._idle if topic.name in statuses and topic.due_at == math.inf]:
+                if waiting := [topic for topic in self._idle() if topic.name in statuses and topic.due_at == math.inf]:
                     waiting[0].request_claim()
 
     def release(self, names: Iterable[str]) -> None:
         """Note that jobs of these topics no longer count against their limits."""
         if self._topics:
-            for name in self._topics.keys() & names:
-                self._topics[name].mark_changed()
+            with self._lock:
+                for name in self._topics.keys() & names:
+                    self._topics[name].mark_changed()
 
     def requested(self) -> list[LimitedTopic]:
         """Return the topics that are worth a claim now or later, in the order in which to serve them."""
         now = time.monotonic()
         with self._lock:
-            topics = [topic for topic in self._idle if topic.due_at < math.inf]
+            topics = [topic for topic in self._idle() if topic.due_at < math.inf]
         return sorted(topics, key=lambda topic: max(topic.due_at, now))
 
     def begin_claim(self, topic: LimitedTopic) -> None:
         """Keep other dispatchers from claiming *topic* until `end_claim`."""
         with self._lock:
-            self._idle.remove(topic)
+            self._claiming.add(topic.name)
         topic.clear_request()
 
     def end_claim(self, topic: LimitedTopic, *, again: bool) -> None:
         """Move *topic* behind the others, and request another claim if *again*."""
         with self._lock:
-            self._idle.append(topic)
+            self._claiming.remove(topic.name)
+            if topic.name in self._topics:  # an override may have replaced or removed it
+                self._topics[topic.name] = self._topics.pop(topic.name)
         if again:
             topic.mark_changed()
+
+    def _idle(self) -> list[LimitedTopic]:
+        return [topic for name, topic in self._topics.items() if name not in self._claiming]
 
     def _compare(self, topic: LimitedTopic, status: Any) -> None:
         if status is None:
@@ -150,6 +199,17 @@ class LimitedTopics:
             self._checksums[topic.name] = status.checksum
             if status.running < (topic.options.global_concurrency or math.inf):
                 topic.mark_changed()
+
+
+def _log_override(topic: str, override: Mapping[str, Any]) -> None:
+    limits, problems = split_override(override)
+    extra = {"event": LogEvent.LIMITS_CHANGED.value, "topic": topic}
+    if problems:
+        log.warning("ignoring an invalid value in the override of %s: %s", topic, "; ".join(problems), extra=extra)
+    if limits:
+        log.info("%s has the override %s", topic, describe_limits(limits), extra=extra)
+    else:
+        log.info("%s has the limits from its code", topic, extra=extra)
 
 
 class LimitedTopic:

@@ -1,7 +1,8 @@
 """Claim planning: when to claim, how many jobs, and from which topics.
 
 A search finds the topics and priorities that have ready jobs. Claims then read only these, until they are empty, so a
-topic costs nothing while it has no ready job.
+topic costs nothing while it has no ready job. The search also reads the overrides of limits, so a worker learns of one
+no later than of the jobs that were enqueued after it.
 """
 
 from __future__ import annotations
@@ -9,12 +10,12 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, end_of_pause
+from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, Overrides, end_of_pause
 from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.search import FAST_POLL_WINDOW, Search, SearchSchedule
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, JobStore, SearchResult, min_batch_size
@@ -46,7 +47,7 @@ class ClaimPlanner:
 
     Args:
         topics: The topics that the worker serves.
-        limited: Those of them that have limits.
+        limited: Knows which of them have limits.
         executor: Tells how many jobs the worker can accept.
         poll_interval: Seconds between searches while idle.
         unavailable: Returns the topics whose jobs the executor cannot start at the moment.
@@ -126,6 +127,7 @@ class ClaimPlanner:
                 if claims:
                     self._searches.forget_misses()
             elif claims is not None:
+                self._return_prefetched({branch.backlog.topic for branch in request.branches})
                 self._round_robin.record(request, claims)
                 self.is_draining = bool(claims and self._round_robin.backlogs())
                 if len(claims) < request.want:
@@ -150,7 +152,7 @@ class ClaimPlanner:
                 elif limited_at <= now:
                     claim_at = math.inf
             search_at = math.inf if plan.backlogs else self._searches.due_at(has_backlog=False)
-            due_at = min(claim_at, search_at, self._limited.check_due_at)
+            due_at = min(claim_at, search_at, self._overrides_due_at(plan, now), self._limited.check_due_at)
         return max(0.0, min(due_at - now, self.poll_interval))
 
     def has_backlog(self, now: float) -> bool:
@@ -197,9 +199,14 @@ class ClaimPlanner:
 
     def _search_due_at(self, now: float) -> float:
         plan = self._plan(now)
-        if not plan.backlogs:
-            return self._searches.due_at(has_backlog=False)
-        return max(plan.due_at, self._searches.due_at(has_backlog=True))
+        due_at = self._searches.due_at(has_backlog=bool(plan.backlogs))
+        if plan.backlogs:
+            due_at = max(due_at, plan.due_at)
+        return min(due_at, self._overrides_due_at(plan, now))
+
+    def _overrides_due_at(self, plan: _Plan, now: float) -> float:
+        has_work = plan.backlogs or self._limited.has_work(now)
+        return self._searches.overrides_due_at if has_work else math.inf
 
     def _search(self, store: JobStore, search: Search) -> None:
         try:
@@ -213,6 +220,7 @@ class ClaimPlanner:
 
     def _record_search(self, search: Search, result: SearchResult, now: float) -> None:
         self._searches.finish(search, result, now)
+        self._follow(result.overrides)
         topics = {backlog.topic for backlog in result.backlogs}
         complete = search.since is None
         self._limited.update(topics, complete=complete)
@@ -222,6 +230,21 @@ class ClaimPlanner:
         # A job that is held back by a limit or a pause is no sign that other workers are quicker.
         if search.notified and topics.union(result.paused).isdisjoint(search.notified):
             self._searches.record_miss(now)
+
+    def _follow(self, overrides: Overrides) -> None:
+        """Move the topics whose override has changed out of the round robin, or back into it."""
+        changed = self._limited.follow(overrides)
+        for topic in changed:
+            if topic in self._limited:
+                self._round_robin.remove(topic)
+            else:
+                self._round_robin.add(topic)  # a partial search does not find its old jobs
+        self._return_prefetched(changed)
+
+    def _return_prefetched(self, topics: Iterable[str]) -> None:
+        """Give back the jobs that were claimed ahead for those of *topics* that have got limits since."""
+        if limited := {topic for topic in topics if topic in self._limited}:
+            self._executor.return_waiting(limited)
 
     def _plan(self, now: float) -> _Plan:
         available = self._round_robin.backlogs(self._unavailable())

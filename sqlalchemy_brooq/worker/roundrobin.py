@@ -61,8 +61,17 @@ class RoundRobin:
     """
 
     def __init__(self, topics: Collection[str] = ()) -> None:
-        # Least recently served first.
-        self._cursors = {Backlog(priority, topic): START for topic in sorted(topics) for priority in PRIORITIES}
+        self._cursors: dict[Backlog, Cursor] = {}  # least recently served first
+        for topic in sorted(topics):
+            self.add(topic)
+
+    def add(self, topic: str) -> None:
+        """Treat *topic* as having a backlog at every priority, until a claim shows otherwise."""
+        self._cursors |= {Backlog(priority, topic): START for priority in PRIORITIES}
+
+    def remove(self, topic: str) -> None:
+        """Forget the backlogs of *topic*."""
+        self._cursors = {backlog: cursor for backlog, cursor in self._cursors.items() if backlog.topic != topic}
 
     def update(self, found: Mapping[Backlog, Cursor], *, complete: bool) -> None:
         """Add the backlogs that a search has *found*. If it was *complete*, forget all others."""

@@ -35,6 +35,8 @@ MAX_FULL_SEARCH_INTERVAL: Final = 20.0
 MIN_RESULT_AGE: Final = 0.010
 MAX_RESULT_AGE: Final = 0.1
 """Bounds of the seconds for which claims rely on a search. After a notification, there is no lower bound."""
+OVERRIDE_INTERVAL: Final = 1.0
+"""The most seconds between two searches while jobs are ready, even if none can start. A search reads the overrides."""
 LOOKBACK: Final = timedelta(seconds=1)
 """How far a partial search overlaps the previous search, to find the jobs of transactions that were still open."""
 
@@ -85,6 +87,11 @@ class SearchSchedule:
             return max(stale_at, self._postponed_until)
         full_at = self._full_allowed_at if self._was_partial else math.inf
         return min(self._poll_at, full_at, max(self._follow_up_at(), self._ignore_until))
+
+    @property
+    def overrides_due_at(self) -> float:
+        """When the overrides from the latest search are outdated."""
+        return math.inf if self._in_progress else self._finished_at + OVERRIDE_INTERVAL
 
     def notify(self, topics: Collection[str], now: float) -> None:
         """Search soon, and keep searching for a short time. *topics* is empty if they are unknown."""

@@ -36,7 +36,7 @@ from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.limits import LimitedTopic
+from sqlalchemy_brooq.worker.limits import LimitedTopic, Overrides
 from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, Cursor, to_cursor
 
 MAX_BATCH_SIZE: Final = 500
@@ -89,6 +89,7 @@ class SearchResult(NamedTuple):
     """When the search began, on the database's clock."""
     seconds: float
     """How long the database took."""
+    overrides: Overrides
 
 
 class Settlement(NamedTuple):
@@ -209,14 +210,19 @@ class JobStore:
 
     def search(self, topics: Collection[str], since: datetime | None = None) -> SearchResult:
         """Find out which of *topics* have ready jobs. With *since*, ignore the jobs that became ready before it."""
-        [(*arrays, as_of, seconds)] = self.execute(SEARCH, topics=topics, since=since, skip=self._rejected_jobs())
+        [row] = self.execute(SEARCH, topics=topics, since=since, skip=self._rejected_jobs())
+        *arrays, override_rows, as_of, seconds = row
         backlogs, paused = {}, set()
         for priority, topic, is_paused, available_at, job_id in zip(*(each or () for each in arrays), strict=True):
             if is_paused:
                 paused.add(topic)
             else:
                 backlogs[Backlog(priority, topic)] = to_cursor(available_at, job_id)
-        return SearchResult(backlogs, paused, as_of, max(0.0, seconds))
+        overrides = {
+            topic: {"rate_limit": rate, "global_concurrency": concurrency and int(concurrency)}
+            for topic, rate, concurrency in override_rows or ()
+        }
+        return SearchResult(backlogs, paused, as_of, max(0.0, seconds), overrides)
 
     def topic_statuses(self, topics: Collection[LimitedTopic]) -> Rows:
         """Return (topic, running, checksum) for each of *topics* that has a ready job and is not paused."""

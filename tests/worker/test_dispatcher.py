@@ -127,7 +127,7 @@ class FakeStore:
         self.searches = 0
 
     def search(self, *_: object) -> SearchResult:
-        return SearchResult({Backlog(0, "t"): START}, (), datetime.now(UTC), 0.0)
+        return SearchResult({Backlog(0, "t"): START}, (), datetime.now(UTC), 0.0, {})
 
     def topic_statuses(self, _: object) -> list[Any]:
         return []

@@ -170,8 +170,8 @@ class Simulation:
         found = {Backlog(0, "t"): (self.timestamp(min(times)), UUID(int=0))} if times else {}
         seconds = self._full_search_time if since is None else 0.0
         if self.is_paused:
-            return SearchResult({}, ["t"], self.timestamp(self.now), seconds)
-        return SearchResult(found, (), self.timestamp(self.now), seconds)
+            return SearchResult({}, ["t"], self.timestamp(self.now), seconds, {})
+        return SearchResult(found, (), self.timestamp(self.now), seconds, {})
 
     def topic_statuses(self, _: object) -> None: ...
 

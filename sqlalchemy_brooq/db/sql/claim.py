@@ -67,6 +67,7 @@ from sqlalchemy_brooq.db.sql.common import (
     unnest_params,
     update_joined,
 )
+from sqlalchemy_brooq.db.sql.overrides import overrides_array
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
 
@@ -235,7 +236,7 @@ def search() -> AnySelect:
     """Find the first ready job of each topic and priority, without locking it.
 
     It returns one row, with the arrays ``priority``, ``topic``, ``paused``, ``available_at`` and ``id`` (NULL instead
-    of empty), the time ``as_of``, and the ``seconds`` that it took.
+    of empty), the topics' ``overrides`` (see `overrides_array`), the time ``as_of``, and the ``seconds`` that it took.
 
     A priority usually has few ready jobs, and these name the topics to look up. Only if it has more than `SAMPLE_SIZE`
     is each topic looked up. Parameters: the array ``topics``; ``since``, the earliest ``available_at`` or NULL; and
@@ -283,7 +284,8 @@ def search() -> AnySelect:
     }
     arrays = (func.array_agg(column).label(name) for name, column in columns.items())
     rows = level.join(sample, true()).join(topic, true()).join(first, true())
-    result = select(*arrays, func.now().label("as_of"), elapsed_seconds().label("seconds")).select_from(rows)
+    overrides = overrides_array(served).label("overrides")
+    result = select(*arrays, overrides, func.now().label("as_of"), elapsed_seconds().label("seconds")).select_from(rows)
     # This locks nothing, but fails on a read-only server. After a failover, that one may never get another job.
     no_jobs = select(JOB.c.id).where(false()).with_for_update(key_share=True)
     return result.where(no_jobs.scalar_subquery().is_(None))

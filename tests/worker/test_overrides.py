@@ -1,0 +1,259 @@
+"""Running workers follow the limits that `set_limits` stores."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import pytest
+from sqlalchemy import Engine, text
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker import search
+from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
+from tests.support.queues import MakeQueue, add_jobs, count_by_state
+from tests.support.recording import await_statements, capture_statements
+from tests.support.rows import insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+Start = Callable[..., brooq.Queue]
+BLOCK: Final = """'"block"'::jsonb"""
+SEARCH: Final = "(since)s"
+
+
+@pytest.fixture
+def release(make_queue: MakeQueue) -> Iterator[threading.Event]:
+    """Ends the handlers of jobs whose payload is ``"block"``."""
+    released = threading.Event()
+    yield released
+    released.set()
+
+
+@pytest.fixture
+def start(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> Start:
+    """Starts a worker for ``t`` and ``plain``. It polls too rarely for that to help a test."""
+    execute(engine, LEASE_LOG_DDL)
+
+    def handle(claim: brooq.Claim) -> None:
+        if claim.payload == "block":
+            release.wait(WAIT_TIMEOUT)
+
+    def start_worker(options: dict[str, Any], handler: Callable[..., Any] = handle, **settings: Any) -> brooq.Queue:
+        queue = make_queue(engine, **{"poll_interval": "1h", **settings})
+        queue.register("t", handler, **options)
+        queue.register("plain", handle)
+        queue.start()
+        return queue
+
+    return start_worker
+
+
+@pytest.fixture
+def frequent_searches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "OVERRIDE_INTERVAL", 0.02)
+
+
+def execute(engine: Engine, statement: str) -> list[Any]:
+    with engine.begin() as connection:
+        result = connection.execute(text(statement))
+        return list(result) if result.returns_rows else []
+
+
+def set_limits(engine: Engine, **limits: Any) -> None:
+    with engine.begin() as connection:
+        brooq.set_limits(connection, "t", **limits)
+
+
+def override_silently(engine: Engine, rate_limit: str = "NULL", global_concurrency: str = "NULL") -> None:
+    """Replace the override as another process would for a worker that gets no notifications."""
+    values = f"'t', {rate_limit}, {global_concurrency}"
+    execute(engine, f"DELETE FROM brooq_override; INSERT INTO brooq_override VALUES ({values})")
+
+
+def wait_for_states(engine: Engine, **states: int) -> None:
+    eventually(lambda: count_by_state(engine) == states, message=f"the states never became {states}")
+
+
+def assert_stays_at(engine: Engine, **states: int) -> None:
+    wait_for_states(engine, **states)
+    await_statements(engine, SEARCH)
+    assert count_by_state(engine) == states
+
+
+@pytest.mark.usefixtures("frequent_searches")
+@pytest.mark.parametrize(
+    ("declared", "override", "running"),
+    [
+        ({}, {"global_concurrency": 2}, 2),
+        ({}, {"rate_limit": "1/h"}, 1),
+        ({"global_concurrency": 1}, {"global_concurrency": 3}, 3),
+        ({"global_concurrency": 2, "rate_limit": "1/h"}, {"rate_limit": "1000/s"}, 2),
+        ({"global_concurrency": 1, "rate_limit": "1/h", "rate_burst": 3}, {"global_concurrency": 4}, 3),
+        ({"rate_limit": "100/s", "rate_burst": 50, "attempt_timeout": "never"}, {"rate_limit": "1/h"}, 1),
+        ({"local_concurrency": 1}, {"global_concurrency": 5}, 2),
+        ({"key_concurrency": 3}, {"global_concurrency": 5}, 3),
+    ],
+    ids=str,
+)
+def test_first_claim_obeys_the_override_and_the_other_limits(
+    engine: Engine, start: Start, declared: dict[str, Any], override: dict[str, Any], running: int
+) -> None:
+    insert_jobs(engine, "pending", count=8, payload=BLOCK)
+    set_limits(engine, **override)
+
+    start(declared, workers=8)
+    start(declared, workers=8, prefetch=100)  # with two dispatchers
+
+    assert_stays_at(engine, processing=running, pending=8 - running)
+    assert len(LeaseLog(engine).claims) == running
+
+
+@pytest.mark.usefixtures("frequent_searches")
+def test_idle_worker_obeys_with_the_next_job(engine: Engine, start: Start) -> None:
+    start({}, wakeup="poll")
+    add_jobs(engine, brooq.Job("plain"))
+    wait_for_states(engine, done=1)
+
+    override_silently(engine, global_concurrency="1")
+    add_jobs(engine, *(brooq.Job("t", "block") for _ in range(3)))
+
+    assert_stays_at(engine, done=1, processing=1, pending=2)
+
+
+@pytest.mark.usefixtures("frequent_searches")
+@pytest.mark.parametrize("settings", [{"prefetch": "auto"}, {"prefetch": 100}], ids=str)
+def test_topic_is_throttled_at_full_speed_and_released_again(
+    engine: Engine, start: Start, settings: dict[str, Any]
+) -> None:
+    ran: list[None] = []
+
+    def handle(_claim: brooq.Claim) -> None:
+        ran.append(None)
+        if len(ran) == 100:
+            override_silently(engine, "'1/h'")
+        time.sleep(0.001)
+
+    insert_jobs(engine, "pending", count=600)
+    start({}, handle, workers=2, wakeup="poll", **settings)
+    eventually(lambda: execute(engine, "SELECT FROM brooq_limit WHERE spent_until IS NOT NULL"))
+    eventually(lambda: "processing" not in count_by_state(engine))
+    assert_stays_at(engine, done=len(ran), pending=600 - len(ran))
+    assert execute(engine, "SELECT DISTINCT attempts, requeues FROM job WHERE state = 'pending'") == [(0, 0)]
+
+    execute(engine, "DELETE FROM brooq_override")
+
+    eventually(lambda: count_by_state(engine).get("processing", 0) > 2 or len(ran) == 600)
+    wait_for_states(engine, done=600)
+    assert len(ran) == 600
+    assert LeaseLog(engine).peak() > 2
+
+
+@pytest.mark.usefixtures("frequent_searches")
+def test_busy_worker_returns_prefetched_jobs(engine: Engine, start: Start, release: threading.Event) -> None:
+    insert_jobs(engine, "pending", count=10, payload=BLOCK)
+    start({}, workers=2, prefetch=4, wakeup="poll")
+    wait_for_states(engine, processing=6, pending=4)
+
+    override_silently(engine, global_concurrency="1")
+
+    assert_stays_at(engine, processing=2, pending=8)
+    execute(engine, "DELETE FROM lease_log; INSERT INTO lease_log (topic, change) VALUES ('t', 1), ('t', 1)")
+    release.set()
+    wait_for_states(engine, done=10)
+    running = "SELECT change, payload, sum(change) OVER (ORDER BY position) AS jobs FROM lease_log"
+    assert execute(engine, f"SELECT max(jobs) FROM ({running}) log WHERE change = 1 AND payload IS NOT NULL") == [(1,)]
+
+
+def test_worker_that_waits_for_a_token_obeys_in_time(engine: Engine, start: Start) -> None:
+    insert_jobs(engine, "pending", count=5)
+    start({"rate_limit": "1/h"}, wakeup="poll")
+    wait_for_states(engine, done=1, pending=4)
+
+    override_silently(engine, "'1000/s'")
+
+    wait_for_states(engine, done=5)
+    [(seconds,)] = execute(
+        engine, "SELECT extract(epoch FROM max(claimed_at) - max(changed_at)) FROM job, brooq_override"
+    )
+    assert seconds < 2
+
+
+@pytest.mark.usefixtures("frequent_searches")
+def test_rate_changes_in_both_directions(engine: Engine, start: Start) -> None:
+    start({"rate_limit": "1000/s", "rate_burst": 100})
+    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
+    wait_for_states(engine, done=5)
+
+    set_limits(engine, rate_limit="1/h")
+    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
+    assert_stays_at(engine, done=5, pending=5)
+
+    set_limits(engine)
+    wait_for_states(engine, done=10)
+
+
+@pytest.mark.usefixtures("frequent_searches")
+@pytest.mark.parametrize("stored", [{}, {"rate_limit": "1000/s"}], ids=str)
+def test_uncommitted_change_has_no_effect(engine: Engine, start: Start, stored: dict[str, Any]) -> None:
+    set_limits(engine, **stored)
+    with engine.connect() as connection:
+        brooq.set_limits(connection, "t", rate_limit="1/h")
+        insert_jobs(engine, "pending", count=5)
+        start({"global_concurrency": 2})
+        wait_for_states(engine, done=5)
+
+    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
+
+    wait_for_states(engine, done=10)
+
+
+@pytest.mark.usefixtures("frequent_searches")
+@pytest.mark.parametrize(("rate", "concurrency", "running"), [("'fast'", "1", 1), ("''", "0", 2), ("NULL", "-1", 2)])
+def test_invalid_value_is_ignored(
+    engine: Engine, start: Start, caplog: pytest.LogCaptureFixture, rate: str, concurrency: str, running: int
+) -> None:
+    insert_jobs(engine, "pending", count=4, payload=BLOCK)
+    override_silently(engine, rate, concurrency)
+
+    start({"global_concurrency": 2})
+
+    assert_stays_at(engine, processing=running, pending=4 - running)
+    [warning] = (record.message for record in caplog.records if record.levelno >= logging.WARNING)
+    assert warning.startswith("ignoring an invalid value in the override of t: ")
+
+
+@pytest.mark.usefixtures("frequent_searches")
+def test_idle_worker_does_not_poll_for_overrides(engine: Engine, start: Start) -> None:
+    set_limits(engine, rate_limit="1/h")
+    insert_jobs(engine, "pending")
+    start({}, wakeup="poll")
+    wait_for_states(engine, done=1)
+    await_statements(engine, "requeue_limit", 2)
+
+    with capture_statements(engine) as statements:
+        await_statements(engine, "requeue_limit", 2)
+
+    assert not [statement for statement in statements if "brooq_override" in statement]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("frequent_searches")
+def test_frequent_changes_lose_no_job(engine: Engine, start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    ran: list[object] = []
+    insert_jobs(engine, "pending", count=3_000)
+    for _ in range(2):
+        start({}, lambda claim: ran.append(claim.id), workers=4, prefetch=100)
+    changes: list[dict[str, Any]] = [{"global_concurrency": 2}, {"rate_limit": "1/h"}, {}, {"rate_limit": "500/s"}]
+
+    def change() -> bool:
+        changes.append(changes.pop(0))
+        set_limits(engine, **changes[0])
+        return count_by_state(engine) == {"done": 3_000}
+
+    eventually(change)
+
+    assert len(ran) == len(set(ran)) == 3_000
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
