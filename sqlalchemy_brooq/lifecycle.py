@@ -20,7 +20,7 @@ from sqlalchemy_brooq.db.engines import Database, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.handlers import Registry
-from sqlalchemy_brooq.lifespans import Lifespans
+from sqlalchemy_brooq.lifespans import Lifespans, current_lifespan
 from sqlalchemy_brooq.models import use_tables
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.telemetry.logs import current_queue_name
@@ -253,6 +253,11 @@ class QueueState:
         worker = self.worker
         if worker is not None and in_handler_of(worker.name):
             raise LifecycleError("stop() in a handler would deadlock; stop the queue from another thread")
+        if self._lock.locked() and current_lifespan.get() in self.registry.lifespans:
+            raise LifecycleError(
+                "stop() or close() in a lifespan would deadlock, because the queue is waiting for it: remove the call,"
+                " or raise an exception to fail the start"
+            )
         if (canceled := self._start_canceled) is not None:
             canceled.set()
 

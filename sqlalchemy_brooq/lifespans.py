@@ -20,6 +20,7 @@ from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util import forks
+from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.signatures import (
     get_signature,
@@ -38,6 +39,9 @@ SLOW_ENTRY: Final = 10.0
 POLL_INTERVAL: Final = 0.05
 
 LifespanFunction = Callable[[], Any]
+
+current_lifespan: Final = contextvars.ContextVar[LifespanFunction | None]("brooq_lifespan", default=None)
+"""The lifespan in which the caller runs. Handlers do not inherit it."""
 
 
 class StartCanceled(LifecycleError):  # noqa: N818 - like the public errors
@@ -97,7 +101,9 @@ class Lifespans:
             if function not in self._lifespans:
                 is_async = inspect.isasyncgenfunction(function)
                 lifespan = _AsyncLifespan(function, self.loop) if is_async else _SyncLifespan(function)
-                lifespan.start(context.copy())
+                own_context = context.copy()
+                own_context.run(current_lifespan.set, function)
+                lifespan.start(own_context)
                 self._lifespans[function] = lifespan
                 self._wait_for_entry(lifespan, is_canceled)
             for variable, value in self._lifespans[function].variables.items():
@@ -195,7 +201,7 @@ class _Lifespan(ABC):
         self.started.set()
 
     def _on_end(self, error: BaseException | None) -> None:
-        reason = "it was canceled" if error is None else format_error(error)
+        reason = "it was canceled" if error is None else mask_secrets(format_error(error))
         if not self._released.is_set():
             problem = "ended while the worker was running" if self.has_yielded else "failed to start"
             self.error, self.failure = error, f"lifespan {self.name} {problem}: {reason}"
@@ -208,7 +214,7 @@ class _Lifespan(ABC):
     def _log(self, message: str, error: BaseException | None) -> None:
         extra = {"event": LogEvent.LIFESPAN_FAILED.value}
         if error is not None:
-            extra["traceback"] = format_traceback(error, self._function)
+            extra["traceback"] = mask_secrets(format_traceback(error, self._function))
         log.error("%s", message, exc_info=error, extra=extra)
 
 

@@ -483,7 +483,8 @@ class Queue:
             A report of unfinished work, or ``None`` if no worker was running.
 
         Raises:
-            LifecycleError: It was called from a handler, or in the handlers' event loop (await `astop` there).
+            LifecycleError: It was called from a handler, from a lifespan for which the queue is waiting, or in the
+                handlers' event loop (await `astop` there).
         """
         return self._state.stop()
 

@@ -17,9 +17,9 @@ import pytest
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.cli.errors import mask_secrets
 from sqlalchemy_brooq.cli.logs import JsonFormatter, TextFormatter
 from sqlalchemy_brooq.payload import make_loader
+from sqlalchemy_brooq.util.credentials import mask_secrets
 from tests.support.commands import invoke
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually

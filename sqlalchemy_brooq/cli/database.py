@@ -18,7 +18,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
-from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line, mask_secrets
+from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line
 from sqlalchemy_brooq.cli.options import (
     app_dir_option,
     database_engine,
@@ -36,6 +36,7 @@ from sqlalchemy_brooq.db.connection import limit_connect, short_transaction
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.queue import Queue, queue_state
+from sqlalchemy_brooq.util.credentials import mask_secrets
 
 _LEVEL_WIDTH: Final = max(map(len, Level)) + len(COLUMN_GAP)
 _MIN_WRAP_WIDTH: Final = 40

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import IO, Any, ClassVar, Final
@@ -15,18 +14,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy_brooq.cli.logs import discard_stdout
 from sqlalchemy_brooq.db.errors import server_message
 from sqlalchemy_brooq.errors import BrooqError, ConfigError
+from sqlalchemy_brooq.util.credentials import mask_secrets as mask_secrets  # noqa: PLC0414 - for `options`
 from sqlalchemy_brooq.util.log import escape_line
 
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
-
-_CREDENTIALS: Final = re.compile(r"(?<!\S)\S*@")
-"""A word up to its last "@". On other text, `_URL_PASSWORD` would take quadratic time."""
-_URL_PASSWORD: Final = re.compile(r":(?!//[^\s:@]*@)(//[^\s:@]*:)?\S*@")
-"""Also matches in a malformed URL that lacks "//" or has "@" in the password."""
-_PASSWORD_PARAMETER: Final = re.compile(r"\b((?:ssl)?password|passwd)=('[^']*'|[^\s&]+)", re.IGNORECASE)
-_MIN_SECRET_LENGTH: Final = 6
-"""Masking shorter values would garble unrelated words."""
 
 
 class CommandError(click.ClickException):
@@ -98,13 +90,3 @@ def requires_extra(name: str) -> Iterator[None]:
 def first_line(error: BaseException) -> str:
     """Return the first line of the message of *error*."""
     return str(error).strip().partition("\n")[0]
-
-
-def mask_secrets(text: str) -> str:
-    """Mask the passwords in *text*, and the values of ``DATABASE_URL`` and ``QUEUE_API_TOKEN``."""
-    for name in ("DATABASE_URL", "QUEUE_API_TOKEN"):
-        secret = os.environ.get(name, "").strip()
-        if len(secret) >= _MIN_SECRET_LENGTH:
-            text = text.replace(secret, f"<{name}>")
-    text = _CREDENTIALS.sub(lambda word: _URL_PASSWORD.sub(r":\1***@", word[0]), text)
-    return _PASSWORD_PARAMETER.sub(r"\1=***", text)

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 import click
 
 from sqlalchemy_brooq.cli.dev import DEV_URL_VARIABLE, prepare_dev_queue
-from sqlalchemy_brooq.cli.errors import CommandError, UsageError, mask_secrets, requires_extra
+from sqlalchemy_brooq.cli.errors import CommandError, UsageError, requires_extra
 from sqlalchemy_brooq.cli.logs import log_to_stderr, print_banner
 from sqlalchemy_brooq.cli.options import (
     SETTING_FLAGS,
@@ -47,6 +47,7 @@ from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
+from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals

@@ -26,8 +26,10 @@ from sqlalchemy import (
     select,
 )
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.schema import CreateIndex
 
+from sqlalchemy_brooq.db.errors import UNDEFINED_COLUMN, format_error, is_from_function, sqlstate
 from sqlalchemy_brooq.db.sql.catalog import definitions, table_comments
 from sqlalchemy_brooq.errors import SchemaMismatch
 from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, TABLE_COMMENT, VERSION_MARK, library_tables
@@ -102,8 +104,7 @@ class SchemaState:
     @property
     def mismatch(self) -> str | None:
         """Like `problem`, but for migrations, which cannot change a newer table even if it is compatible."""
-        migrate = "brooq-worker migrate" + ("" if self.schema is None else f" --schema {shlex.quote(self.schema)}")
-        upgrade = f"run `brooq-worker init` and `alembic upgrade head`, or run `{migrate}`"
+        migrate, upgrade = _migrate_command(self.schema), _upgrade_advice(self.schema)
         match self.status:
             case SchemaStatus.MISSING:
                 return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade}"
@@ -153,6 +154,16 @@ def check_schema(connection: Connection, schema: str | None = None) -> None:
     """Raise `SchemaMismatch`, with the commands that fix it, unless this version can use the table."""
     if problem := schema_state(connection, schema).problem:
         raise SchemaMismatch(problem)
+
+
+def raise_if_outdated(connection: Connection, error: DBAPIError) -> None:
+    """Raise `SchemaMismatch` if one of the library's statements has failed with *error* for lack of a column.
+
+    Producers do not call `check_schema`, which would add a statement to the application's transaction.
+    """
+    if sqlstate(error) == UNDEFINED_COLUMN and not is_from_function(error):
+        advice = _upgrade_advice(translated_schema(connection))
+        raise SchemaMismatch(f"{format_error(error)}; this version needs revision {REVISION}: {advice}") from error
 
 
 def schema_state(connection: Connection, schema: str | None = None) -> SchemaState:
@@ -257,6 +268,14 @@ def creation_schema(connection: Connection) -> str:
     if schema is None:
         raise SchemaMismatch("none of the schemas in the search_path exists: create one, or specify another")
     return schema
+
+
+def _migrate_command(schema: str | None) -> str:
+    return "brooq-worker migrate" + ("" if schema is None else f" --schema {shlex.quote(schema)}")
+
+
+def _upgrade_advice(schema: str | None) -> str:
+    return f"run `brooq-worker init` and `alembic upgrade head`, or run `{_migrate_command(schema)}`"
 
 
 def _index_definition(index: Index, table: Table) -> str:

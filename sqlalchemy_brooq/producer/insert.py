@@ -13,12 +13,13 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import Column, Connection, Executable
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.db.connection import is_autocommit
-from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.schema import raise_if_outdated, translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.db.sql.catalog import can_read
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
@@ -145,13 +146,18 @@ def insert_graph(
         InvalidJob: An ancestor is invalid, there is a cycle, or a handler is enqueuing the unique key of its own job.
             Nothing was written.
         JobNotFound: A parent does not exist. Nothing was written.
+        SchemaMismatch: The tables lack a column.
     """
-    rows = complete_graph(connection, rows)
-    if _has_children(rows):
-        results = _insert_parents_first(connection, rows, options)
-        changes.wakes_resolver = True
-    else:
-        results = insert_rows(connection, rows, **options)
+    try:
+        rows = complete_graph(connection, rows)
+        if _has_children(rows):
+            results = _insert_parents_first(connection, rows, options)
+            changes.wakes_resolver = True
+        else:
+            results = insert_rows(connection, rows, **options)
+    except DBAPIError as error:
+        raise_if_outdated(connection, error)
+        raise
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
         changes.count(row.topic, created=result.created, scheduled=_needs_no_wakeup(row))

@@ -9,8 +9,10 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.attribution import Attribution
+from sqlalchemy_brooq.db.schema import raise_if_outdated
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, mark_misuse
@@ -28,7 +30,12 @@ def replay_one(connection: Connection, job_id: UUID, changes: JobChanges, attrib
     """Replay a job, find its existing replay, or raise the reason why it cannot have one."""
     require_postgresql(connection.dialect)
     for _ in range(MAX_TRIES):
-        if copies := replay_many(connection, [job_id], changes, attribution):
+        try:
+            copies = replay_many(connection, [job_id], changes, attribution)
+        except DBAPIError as error:
+            raise_if_outdated(connection, error)
+            raise
+        if copies:
             return Enqueued(copies[job_id], created=True)
         job = connection.execute(jobs_sql.job_statuses(), {"job_id": [job_id]}).one_or_none()
         if job is None:

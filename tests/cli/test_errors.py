@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.cli.errors import mask_secrets
+from sqlalchemy_brooq.util.credentials import mask_secrets
 from tests.support.commands import SECRET, invoke
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

@@ -342,3 +342,60 @@ def test_lifespan_cannot_bind_its_queue(queue: brooq.Queue, engine: Engine) -> N
                 pool.submit(queue.start).result(WAIT_TIMEOUT)
         finally:
             queue.stop()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("where", ["entry", "exit"])
+@pytest.mark.usefixtures("short_timeouts")
+def test_lifespan_cannot_close_its_queue(
+    queue: brooq.Queue, kind: str, where: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def sync() -> Iterator[None]:
+        if where == "exit":
+            yield
+        queue.close()
+        yield
+
+    async def asynchronous() -> AsyncIterator[None]:
+        if where == "exit":
+            yield
+        await queue.aclose()
+        yield
+
+    queue.lifespan(sync if kind == "sync" else asynchronous)
+
+    with contextlib.suppress(brooq.LifecycleError), queue:
+        pass
+
+    assert not logged_events(caplog, "LifespanAbandoned")
+    (record,) = logged_events(caplog, "LifespanFailed")
+    assert "in a lifespan would deadlock" in record.getMessage()
+
+
+def test_lifespan_can_run_another_queue(queue: brooq.Queue, engine: Engine, make_queue: MakeQueue) -> None:
+    other = make_queue(engine)
+
+    @queue.lifespan
+    def runs_other() -> Iterator[None]:
+        with other:
+            yield
+
+    with queue:
+        assert other.health()
+
+    assert other.health() is None
+
+
+def test_password_in_an_error_is_not_logged(queue: brooq.Queue, caplog: pytest.LogCaptureFixture) -> None:
+    word = "s3cr3t"
+
+    @queue.lifespan
+    def connect() -> Iterator[None]:
+        raise ConnectionError(f"no route to postgresql://shop:{word}@db/shop") from OSError(f"password={word}")
+        yield
+
+    with pytest.raises(ConnectionError):
+        queue.start()
+
+    assert "no route to postgresql://shop:***@db/shop" in caplog.text
+    assert word not in caplog.text
