@@ -44,6 +44,7 @@ class Event(StrEnum):
 CLAIMABLE: Final = frozenset({JobState.PENDING, JobState.FAILED})
 HELD: Final = frozenset({JobState.PROCESSING})
 TERMINAL: Final = frozenset({JobState.DONE, JobState.DEAD, JobState.CANCELED})
+UNFINISHED: Final = frozenset(JobState) - TERMINAL
 UNSUCCESSFUL: Final = TERMINAL - {JobState.DONE}
 
 #: event -> (source states, target state)

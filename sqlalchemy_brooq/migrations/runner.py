@@ -22,7 +22,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.schema import DropTable
 
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import configure_session
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, configure_session
 from sqlalchemy_brooq.db.errors import INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
     REVISIONS,
@@ -246,7 +246,7 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
     deadline = time.monotonic() + timeout.total_seconds()
     engine = _get_engine(database)
     with standard_errors(engine.dialect), engine.connect() as connection:
-        connection.execution_options(isolation_level="READ COMMITTED")  # AUTOCOMMIT could leave half a migration
+        connection.execution_options(isolation_level=READ_COMMITTED)  # AUTOCOMMIT could leave half a migration
         while not connection.scalar(catalog_sql.try_advisory_lock(LOCK_KEY)):
             connection.commit()
             if time.monotonic() >= deadline:

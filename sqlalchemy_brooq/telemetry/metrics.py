@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from sqlalchemy_brooq.outcomes import OutcomeLabel
-from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.states import TERMINAL, UNFINISHED
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 if TYPE_CHECKING:
@@ -196,7 +196,7 @@ class SampleKind(Enum):
         """Return the series of *topics* that are reported even if they are 0."""
         if self.is_age:
             return [(topic,) for topic in topics]
-        states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else frozenset(JobState) - TERMINAL
+        states = TERMINAL if self is SampleKind.TERMINAL_COUNTS else UNFINISHED
         return [(topic, state.value) for topic in topics for state in states]
 
 

@@ -22,7 +22,7 @@ from sqlalchemy import Connection, Dialect, Engine, NullPool, PoolProxiedConnect
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import IS_SIMULATED
+from sqlalchemy_brooq.db.connection import IS_SIMULATED, READ_COMMITTED
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import require_postgresql
@@ -67,7 +67,7 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
     session_class = queue_state(queue).database.session_class()
     session_class = getattr(session_class, "sync_session_class", session_class)
     with source.connect() as connection:
-        connection.execution_options(isolation_level="READ COMMITTED")
+        connection.execution_options(isolation_level=READ_COMMITTED)
         if isinstance(engine, AsyncEngine):
             connection.detach()  # it would otherwise stay open in a pool that nobody disposes of
         shared, routes = route_engines([engine, *engines], connection)
@@ -86,7 +86,7 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
     async with contextlib.AsyncExitStack() as cleanup, engine.connect() as connection:
         # The next test may have another event loop, in which these connections don't work.
         cleanup.push_async_callback(engine.dispose)
-        await connection.execution_options(isolation_level="READ COMMITTED")
+        await connection.execution_options(isolation_level=READ_COMMITTED)
         shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
         with routes:
             async with queue_state(queue).database.session_class()(engine, expire_on_commit=False) as session:

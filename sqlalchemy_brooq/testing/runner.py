@@ -195,14 +195,14 @@ def worker_factory(
     lifespan: bool = False,
 ) -> Iterator[WorkerFactory]:
     """Route the engines to the connection of *target*, and yield a factory of workers that run on it."""
-    engine = get_engine(queue)
+    engine, state = get_engine(queue), queue_state(queue)
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running: stop it before running jobs in a test")
-    queue_state(queue).database.check_sessions(has_transactional=queue_state(queue).registry.has_transactional)
-    has_async_handlers = any(handler.is_async for handler in queue_state(queue).registry.handlers.values())
+    state.database.check_sessions(has_transactional=state.registry.has_transactional)
+    has_async_handlers = any(handler.is_async for handler in state.registry.handlers.values())
     if has_async_handlers and not in_greenlet() and running_loop() is not None:
         raise LifecycleError("cannot run async handlers from a running event loop: use the async test helpers")
-    functions = queue_state(queue).registry.lifespans if lifespan else ()
+    functions = state.registry.lifespans if lifespan else ()
     has_async_lifespans = any(map(isasyncgenfunction, functions))
     if has_async_lifespans and not in_greenlet() and running_loop() is not None:
         raise LifecycleError("cannot enter async lifespans from a running event loop: use the async test helpers")

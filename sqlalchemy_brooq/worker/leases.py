@@ -1,4 +1,4 @@
-"""The services that look after claimed jobs: heartbeat, progress writer, reaper and watchdog."""
+"""The services that maintain leases and enforce timeouts: heartbeat, progress writer, reaper and watchdog."""
 
 from __future__ import annotations
 

@@ -94,7 +94,7 @@ def permanent_failure(error: BaseException) -> Outcome | None:
     return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
 
 
-def await_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     """Return a failure that uses no attempt, if the payload may come from a version that is still being deployed."""
     is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.PayloadMismatch)
     if not is_rejected or options.on_invalid != "retry" or claim.claimed_at - claim.created_at >= DEPLOYMENT_WINDOW:

@@ -272,7 +272,7 @@ class Runner:
         claim, options = attempt.claim, attempt.handler.options
         if attempt.connecting and _is_unavailable(error):
             return retry.preserved(claim.attempt - claim.requeues, options, error)  # the handler was never called
-        if self._expects_deployments and (outcome := retry.await_newer_worker(claim, options, error)):
+        if self._expects_deployments and (outcome := retry.postpone_for_newer_worker(claim, options, error)):
             return outcome
         return retry.decide(
             claim.attempt, claim.requeues, options, error, claim.cause, retryable=attempt.transaction_failed

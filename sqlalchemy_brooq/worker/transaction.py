@@ -190,7 +190,7 @@ class AttemptTransaction:
 
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
-        # Our own statement must be answered within a lease. The handler's writes below are subject to its timeouts.
+        # Our own statement must return within a lease. The handler's writes below are subject to its timeouts.
         self._attempt.watch_connection(self._guarded)
         self._guarded.open()
         if self._outcome is None:  # a concluded attempt has no timeouts

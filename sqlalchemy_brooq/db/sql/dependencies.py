@@ -55,7 +55,7 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.messages import has_due_messages
 from sqlalchemy_brooq.models import BLOCKED_UNTIL, DEPENDENCY, JOB, UNRESOLVED
-from sqlalchemy_brooq.states import HOOK_FOR, REPLAY_KEY_PREFIX, TERMINAL, UNSUCCESSFUL, JobState
+from sqlalchemy_brooq.states import HOOK_FOR, REPLAY_KEY_PREFIX, TERMINAL, UNFINISHED, UNSUCCESSFUL, JobState
 
 FAILURE_PREFIX: Final = "DependencyFailed: "
 """How ``last_error`` begins if a job was canceled because of a parent."""
@@ -67,7 +67,6 @@ _BY_PARENT: Final = _EDGE.job_id != _EDGE.parent_id  # always true, but the inde
 _BATCH: Final = bindparam("batch", type_=Integer)
 _AFTER_PARENT: Final = bindparam("after_parent", type_=Uuid)
 _DONE: Final = state_literal(JobState.DONE)
-_ACTIVE: Final = frozenset(JobState) - TERMINAL
 _MICROSECOND: Final = literal_column("interval '1 microsecond'", Interval())
 _GIVEN_EDGES: Final = select(
     unnest_params(
@@ -130,7 +129,7 @@ def is_needed() -> ColumnElement[bool]:
     These are the parents of an unfinished job, the ``done`` parents of a failed one, which its replay would need, the
     canceled jobs that a replay of their parent would resume, and the failed jobs whose hook has yet to succeed.
     """
-    needs_parent = case((JOB.c.state == _DONE, _CHILD_STATE != _DONE), else_=_is_one_of(_CHILD_STATE, _ACTIVE))
+    needs_parent = case((JOB.c.state == _DONE, _CHILD_STATE != _DONE), else_=_is_one_of(_CHILD_STATE, UNFINISHED))
     parent = JOB.alias("parent")
     can_resume = select(parent.c.id).where(parent.c.id == _EDGE.parent_id, _has_failed(parent))
     can_resume = can_resume.where(_replay_id(parent).is_(None))
@@ -156,7 +155,7 @@ def child_ids() -> AnySelect:
 def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
     """Describe a job's first required parent that is dead, canceled or deleted; NULL if there is none."""
     state = func.coalesce(_PARENT_STATE, "deleted")
-    failed = _edges(job_id).where(_EDGE.required, ~_is_one_of(state, {*_ACTIVE, JobState.DONE}))
+    failed = _edges(job_id).where(_EDGE.required, ~_is_one_of(state, {*UNFINISHED, JobState.DONE}))
     return _first(failed.with_only_columns("parent " + cast(_EDGE.parent_id, Text) + " is " + state))
 
 
@@ -222,7 +221,7 @@ def misplaced_edges() -> Executable:
     place, other_place = tuple_(given.c.created_at, given.c.id), tuple_(other.c.created_at, other.c.id)
 
     def find(edges: AnySelect, other_id: ColumnElement[Any], is_misplaced: ColumnElement[bool]) -> AnySelect:
-        verdict = select(and_(_is_one_of(other.c.state, _ACTIVE), is_misplaced)).where(other.c.id == other_id)
+        verdict = select(and_(_is_one_of(other.c.state, UNFINISHED), is_misplaced)).where(other.c.id == other_id)
         edges = edges.with_only_columns(_EDGE.job_id, _EDGE.parent_id).correlate(given)
         found = edges.where(verdict.correlate_except(other).scalar_subquery()).lateral()
         return select(found).join_from(given, found, true())
@@ -235,7 +234,9 @@ def misplaced_edges() -> Executable:
 def move_behind_parents() -> Executable:
     """Move the unlocked jobs in the array ``job_id`` to just behind their unfinished parents; returns their topics."""
     parent = JOB.alias("parent")
-    created_at = select(parent.c.created_at).where(parent.c.id == _EDGE.parent_id, _is_one_of(parent.c.state, _ACTIVE))
+    created_at = select(parent.c.created_at).where(
+        parent.c.id == _EDGE.parent_id, _is_one_of(parent.c.state, UNFINISHED)
+    )
     latest = _edges().with_only_columns(func.max(created_at.scalar_subquery())).order_by(None).correlate(JOB)
     place = func.greatest(JOB.c.created_at, latest.scalar_subquery() + _MICROSECOND)
     moved = update_keeping_timestamp(skip_locked(IN_BATCH, blocked().is_(true())))
@@ -249,7 +250,7 @@ def next_parents() -> Executable:
     ``parent_id`` is the next unfinished parent to watch. The last column is only looked up if there is none.
     """
     remaining = select(_EDGE.parent_id).where(_EDGE.job_id == JOB.c.id, _EDGE.parent_id <= JOB.c.waits_for)
-    parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, _ACTIVE)).order_by(_EDGE.parent_id.desc()))
+    parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, UNFINISHED)).order_by(_EDGE.parent_id.desc()))
     jobs = select(JOB.c.id, parent_id.label("parent_id")).where(IN_BATCH).cte("jobs").prefix_with("MATERIALIZED")
     unsuccessful = _first(_edges(jobs.c.id).where(_PARENT_STATE.is_distinct_from(_DONE))).is_not(None)
     return select(jobs, case((jobs.c.parent_id.is_(None), unsuccessful)).label("has_unsuccessful_parent"))
@@ -414,7 +415,7 @@ def blocked_descendants() -> Executable:
     They are in the enqueue order of ``id``.
     """
     found = JOB_IDS.add_columns(cast(null(), Uuid).label("parent_id")).cte("found", recursive=True)
-    children = _children(found.c.id).where(_is_one_of(_CHILD_STATE, _ACTIVE))
+    children = _children(found.c.id).where(_is_one_of(_CHILD_STATE, UNFINISHED))
     found = found.union(select(func.unnest(func.array(children.scalar_subquery())), found.c.id))
     return (
         select(found).where(found.c.parent_id.is_not(None)).order_by(job_column("created_at", found.c.id), found.c.id)
