@@ -530,6 +530,9 @@ class _HandlerOnlyOptions(_Settings):
         help="How many unused claims are saved up; by default, a tenth of a second's worth.",
         limits="topic",
     )
+    key_rate_limit: _OptionalStr = Setting(
+        RATE, help="How fast all workers together may claim per concurrency_key, such as 10/s.", limits="key"
+    )
 
 
 @_settings_class
@@ -619,6 +622,7 @@ class CallKeywords(TypedDict, total=False):
     fifo: bool
     rate_limit: str | None
     rate_burst: int | None
+    key_rate_limit: str | None
 
 
 class HandlerKeywords(CallKeywords, total=False):

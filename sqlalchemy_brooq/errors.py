@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from uuid import UUID
 
 from sqlalchemy_brooq.states import JobState
@@ -183,13 +183,20 @@ class Snooze(Signal):
 
     Args:
         delay: A ``timedelta``, or a string such as ``"1h"``.
+        hold: Also keep all workers from claiming other jobs for that long, as after an HTTP 429: those with the same
+            ``concurrency_key`` for ``"key"``, or all of the ``"topic"``. Jobs that are already claimed still run, and
+            `resume` ends the hold early. ``"key"`` needs ``key_rate_limit``, ``key_concurrency`` or ``fifo``; otherwise
+            only this job waits, and the worker logs a warning.
 
     Raises:
-        ValueError: *delay* is not a duration, is negative, or is longer than a century.
+        ValueError: *delay* is not a duration, is negative, or is longer than a century; or *hold* is invalid.
     """
 
-    def __init__(self, delay: DurationLike) -> None:
+    def __init__(self, delay: DurationLike, *, hold: Literal["key", "topic"] | None = None) -> None:
+        if hold not in ("key", "topic", None):
+            raise ValueError(f"hold must be 'key', 'topic' or None, got {short_repr(hold)}")
         self.delay = parse_bounded_duration(delay)
+        self.hold = hold
         super().__init__(delay)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 
 from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState, Progress
 
@@ -44,6 +44,8 @@ class Outcome:
     """Whether the handler returned a value that could not be stored."""
     receiving: tuple[str, ...] = ()
     """The names of the messages that end the `delay` early."""
+    hold: Literal["key", "topic"] | None = None
+    """Whether the other jobs of the key or of the topic wait for the `delay` too."""
     returned: bool = False
     """Whether the job was prefetched, and is requeued because it did not start in time."""
     next_batch: bool = False

@@ -34,6 +34,7 @@ from sqlalchemy_brooq.db.schema import (
     translated_schema,
 )
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
+from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.claim import settle_and_claim
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
@@ -414,6 +415,8 @@ def _check_workers(connection: Connection, handled: frozenset[str] | None) -> It
 def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, max_wait: timedelta) -> Iterator[Finding]:
     if paused := [_format_topic(row.topic) for row in connection.execute(stats_sql.paused())]:
         yield _note(f"skipped paused topics: {_join_topics(paused)}", _format_command(connection, "resume", "TOPIC"))
+    if held := [_format_topic(topic) for topic in connection.scalars(holds_sql.held_topics())]:
+        yield _note(f"skipped topics on hold: {_join_topics(held)}", _format_command(connection, "resume", "TOPIC"))
     # Topics without a handler are reported by _check_topics().
     rows = [row for row in connection.execute(stats_sql.backlog_ages()) if handled is None or row.topic in handled]
     late = [row for row in rows if row.seconds is not None and row.seconds >= max_wait.total_seconds()]

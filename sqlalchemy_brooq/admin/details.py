@@ -22,6 +22,7 @@ from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso, indent_
 from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
@@ -304,7 +305,7 @@ def _explain_receiving(job: Any, messages: list[Message]) -> Reason:
 
 
 def _explain_delayed(job: Any) -> Reason:
-    delay = " ".join(largest_units(job.available_at - job.as_of)) or "less than 1s"
+    delay = _time_until(job.available_at, job)
     if job.state == JobState.FAILED:
         return Reason("retry", f"waiting for a retry in {delay}")
     if job.is_sleeping:
@@ -312,9 +313,17 @@ def _explain_delayed(job: Any) -> Reason:
     return Reason("scheduled", f"scheduled to {'run' if job.claimed_at is None else 'continue'} in {delay}")
 
 
+def _time_until(time: datetime, job: Any) -> str:
+    return " ".join(largest_units(time - job.as_of)) or "less than 1s"
+
+
 def _explain_ready(fetch: _Fetch, job: Any) -> Reason:
     if fetch(stats_sql.paused([job.topic])):
         return Reason("paused", "its topic is paused")
+    (waits,) = fetch(holds_sql.waits(job.topic, job.concurrency_key))
+    for scope, until in (("topic", waits.topic_hold), ("key", waits.key_hold)):
+        if until is not None:
+            return Reason(f"{scope}_hold", f"its {scope} is on hold for {_time_until(until, job)}, after a Snooze")
     workers = fetch(workers_sql.live(job.topic))
     if not workers:
         return Reason("no_worker", "no worker serves its topic")

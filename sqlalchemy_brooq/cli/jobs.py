@@ -432,11 +432,11 @@ def pause_command(topic: str, attribution: Attribution, url: str | None, schema:
                 click.echo(f"Warning: no live worker or waiting job has this topic{suggest(topic, known)}", err=True)
 
 
-@click.command("resume", short_help="Resume a paused topic.")
+@click.command("resume", short_help="Resume a paused or held topic.")
 @click.argument("topic", type=Parsed("topic", validate_topic))
 @database_options
 def resume_command(topic: str, url: str | None, schema: str | None) -> None:
-    """Let the workers claim the jobs of TOPIC again."""
+    """Let the workers claim the jobs of TOPIC again: end its pause, and the holds on it and its keys."""
     with connect(url, schema) as transactions:
         changed = bulk.set_paused(transactions, topic, paused=False)
     click.echo(f"resumed {topic}" if changed else f"{topic} is not paused")

@@ -29,6 +29,7 @@ from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
+from sqlalchemy_brooq.db.sql.holds import end_holds
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable, mark_misuse
 from sqlalchemy_brooq.models import (
@@ -304,18 +305,22 @@ def pause(session: SessionLike, topic: TopicLike, *, by: str | None = None, reas
 
 
 def resume(session: SessionLike, topic: TopicLike) -> bool:
-    """End the `pause` of *topic* in the transaction of *session*. These arguments and the errors are as for `pause`.
+    """End the `pause` of *topic*, and the holds on it and its keys, in the transaction of *session*.
+
+    A job that placed a hold with `Snooze` still waits for its own delay. These arguments and the errors are as for
+    `pause`.
 
     Returns:
-        Whether this call resumed the topic; False if it was not paused.
+        Whether this call ended a pause or a hold.
     """
     target, topic = resolve_session("resume", session), validate_topic(topic)
     extensions.announce_write(target)
     connection = orm.get_connection(target)
     was_paused = connection.scalar(resume_topic(topic)) is not None
-    if was_paused:
+    was_held = bool(connection.scalar(end_holds(topic)))
+    if was_paused or was_held:
         _record(target, connection, JobChanges(topics={topic}))
-    return was_paused
+    return was_paused or was_held
 
 
 def set_limits(

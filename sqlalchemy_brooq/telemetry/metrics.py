@@ -261,7 +261,9 @@ class GaugeCollector:
         return [
             GaugeMetricFamily("brooq_jobs", f"Jobs by state. {note}", labels=["topic", "state"]),
             GaugeMetricFamily(
-                "brooq_ready_oldest_age_seconds", f"Age of the oldest ready job; 0 if paused. {note}", labels=["topic"]
+                "brooq_ready_oldest_age_seconds",
+                f"Age of the oldest ready job; 0 if paused or held. {note}",
+                labels=["topic"],
             ),
             GaugeMetricFamily(
                 "brooq_schedule_lateness_seconds", f"Age of the oldest tick that has no job. {note}", labels=["topic"]

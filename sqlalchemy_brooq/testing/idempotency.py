@@ -22,7 +22,7 @@ from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.enqueue import DURATION_PARAMETERS, job_table_oid, notify
 from sqlalchemy_brooq.errors import RegistrationError
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, STEP, WAIT, Job
+from sqlalchemy_brooq.models import DEPENDENCY, HOLD, JOB, KEY, MESSAGE, STEP, WAIT, Job
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.queue import Queue, queue_state
@@ -331,7 +331,7 @@ class _SnapshotComparator:
     def __init__(self, connection: Connection, job_id: str, ignore: Collection[str]) -> None:
         self._job_id = job_id
         self._ignore = {*ignore, STEP.name}  # a repeated step may return another value
-        self._ignore |= {WAIT.name, f"{MESSAGE.name}.resolved"}
+        self._ignore |= {WAIT.name, HOLD.name, KEY.name, f"{MESSAGE.name}.resolved"}
         self._initial = _take_snapshot(connection)
         self._tables = {name: _TableInfo(inspect(connection), *name) for name in self._initial}
         self._started, self._now = connection.execute(statements.clock()).one()

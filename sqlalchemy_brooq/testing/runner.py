@@ -61,7 +61,8 @@ def drain(
 
     The jobs run one by one in the calling thread, in the same order and with the same statements as in a worker. What
     handlers and the queue commit on connections of the queue's engine becomes a part of the session's transaction. A
-    failed job waits for its next attempt as usual; see `advance`. Pauses and FIFO order apply; rate limits do not.
+    failed job waits for its next attempt as usual; see `advance`. Pauses, holds and FIFO order apply; rate limits
+    do not.
 
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``. A session is flushed first. Afterwards
@@ -114,7 +115,7 @@ def run_job(
     lifespan: bool = False,
     engines: Sequence[AnyEngine] = (),
 ) -> AttemptRecord:
-    """Run one attempt of *job* in the transaction of *session*, even if it is not ready, paused or limited.
+    """Run one attempt of *job* in the transaction of *session*, even if it is not ready, paused, held or limited.
 
     Otherwise this is like `drain`. Jobs that the handler chains are enqueued, but not run, and so is the job's
     ``on_failure`` if it fails for good. With `Claim.next_batch`, an attempt is one batch.
@@ -153,7 +154,7 @@ async def arun_job(
 
 
 def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -> None:
-    """Advance time for all jobs: those scheduled within *by* become ready, sleeps and waits end, and leases expire.
+    """Advance time: the jobs due within *by* become ready, sleeps, waits and holds end, and leases expire.
 
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
     before the next `drain`.
@@ -178,6 +179,8 @@ def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -
             fire_skipped(target, connection, duration)
         connection.execute(statements.advance_steps(), {"by": duration})
         connection.execute(statements.advance_waits(), {"by": duration})
+        for statement in statements.advance_holds():
+            connection.execute(statement, {"by": duration})
 
 
 async def aadvance(session: AsyncSessionLike, by: DurationLike, *, schedules: bool = True) -> None:

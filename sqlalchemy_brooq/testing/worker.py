@@ -357,12 +357,13 @@ class _InlineExecutor(Executor):
 
 
 class _InlineTopic(LimitedTopic):
-    """Claims without the rate limit, and without the lock, which would last as long as the test's transaction."""
+    """Claims without the rate limits, and without the lock, which would last as long as the test's transaction."""
 
     def __init__(self, name: str, options: ResolvedOptions) -> None:
         super().__init__(name, options)
         if self.keys is not None:  # find every job, in the same order each time
             self.keys.cursors, self.keys.max_keys = dict.fromkeys(self.keys.cursors, 0), MAX_INTEGER
+            self.keys.bucket, self.keys.gaps.enabled = None, False
 
     def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
         if self.keys is not None:

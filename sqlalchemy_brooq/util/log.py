@@ -46,6 +46,7 @@ class LogEvent(StrEnum):
     LOOP_UNBLOCKED = "LoopUnblocked"
     HANDLER_ABANDONED = "HandlerAbandoned"
     DELAY_CAPPED = "DelayCapped"
+    HOLD_IGNORED = "HoldIgnored"
     BACKOFF_FAILED = "BackoffFailed"
     RETRY_ON_FAILED = "RetryOnFailed"
     JOB_REJECTED = "JobRejected"

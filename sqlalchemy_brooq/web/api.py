@@ -48,7 +48,7 @@ def pause_topic(topic: str, body: schemas.ReasonRequest = _NO_REASON) -> schemas
 
 @api.operation("POST", "/topics/{topic}/resume")
 def resume_topic(topic: str) -> schemas.PauseState:
-    """Resume a paused topic."""
+    """Resume a paused topic, and end the holds on it and its keys."""
     return schemas.PauseState(paused=False, changed=current_backend().set_paused(topic, current_user(), paused=False))
 
 

@@ -110,8 +110,8 @@ class Dispatcher(Service):
     def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
         claims = None
         try:
-            if batch and request and request.limited and request.limited.needs_lock:
-                self._settle_and_claim(batch)  # first, or these jobs would still count against the limits
+            if batch and request and _must_settle_first(batch, request):
+                self._settle_and_claim(batch)
                 batch = []
             claims = self._settle_and_claim(batch, request)
         except BatchRejected:
@@ -154,9 +154,15 @@ class Dispatcher(Service):
         finally:
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
+        self._announce(written)
+        return result.claims
+
+    def _announce(self, written: list[Attempt]) -> None:
+        """Start the searches that should follow the *written* outcomes."""
+        if any(outcome_of(attempt).hold == "topic" for attempt in written):
+            self._planner.search_now()  # to find out when the hold ends
         if returned := {attempt.claim.topic for attempt in written if attempt.outcome is RETURNED}:
             self._store.notify(returned)
-        return result.claims
 
     def _split_off_chains(self, batch: list[Attempt], error: Exception) -> None:
         """Retry a failed batch without its chains, any of which may have been rejected or blocked."""
@@ -331,6 +337,12 @@ class OrphanRecovery:
 
 def _dispatcher_name(number: int) -> str:
     return f"dispatcher-{number + 1}" if number else "dispatcher"
+
+
+def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
+    """Return whether a claim in the same statement would still count these jobs against a limit, or miss a hold."""
+    needs_lock = request.limited is not None and request.limited.needs_lock
+    return needs_lock or any(outcome_of(attempt).hold for attempt in batch)
 
 
 def _simplify_outcome(attempt: Attempt) -> Outcome:

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Final, TypeVar
 
 from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.config import KEY_LIMITS
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
 from sqlalchemy_brooq.outcomes import Outcome, OutcomeLabel
@@ -38,6 +39,7 @@ class EventReporter:
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
         self._capped_topics: set[str] = set()
+        self._unkeyed_topics: set[str] = set()
         self._started: deque[str] = deque()
         self._finished: deque[tuple[str, float]] = deque()
 
@@ -61,8 +63,8 @@ class EventReporter:
                 self._metrics.requeued.labels(claim.topic, _requeue_reason(outcome)).inc()
             elif outcome.event is not done:
                 self._metrics.settled.labels(claim.topic, outcome.label).inc()
-            note = "committed a batch" if outcome.next_batch else None
-            _log_event(outcome.event, claim, claim.attempt, outcome.error, claim_state(claim).duration, note=note)
+            duration = claim_state(claim).duration
+            _log_event(outcome.event, claim, claim.attempt, outcome.error, duration, note=_note(outcome))
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs whose leases had expired."""
@@ -114,6 +116,13 @@ class EventReporter:
             )
             log_attempt(logging.WARNING, LogEvent.DELAY_CAPPED, claim, message, *map(format_duration, (delay, cap)))
 
+    def hold_ignored(self, claim: Claim) -> None:
+        """Report a hold on a key of a topic that is not claimed by key, once per topic."""
+        if claim.topic not in self._unkeyed_topics:
+            self._unkeyed_topics.add(claim.topic)
+            message = "%s: Snooze(hold='key') delays only this job, because the topic has none of %s; add one"
+            log_attempt(logging.WARNING, LogEvent.HOLD_IGNORED, claim, message, ", ".join(KEY_LIMITS))
+
     def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:
         """Report a handler that has reached its ``attempt_timeout``."""
         log_attempt(logging.WARNING, LogEvent.ATTEMPT_TIMED_OUT, claim, "%s: %s", cause)
@@ -155,6 +164,12 @@ class EventReporter:
             self._metrics.requeued.labels(job.topic, reason).inc()
             _log_event(Event.REQUEUED, job, job.attempts)
         return Counter(job.topic for job in jobs)
+
+
+def _note(outcome: Outcome) -> str | None:
+    if outcome.hold and outcome.delay is not None:
+        return f"holds its {outcome.hold} for {format_duration(outcome.delay)}"
+    return "committed a batch" if outcome.next_batch else None
 
 
 def _requeue_reason(outcome: Outcome) -> str:

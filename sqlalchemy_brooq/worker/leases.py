@@ -150,7 +150,7 @@ class Reaper(Service):
         self._batch_size = BatchSize(REAP_BATCH_SIZE)
 
     def run_once(self) -> float:
-        """Process one batch of each kind, and continue immediately if either was full."""
+        """Process one batch of each kind, and continue immediately if any was full."""
         exited = set(self._exited_workers())
         if workers := exited - self._expired_workers:
             self._store.expire_leases(workers)
@@ -165,8 +165,9 @@ class Reaper(Service):
         expired = self._store.cancel_expired(limit)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)
+        holds = self._store.delete_ended_holds(limit)
         self._batch_size.record_success()
-        return 0.0 if max(len(jobs), len(expired)) >= limit else self.period
+        return 0.0 if max(len(jobs), len(expired), holds) >= limit else self.period
 
     def recover(self) -> None:
         """Prepare for either cause: an outage, which the other workers probably had too, or a slow batch."""

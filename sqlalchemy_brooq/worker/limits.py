@@ -20,12 +20,14 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
-from sqlalchemy_brooq.config import ResolvedOptions, parse_rate
+from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions, parse_rate
 from sqlalchemy_brooq.db.connection import Rows
+from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.overrides import apply_override, describe_limits, split_override
 from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.worker.keygaps import MAX_KEY, MIN_KEY, KeyGaps
 
 MIN_LOCK_RETRY_DELAY: Final = 0.002
 """Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
@@ -46,11 +48,11 @@ MAX_CHECK_SHARE: Final = 0.2
 MAX_PAUSE: Final = 2.0
 RECLAIM_INTERVAL: Final = 5.0
 """Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
-MIN_KEY, MAX_KEY = -(2**63), 2**63 - 1
 KEY_COUNT: Final = 2**64
 
 LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
+SPEND_KEY_TOKENS: Final = holds_sql.spend_key_tokens()
 NEXT_JOBS: Final = limits_sql.next_jobs()
 
 Overrides: TypeAlias = Mapping[str, Mapping[str, Any]]
@@ -60,6 +62,11 @@ Overrides: TypeAlias = Mapping[str, Mapping[str, Any]]
 def override_options(options: ResolvedOptions, override: Mapping[str, Any] | None) -> ResolvedOptions:
     """Return the options of a handler with the limits of *override*, if there is one."""
     return ResolvedOptions(**apply_override(vars(options), override)) if override else options
+
+
+def has_key_limit(options: ResolvedOptions) -> bool:
+    """Return whether the jobs of a topic are claimed by key."""
+    return any(getattr(options, name) for name in KEY_LIMITS)
 
 
 def end_of_pause(started_at: float, finished_at: float, share: float) -> float:
@@ -218,7 +225,9 @@ class LimitedTopic:
     def __init__(self, name: str, options: ResolvedOptions) -> None:
         self.name = name
         self.options = options
-        self.keys = KeyRotation(name, fifo=options.fifo) if options.fifo or options.key_concurrency else None
+        self.keys = None
+        if has_key_limit(options):
+            self.keys = KeyRotation(name, fifo=options.fifo, rate_limit=options.key_rate_limit)
         self._bucket = TokenBucket(options.rate_limit, options.rate_burst) if options.rate_limit else None
         self.counts_leases = bool(options.global_concurrency or self.keys)
         self.needs_lock = bool(self.counts_leases or self._bucket)
@@ -241,7 +250,7 @@ class LimitedTopic:
     def mark_changed(self) -> None:
         """Claim as soon as possible, and look at every key again."""
         if self.keys is not None:
-            self.keys.has_changed = True
+            self.keys.mark_changed()
         self.request_claim()
 
     def clear_request(self) -> None:
@@ -271,8 +280,7 @@ class LimitedTopic:
         spent_until = lock.spent_until
         want = min(want, bucket.tokens(spent_until, lock.now))
         if claimed := self.claim_jobs(connection, want, skip, write) if want else []:
-            charged_at = max(lock.now, claimed[0].claimed_at.timestamp() - MAX_CHARGE_LAG)
-            spent_until = bucket.spend(spent_until, charged_at, len(claimed))
+            spent_until = bucket.spend(spent_until, _charged_at(claimed, lock.now), len(claimed))
             connection.execute(SPEND_TOKENS, {"topic_name": self.name, "until": spent_until})
         if not bucket.tokens(spent_until, lock.now):
             self._refilled_at = started_at + bucket.refilled_at(spent_until) - lock.now
@@ -280,7 +288,7 @@ class LimitedTopic:
         return claimed
 
     def claim_jobs(self, connection: Connection, want: int, skip: set[UUID], write: Callable[..., Rows]) -> Rows:
-        """Like `claim`, but without the lock and the rate limit."""
+        """Like `claim`, but without the lock and the rate limit of the whole topic."""
         parameters = {
             "topic_name": self.name,
             "want": want,
@@ -292,12 +300,18 @@ class LimitedTopic:
             ids = list(connection.scalars(NEXT_JOBS, parameters))
         else:
             ids = self.keys.select(connection, parameters)
-            self.request_claim(self.keys.continue_at)
         claimed = write(ids) if ids else []
+        if self.keys is not None:
+            self.keys.spend_tokens(connection, claimed)
+            self.request_claim(self.keys.continue_at)
         if missed := set(ids).difference(row.id for row in claimed):
             self.request_claim(time.monotonic() + CONTINUE_DELAY)
         self._locked_jobs = self._locked_jobs | missed if missed else set()
         return claimed
+
+
+def _charged_at(claimed: Rows, checked_at: float) -> float:
+    return max(checked_at, float(claimed[0].claimed_at.timestamp()) - MAX_CHARGE_LAG)
 
 
 class TokenBucket:
@@ -308,26 +322,33 @@ class TokenBucket:
 
     def __init__(self, rate_limit: str, burst: int | None) -> None:
         self._rate = parse_rate(rate_limit)
-        self._burst = burst or max(1.0, self._rate * DEFAULT_BURST_TIME)
+        self.burst = burst or max(1.0, self._rate * DEFAULT_BURST_TIME)
+        self.interval = 1 / self._rate
+        """The seconds between two tokens."""
 
     def tokens(self, spent_until: float, now: float) -> int:
         """Return how many claims are allowed."""
-        return max(0, int(min(self._burst, (now - spent_until) * self._rate)))
+        return max(0, int(min(self.burst, (now - spent_until) * self._rate)))
 
     def spend(self, spent_until: float, now: float, count: int) -> float:
         """Return the new ``spent_until`` after *count* claims."""
-        return max(spent_until, now - self._burst / self._rate) + count / self._rate
+        return max(spent_until, now - self.burst / self._rate) + count / self._rate
 
     def refilled_at(self, spent_until: float) -> float:
         """Return when to claim again: at a high rate not for each token, but well before the bucket overflows."""
-        return spent_until + max(1.0, min(self._burst, self._rate * DEFAULT_BURST_TIME) / 2) / self._rate
+        return spent_until + max(1.0, min(self.burst, self._rate * DEFAULT_BURST_TIME) / 2) / self._rate
 
 
 class KeyRotation:
-    """Selects jobs so that the keys of each priority take turns: a selection starts after the key served last."""
+    """Selects jobs so that the keys of each priority take turns: a selection starts after the key served last.
 
-    def __init__(self, topic: str, *, fifo: bool) -> None:
+    It skips the keys that are held, or have no token of *rate_limit*. For both, ``brooq_key`` says when a key is free.
+    """
+
+    def __init__(self, topic: str, *, fifo: bool, rate_limit: str | None = None) -> None:
         self._topic = topic
+        self.bucket = TokenBucket(rate_limit, None) if rate_limit else None
+        self.gaps = KeyGaps(topic)
         self._keyed_groups = limits_sql.keyed_groups(fifo=fifo)
         self._unkeyed_groups = limits_sql.unkeyed_groups(fifo=fifo)
         self._find_unkeyed = limits_sql.find_unkeyed(fifo=fifo)
@@ -339,10 +360,21 @@ class KeyRotation:
         self.next_search_at = 0.0
         """When `search_unkeyed` may run its query again."""
         self.continue_at = math.inf
-        """When to select again, if the latest selection may have overlooked jobs."""
-        self.has_changed = True
-        """Whether a key may have become free since the latest selection."""
+        """When to select again, because the latest selection may have overlooked jobs, or a key becomes free."""
+        self._has_changed = True  # whether a key may have become free since the latest selection
+        self._selected: dict[UUID, Any] = {}  # the group of each job in the latest selection
+        self._selected_at, self._next_free_at = 0.0, math.inf  # on the database's clock
+        self._clock_offset = 0.0  # converts such a time to a monotonic one
         self._unvisited: dict[int, int] = {}  # by priority, the length of the range not searched since the last change
+
+    def mark_changed(self) -> None:
+        """Look at every key again."""
+        self._has_changed = self.gaps.is_outdated = True
+
+    def search_gaps(self, execute: Callable[..., Rows]) -> None:
+        """Find the ranges of keys that selections can jump over, if many keys are blocked and it is time to."""
+        if self.gaps.search(execute, self.bucket and self.bucket.interval):
+            self._has_changed = True
 
     def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
         """Look up the next jobs without a key, if it is time to. This can be slow, so it precedes the lock.
@@ -357,25 +389,51 @@ class KeyRotation:
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
         """Return the jobs to claim, and move the cursors past their keys."""
-        if self.has_changed:
-            self.has_changed = False
-            self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
+        has_changed, self._has_changed = self._has_changed, False
         origins = dict(self.cursors)
-        groups = [*connection.execute(self._keyed_groups, parameters | self.search_parameters(parameters["want"]))]
+        parameters = parameters | self.search_parameters(parameters["want"])
+        started_at = time.monotonic()
+        rows = connection.execute(self._keyed_groups, parameters).all()
+        groups, summary = [row for row in rows if row.key is not None], rows[0]
+        if summary.now >= self._next_free_at:
+            has_changed = self.gaps.is_outdated = True
+        if has_changed:
+            self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
+        self._selected_at, self._clock_offset = summary.now, started_at - summary.now
+        self._next_free_at = math.inf
+        if summary.next_free_at is not None:
+            self._continue_when_free(summary.next_free_at)
         if self._unkeyed:
             groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
         jobs, stops = self._rank(groups)
+        self.gaps.record_selection(is_crowded=summary.is_crowded, is_full=len(jobs) >= parameters["want"])
+        self.continue_at = min(self.continue_at, self.gaps.search_at)
         if not (groups and (slots := groups[0].topic_slots)):
             return []
         selected, postponed = jobs[:slots], jobs[slots:]
+        self._selected = dict(selected)
         self.cursors.update((group.priority, group.key) for _, group in selected)
         # Where the search gave up and all that it found was selected, continue after the last key that it visited.
         for priority in stops.keys() - {group.priority for _, group in postponed}:
             self.cursors[priority] = stops[priority]
             self._unvisited[priority] -= (stops[priority] - origins[priority]) % KEY_COUNT or KEY_COUNT
             if self._unvisited[priority] > 0:
-                self.continue_at = time.monotonic() + CONTINUE_DELAY
-        return [job_id for job_id, _ in selected]
+                self.continue_at = min(self.continue_at, time.monotonic() + CONTINUE_DELAY)
+        return list(self._selected)
+
+    def spend_tokens(self, connection: Connection, claimed: Rows) -> None:
+        """Charge the keys for those jobs of the latest selection that were *claimed*."""
+        if (bucket := self.bucket) is None or not claimed:
+            return
+        charged_at = _charged_at(claimed, self._selected_at)
+        groups = [self._selected[row.id] for row in claimed]
+        spent_until = {group.key: _spent_until(group, bucket) for group in groups}
+        counts = Counter(group.key for group in groups)
+        free_at = [bucket.spend(spent_until[key], charged_at, count) + bucket.interval for key, count in counts.items()]
+        parameters = {"topic_name": self._topic, "key_hash": list(counts), "key_free_at": free_at}
+        connection.execute(SPEND_KEY_TOKENS, parameters)
+        if exhausted := [each for each in free_at if each > self._selected_at]:
+            self._continue_when_free(min(exhausted))
 
     def search_parameters(self, want: int) -> dict[str, Any]:
         """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
@@ -383,7 +441,27 @@ class KeyRotation:
         for priority, cursor in self.cursors.items():
             ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
         arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
-        return arrays | {"max_keys": self.max_keys, "max_groups": want + len(ranges)}  # each may end without a job
+        return {
+            **arrays,
+            **self.gaps.parameters(),
+            "max_keys": self.max_keys,
+            "max_groups": want + len(ranges),  # each may end without a job
+            "key_burst": self.bucket and min(int(self.bucket.burst), want),
+            "key_interval": self.bucket and self.bucket.interval,
+        }
+
+    def _continue_when_free(self, free_at: float) -> None:
+        self._next_free_at = min(self._next_free_at, free_at)
+        if self.bucket is not None:
+            free_at = self.bucket.refilled_at(free_at - self.bucket.interval)
+        self.continue_at = min(self.continue_at, free_at + self._clock_offset)
+
+    def _key_slots(self, group: Any) -> int:
+        slots: int = group.key_slots
+        if self.bucket is None:
+            return slots
+        # The statement has checked the first token, which rounding could hide here.
+        return min(slots, max(1, self.bucket.tokens(_spent_until(group, self.bucket), self._selected_at)))
 
     def _rank(self, groups: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
         """Return (id, group) of the jobs in the order to serve them, and by priority where the search gave up.
@@ -396,9 +474,14 @@ class KeyRotation:
         for group in sorted(groups, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
             if group.priority in stops:  # the keys that were not searched have their turn first
                 continue
-            for job_id in group.ids[: group.key_slots - taken[group.key]]:
+            for job_id in group.ids[: max(0, self._key_slots(group) - taken[group.key])]:
                 taken[group.key] += 1
                 ranked.append(((-group.priority, taken[group.key]), job_id, group))
             if group.is_last:
                 stops[group.priority] = group.key
         return [(job_id, group) for _, job_id, group in sorted(ranked, key=lambda job: job[0])], stops
+
+
+def _spent_until(group: Any, bucket: TokenBucket) -> float:
+    """Return the state of a key's bucket. It starts with a single token when a hold ends."""
+    return 0.0 if group.free_at is None else float(group.free_at) - bucket.interval

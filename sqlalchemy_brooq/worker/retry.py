@@ -141,8 +141,7 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
     if find_exception(error, errors.FailJob):
         return Outcome(Event.DEAD, error=_describe_signal(error))
     if pause := find_exception(error, errors.Snooze) or suspension(error):
-        receiving = pause.receiving if isinstance(pause, errors.Suspended) else ()
-        return replace(snooze(pause.delay), receiving=tuple(sorted(receiving)))
+        return _outcome_for_pause(pause)
     if find_exception(error, errors.PreserveAttempt):
         return preserved(attempts - requeues, options, error)
     if (request := find_exception(error, errors.RetryLater)) is not None:
@@ -150,6 +149,12 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
         outcome = failure(attempts, requeues, options, error, delay)
         return replace(outcome, error=_state_delay(_describe_signal(error), request.delay, outcome.delay))
     return None
+
+
+def _outcome_for_pause(pause: errors.Snooze | errors.Suspended) -> Outcome:
+    if isinstance(pause, errors.Snooze):
+        return replace(snooze(pause.delay), hold=pause.hold)
+    return replace(snooze(pause.delay), receiving=tuple(sorted(pause.receiving)))
 
 
 def _describe_signal(error: BaseException) -> str:

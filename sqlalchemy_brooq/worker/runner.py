@@ -39,6 +39,7 @@ from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, outcome_of
 from sqlalchemy_brooq.worker.eventloop import run_in_thread
+from sqlalchemy_brooq.worker.limits import has_key_limit
 from sqlalchemy_brooq.worker.middleware import MiddlewareCall
 from sqlalchemy_brooq.worker.steps import AttemptSteps, RunBlocking
 from sqlalchemy_brooq.worker.store import JobStore
@@ -296,6 +297,10 @@ class Runner:
         # The cause of a PayloadMismatch may quote the payload.
         if outcome is not None and outcome.error and not (deliberate and isinstance(error, PayloadMismatch)):
             outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
+
+        if outcome is not None and outcome.hold == "key" and not has_key_limit(options):
+            outcome = replace(outcome, hold=None)
+            self._tracker.reporter.hold_ignored(claim)
 
         claim_state(claim).closed = True  # tasks that the handler has left behind must not start further steps
         concluded = attempt.conclude()

@@ -122,6 +122,8 @@ class SearchSchedule:
         self._in_progress = False
         self._searched_at, self._since = search.started_at, result.as_of - LOOKBACK
         self._finished_at, self._duration = now, result.seconds
+        if result.hold_ends_in is not None:
+            self._poll_at = min(self._poll_at, now + result.hold_ends_in)
         self._was_partial = search.since is not None
         if not self._was_partial:
             self._full_allowed_at = now + min(result.seconds / MAX_SEARCH_SHARE, MAX_FULL_SEARCH_INTERVAL)

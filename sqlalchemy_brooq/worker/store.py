@@ -27,6 +27,7 @@ from sqlalchemy_brooq.db.errors import (
     standard_errors,
 )
 from sqlalchemy_brooq.db.sql import claim as claim_sql
+from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.batches import requeue_for_next_batch
@@ -52,10 +53,18 @@ BRIEF_LOCK_TIMEOUT: Final = "2ms"
 
 SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
+SETTLE_AND_HOLD: Final = claim_sql.settle_and_hold()
 MARK_DONE: Final = claim_sql.mark_done()
 MARK_DONE_IF_MARKED: Final = claim_sql.mark_done(if_marked=True)
 REQUEUE_FOR_NEXT_BATCH: Final = requeue_for_next_batch()
-SETTLE_STATEMENTS: Final = (SETTLE, SETTLE_DONE, MARK_DONE, MARK_DONE_IF_MARKED, REQUEUE_FOR_NEXT_BATCH)
+SETTLE_STATEMENTS: Final = (
+    SETTLE,
+    SETTLE_DONE,
+    SETTLE_AND_HOLD,
+    MARK_DONE,
+    MARK_DONE_IF_MARKED,
+    REQUEUE_FOR_NEXT_BATCH,
+)
 CLAIM: Final = claim_sql.claim()
 SETTLE_AND_CLAIM: Final = claim_sql.settle_and_claim()
 SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
@@ -65,6 +74,7 @@ CLAIM_STATUSES: Final = claim_sql.claim_statuses()
 SEARCH: Final = claim_sql.search()
 TOPIC_STATUSES: Final = limits_sql.topic_statuses()
 CLAIM_SELECTED: Final = limits_sql.claim_selected()
+CLAIM_SELECTED_BY_KEY: Final = limits_sql.claim_selected(by_key=True)
 READ_CLAIMED: Final = limits_sql.read_claimed()
 RENEW: Final = leases_sql.renew()
 STILL_HELD: Final = leases_sql.still_held()
@@ -82,14 +92,16 @@ class SearchResult(NamedTuple):
     """The result of `JobStore.search`."""
 
     backlogs: Mapping[Backlog, Cursor]
-    """The first ready job of each topic and priority, except those of paused topics."""
+    """The first ready job of each topic and priority, except those of paused and held topics."""
     paused: Collection[str]
-    """The paused topics that have a ready job."""
+    """The paused and held topics that have a ready job."""
     as_of: datetime
     """When the search began, on the database's clock."""
     seconds: float
     """How long the database took."""
     overrides: Overrides
+    hold_ends_in: float | None = None
+    """The seconds until the next hold on one of the topics ends."""
 
 
 class Settlement(NamedTuple):
@@ -184,6 +196,7 @@ class JobStore:
         """Write outcomes and claim jobs in one statement. Either part is optional.
 
         A request whose topic needs a lock takes several statements, and cannot be combined with *settlements*.
+        No request can be combined with a hold, which it would not see.
         Chained jobs are inserted by a second statement in the same transaction.
 
         Raises:
@@ -211,7 +224,7 @@ class JobStore:
     def search(self, topics: Collection[str], since: datetime | None = None) -> SearchResult:
         """Find out which of *topics* have ready jobs. With *since*, ignore the jobs that became ready before it."""
         [row] = self.execute(SEARCH, topics=topics, since=since, skip=self._rejected_jobs())
-        *arrays, override_rows, as_of, seconds = row
+        *arrays, override_rows, as_of, seconds, hold_ends_in = row
         backlogs, paused = {}, set()
         for priority, topic, is_paused, available_at, job_id in zip(*(each or () for each in arrays), strict=True):
             if is_paused:
@@ -222,10 +235,10 @@ class JobStore:
             topic: {"rate_limit": rate, "global_concurrency": concurrency and int(concurrency)}
             for topic, rate, concurrency in override_rows or ()
         }
-        return SearchResult(backlogs, paused, as_of, max(0.0, seconds), overrides)
+        return SearchResult(backlogs, paused, as_of, max(0.0, seconds), overrides, hold_ends_in)
 
     def topic_statuses(self, topics: Collection[LimitedTopic]) -> Rows:
-        """Return (topic, running, checksum) for each of *topics* that has a ready job and is not paused."""
+        """Return (topic, running, checksum) for each of *topics* that has a ready job and is not paused or held."""
         names, count_leases = [topic.name for topic in topics], any(topic.counts_leases for topic in topics)
         return self.execute(TOPIC_STATUSES, limited_topic=names, count_leases=count_leases)
 
@@ -300,6 +313,11 @@ class JobStore:
         """Cancel up to *limit* waiting jobs whose ``expires_at`` has passed."""
         return _reaped_jobs(self._sweep("cancel", leases_sql.cancel_expired, leases_sql.expired_jobs, limit))
 
+    def delete_ended_holds(self, limit: int) -> int:
+        """Delete up to *limit* holds that have ended, and as much state of idle keys. Return the larger number."""
+        [(count,)] = self.execute(holds_sql.delete_ended(), batch=limit)
+        return int(count)
+
     def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
         """Run *statement* in its own transaction and return all rows."""
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
@@ -365,10 +383,11 @@ class JobStore:
 
     def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
         if topic.keys is not None:
+            topic.keys.search_gaps(self.execute_ordered)
             topic.keys.search_unkeyed(self.execute)
         with self._connection.transaction(timeout=self._timeout) as connection:
             sent_at = time.monotonic()
-            claimed = topic.claim(connection, want, self._rejected_jobs(), partial(write, connection, topic.name))
+            claimed = topic.claim(connection, want, self._rejected_jobs(), partial(write, connection, topic))
         rows = self.execute(READ_CLAIMED, **claim_parameters(self._worker, claimed)) if claimed else ()
         return DispatchResult((), *self._load_claims(rows), sent_at)
 
@@ -376,11 +395,11 @@ class JobStore:
         now = time.monotonic()
         return {job_id for job_id, until in self._quarantine.items() if until > now}
 
-    def _claim_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
-        parameters = {"worker": self._worker, "lease": self.lease, "topic_name": topic, "ids": ids}
-        return connection.execute(CLAIM_SELECTED, parameters).all()
+    def _claim_selected(self, connection: Connection, topic: LimitedTopic, ids: list[UUID]) -> Rows:
+        parameters = {"worker": self._worker, "lease": self.lease, "topic_name": topic.name, "ids": ids}
+        return connection.execute(CLAIM_SELECTED if topic.keys is None else CLAIM_SELECTED_BY_KEY, parameters).all()
 
-    def _claim_each_selected(self, connection: Connection, topic: str, ids: list[UUID]) -> Rows:
+    def _claim_each_selected(self, connection: Connection, topic: LimitedTopic, ids: list[UUID]) -> Rows:
         def claim(job_id: UUID) -> Rows:
             with connection.begin_nested():  # the topic must stay locked
                 return self._claim_selected(connection, topic, [job_id])
@@ -511,6 +530,8 @@ def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -
         "outcome_result_dropped": [outcome.result_dropped for outcome in outcomes],
         "outcome_receiving": [json.dumps(outcome.receiving) if outcome.receiving else None for outcome in outcomes],
     }
+    if any(outcome.hold for outcome in outcomes):
+        return SETTLE_AND_HOLD, parameters | {"outcome_hold": [outcome.hold for outcome in outcomes]}
     return SETTLE_AND_CLAIM if claim else SETTLE, parameters
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from copy import copy
 from itertools import pairwise
-from typing import Final
+from typing import Final, Self
 
 from sqlalchemy import Engine, text
 
@@ -29,6 +30,12 @@ class LeaseLog:
             query = text("SELECT * FROM lease_log WHERE topic = :topic ORDER BY position")
             self._rows = connection.execute(query, {"topic": topic}).all()
         self.claims = [row for row in self._rows if row.change > 0]
+
+    def of_key(self, key: str | None) -> Self:
+        """Return a log with only the claims of *key*."""
+        log = copy(self)
+        log.claims = [row for row in self.claims if row.key == key]
+        return log
 
     def peak(self, *, per_key: bool = False) -> int:
         """Return the highest number of simultaneous leases."""

@@ -29,3 +29,10 @@ def insert_jobs(engine: Engine, state: str, *, count: int = 1, topic: str = "t",
     )
     with engine.begin() as connection:
         return list(connection.scalars(text(insert)))
+
+
+def hold_keys(engine: Engine, key: str, *, count: int = 1, duration: str = "1 hour") -> None:
+    """Hold keys of the topic ``t``. *key* is a SQL expression, in which ``n`` counts from 1 to *count*."""
+    row = f"coalesce(hashtextextended({key}, 0), 0), 't', now() + interval '{duration}', true"
+    with engine.begin() as connection:
+        connection.execute(text(f"INSERT INTO brooq_key SELECT {row} FROM generate_series(1, {count}) n"))

@@ -7,8 +7,9 @@ from functools import cache
 from sqlalchemy import all_, any_, bindparam, exists, func, select
 from sqlalchemy.sql.expression import Executable
 
-from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, leased, leaving, not_paused
+from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, leased, leaving, not_paused_or_held
 from sqlalchemy_brooq.db.sql.dependencies import probe
+from sqlalchemy_brooq.db.sql.holds import among_held_keys
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
 
@@ -21,8 +22,9 @@ def jobs_left() -> Executable:
     ``fifo_topics``, which is a subset.
     """
     topics, fifo = bindparam("topics", type_=TOPIC_ARRAY), bindparam("fifo_topics", type_=TOPIC_ARRAY)
-    served = (JOB.c.topic == any_(topics)) & not_paused(JOB.c.topic)
-    waiting, is_due, is_fifo = leaving(Event.CLAIMED), JOB.c.available_at <= func.now(), JOB.c.topic == any_(fifo)
+    served = (JOB.c.topic == any_(topics)) & not_paused_or_held(JOB.c.topic)
+    waiting, is_fifo = leaving(Event.CLAIMED), JOB.c.topic == any_(fifo)
+    is_due = (JOB.c.available_at <= func.now()) & ~among_held_keys()
     key = JOB.c.topic, JOB.c.concurrency_key
     head_is_due = func.first_value(is_due).over(partition_by=key, order_by=(JOB.c.created_at, JOB.c.id))
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")

@@ -60,13 +60,14 @@ from sqlalchemy_brooq.db.sql.common import (
     lock_held,
     needs_hook,
     not_expired,
-    not_paused,
+    not_paused_or_held,
     per_row,
     priority_levels,
     state_literal,
     unnest_params,
     update_joined,
 )
+from sqlalchemy_brooq.db.sql.holds import insert_holds, key_group, next_topic_free
 from sqlalchemy_brooq.db.sql.overrides import overrides_array
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
@@ -87,6 +88,9 @@ OUTCOME: Final[dict[str, Any]] = {
     "receiving": Text(),
 }
 """The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
+
+HOLD_OUTCOME: Final[dict[str, Any]] = {**OUTCOME, "hold": Text()}
+"""The columns of an outcome in a batch with holds. ``hold`` is ``key``, ``topic`` or NULL."""
 
 BRANCH: Final[dict[str, Any]] = {
     "priority": INTEGER_ARRAY,
@@ -134,8 +138,14 @@ def settle(*, only_done: bool = False) -> Executable:
     Args:
         only_done: Take only the columns of `DONE_OUTCOME`. Most batches need no more, and this statement is cheaper.
     """
-    summary, _ = _settle_cte(only_done=only_done)
+    summary, _ = _settle_cte(DONE_OUTCOME if only_done else OUTCOME)
     return summary
+
+
+def settle_and_hold() -> Executable:
+    """Like `settle` for the columns of `HOLD_OUTCOME`. A hold ends when its job is due, and needs a written outcome."""
+    summary, settled = _settle_cte(HOLD_OUTCOME)
+    return summary.add_cte(*insert_holds(settled))
 
 
 def mark_done(*, if_marked: bool = False) -> Executable:
@@ -168,9 +178,10 @@ def claim(picked: AnySelect | None = None) -> Executable:
 
 
 def claim_one(*, ready: bool) -> Executable:
-    """Like `claim`, for the waiting job ``job_id``. If *ready*, a job that is scheduled or paused is not claimed."""
-    is_due = [JOB.c.available_at <= func.now(), not_paused(JOB.c.topic)] if ready else [JOB.c.waits_for.is_(None)]
-    conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), not_expired(), *is_due)
+    """Like `claim`, for the waiting job ``job_id``. If *ready*, a scheduled, paused or held job is not claimed."""
+    is_due = and_(JOB.c.available_at <= func.now(), not_paused_or_held(JOB.c.topic))
+    can_start = is_due if ready else JOB.c.waits_for.is_(None)
+    conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), not_expired(), can_start)
     return claim(select(JOB.c.id).where(*conditions).with_for_update(skip_locked=True, key_share=True))
 
 
@@ -180,7 +191,7 @@ def settle_and_claim(*, only_done: bool = False) -> Executable:
     Each row has the columns of `claim`, followed by those of `settle`. If no job was claimed, there is one row with
     NULL in the columns of `claim`.
     """
-    result, settled = _settle_cte(only_done=only_done)
+    result, settled = _settle_cte(DONE_OUTCOME if only_done else OUTCOME)
     claimed = claim_cte(candidates())
     summary = result.subquery("summary")
     return (
@@ -227,7 +238,7 @@ def candidates() -> AnySelect:
     return (
         select(candidate.c.id)
         .select_from(branch.join(candidate, true()))
-        .where(not_paused(branch.c.topic))
+        .where(not_paused_or_held(branch.c.topic))
         .limit(bindparam("want", type_=Integer))
     )
 
@@ -237,6 +248,7 @@ def search() -> AnySelect:
 
     It returns one row, with the arrays ``priority``, ``topic``, ``paused``, ``available_at`` and ``id`` (NULL instead
     of empty), the topics' ``overrides`` (see `overrides_array`), the time ``as_of``, and the ``seconds`` that it took.
+    The last column, ``hold_ends_in``, has the seconds until the next hold on a topic ends, or NULL.
 
     A priority usually has few ready jobs, and these name the topics to look up. Only if it has more than `SAMPLE_SIZE`
     is each topic looked up. Parameters: the array ``topics``; ``since``, the earliest ``available_at`` or NULL; and
@@ -278,14 +290,15 @@ def search() -> AnySelect:
     columns = {
         "priority": level.c.priority,
         "topic": topic.c.topic,
-        "paused": not_paused(topic.c.topic).is_(false()),
+        "paused": not_paused_or_held(topic.c.topic).is_(false()),
         "available_at": clamp_timestamp(first.c.available_at),
         "id": first.c.id,
     }
     arrays = (func.array_agg(column).label(name) for name, column in columns.items())
     rows = level.join(sample, true()).join(topic, true()).join(first, true())
     overrides = overrides_array(served).label("overrides")
-    result = select(*arrays, overrides, func.now().label("as_of"), elapsed_seconds().label("seconds")).select_from(rows)
+    times = func.now().label("as_of"), elapsed_seconds().label("seconds"), next_topic_free(served).label("hold_ends_in")
+    result = select(*arrays, overrides, *times).select_from(rows)
     # This locks nothing, but fails on a read-only server. After a failover, that one may never get another job.
     no_jobs = select(JOB.c.id).where(false()).with_for_update(key_share=True)
     return result.where(no_jobs.scalar_subquery().is_(None))
@@ -295,13 +308,18 @@ def _is_at_or_after(available_at: ColumnElement[Any], job_id: ColumnElement[Any]
     return tuple_(JOB.c.available_at, JOB.c.id) >= tuple_(available_at, job_id)
 
 
-def _settle_cte(*, only_done: bool) -> tuple[AnySelect, CTE]:
+def _settle_cte(columns: dict[str, Any]) -> tuple[AnySelect, CTE]:
     """Return the result of `settle`, and the CTE that writes the outcomes."""
-    outcome = select(unnest_params("outcome", DONE_OUTCOME if only_done else OUTCOME, numbered=True)).cte("outcome")
+    only_done = columns is DONE_OUTCOME
+    outcome = select(unnest_params("outcome", columns, numbered=True)).cte("outcome")
     locked = lock_held(outcome)
     values = _done_values(locked.c) if only_done else _settle_values(locked.c)
     awaited = JOB.c.awaited if only_done else or_(JOB.c.awaited, needs_hook()).label("awaited")
-    settled = update_joined(locked).values(values).returning(locked.c.n, awaited).cte("settled")
+    write = update_joined(locked).values(values).returning(locked.c.n, awaited)
+    if columns is HOLD_OUTCOME:
+        key_hash = key_group(JOB.c.concurrency_key).label("key_hash")
+        write = write.returning(locked.c.hold, JOB.c.topic, key_hash, JOB.c.available_at.label("until"))
+    settled = write.cte("settled")
     unwritten = select(outcome.c.n).where(~exists().where(settled.c.n == outcome.c.n))
     missing = func.array(unwritten.scalar_subquery()).label("missing")
     return select(missing, exists().where(settled.c.awaited).label("awaited")), settled

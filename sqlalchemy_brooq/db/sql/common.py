@@ -27,9 +27,9 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, array
 from sqlalchemy.engine import Dialect
 from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
-from sqlalchemy.types import DateTime, Double, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
+from sqlalchemy.types import BigInteger, DateTime, Double, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
-from sqlalchemy_brooq.models import JOB, PAUSE
+from sqlalchemy_brooq.models import HOLD, JOB, PAUSE
 from sqlalchemy_brooq.states import (
     CANCEL_ATTRIBUTION,
     MAX_ERRORS,
@@ -86,6 +86,7 @@ TIMESTAMP: Final = DateTime(timezone=True)
 UUID_ARRAY: Final = PackedArray(Uuid(), attrgetter("hex"))  # faster than str()
 TIMESTAMP_ARRAY: Final = PackedArray(TIMESTAMP, str)
 INTEGER_ARRAY: Final = PackedArray(Integer(), str)
+HASH_ARRAY: Final = PackedArray(BigInteger(), str)
 TEXT_ARRAY: Final = PackedArray(Text(), _quote)
 TOPIC_ARRAY: Final = PackedArray(Text(), '"{}"'.format)  # topics need no escapes, but one may be called "null"
 
@@ -197,6 +198,12 @@ def not_paused(topic: ColumnElement[str]) -> ColumnElement[bool]:
     """Match if *topic* is not paused. The paused topics are read once per statement."""
     # Not ~in_array(), which SQLAlchemy 2.0 renders as "!= ANY".
     return topic != all_(func.array(select(PAUSE.c.topic).scalar_subquery()))
+
+
+def not_paused_or_held(topic: ColumnElement[str]) -> ColumnElement[bool]:
+    """Like `not_paused`, but also exclude a topic that is held as a whole. Every claim must check this."""
+    stopped = select(PAUSE.c.topic).union_all(select(HOLD.c.topic).where(HOLD.c.held_until > func.now()))
+    return topic != all_(func.array(stopped.scalar_subquery()))
 
 
 def processing() -> ColumnElement[bool]:

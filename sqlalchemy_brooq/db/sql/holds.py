@@ -7,16 +7,137 @@ or for an uncommitted ``resume``, and of several rows the one that ends last app
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final
+from functools import cache
+from typing import Any, Final
 
-from sqlalchemy import false, func, null, select
-from sqlalchemy.sql.expression import ColumnElement
+from sqlalchemy import Table, any_, bindparam, delete, exists, false, func, null, select, true, tuple_
+from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, literal_column
+from sqlalchemy.types import BigInteger, Double, Integer, Text
 
-from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_nullable
-from sqlalchemy_brooq.models import HOLD, KEY
+from sqlalchemy_brooq.db.sql.common import (
+    HASH_ARRAY,
+    SECOND,
+    AnySelect,
+    PackedArray,
+    among,
+    clamp_nullable,
+    in_array,
+    materialized,
+    to_seconds,
+    unnest_params,
+)
+from sqlalchemy_brooq.models import HOLD, JOB, KEY
 
-_HOLDS_TOPIC: Final[ColumnElement[bool]] = HOLD.c.held_until > func.now()
+NO_KEY: Final = literal_column("0::bigint", BigInteger())
+"""Stands for the hash of the jobs without a key, which count as one group."""
+
+_ONE: Final = literal_column("1", Integer())
+_HOLDS_TOPIC: Final = HOLD.c.held_until > func.now()
 _HOLDS_KEY: Final = KEY.c.is_hold & (KEY.c.free_at > func.now())
+
+
+def hash_key(key: Any) -> ColumnElement[int]:
+    """Return the hash of a concurrency key, as in the indexes of ``job``. It is NULL for a job without a key."""
+    return func.hashtextextended(key, literal_column("0::bigint"), type_=BigInteger)
+
+
+def key_group(key: Any) -> ColumnElement[int]:
+    """Return the ``key_hash`` under which a concurrency key, or the lack of one, is stored."""
+    return func.coalesce(hash_key(key), NO_KEY)
+
+
+def insert_holds(settled: CTE) -> tuple[CTE, CTE]:
+    """Insert the holds of the *settled* jobs, whose rows have ``hold``, ``topic``, ``key_hash`` and ``until``."""
+    topics = select(settled.c.topic, settled.c.until).where(settled.c.hold == literal_column("'topic'"))
+    keys = select(settled.c.key_hash, settled.c.topic, settled.c.until, true().label("is_hold"))
+    keys = keys.where(settled.c.hold == literal_column("'key'"))
+    return _insert(HOLD, topics).cte("held_topics"), _insert(KEY, keys).cte("held_keys")
+
+
+def end_holds(topic: str) -> AnySelect:
+    """End the holds on *topic* and its keys; returns whether there were any."""
+    on_topic = delete(HOLD).where(HOLD.c.topic == topic, _HOLDS_TOPIC).returning(HOLD.c.topic).cte("on_topic")
+    on_keys = delete(KEY).where(KEY.c.topic == topic, _HOLDS_KEY).returning(KEY.c.topic).cte("on_keys")
+    return select(exists(select(on_topic)) | exists(select(on_keys)))
+
+
+def spend_key_tokens() -> Executable:
+    """Record that the keys ``key_hash`` of ``topic_name`` have their next token at ``key_free_at``, in Unix seconds."""
+    key = unnest_params("key", {"hash": HASH_ARRAY, "free_at": PackedArray(Double(), repr)})
+    topic = bindparam("topic_name", type_=Text()).label("topic")
+    return _insert(KEY, select(key.c.hash, topic, func.to_timestamp(key.c.free_at), false().label("is_hold")))
+
+
+@cache
+def delete_ended() -> AnySelect:
+    """Delete up to ``batch`` rows of each table that ended over a second ago; returns the larger count.
+
+    By then the token bucket of a key is full, as if it had no row.
+    """
+    counts = []
+    for table, ends_at in ((HOLD, HOLD.c.held_until), (KEY, KEY.c.free_at)):
+        position: ColumnElement[Any] = literal_column("ctid")
+        ended = select(position).select_from(table).where(ends_at < func.now() - SECOND)
+        locked = ended.limit(bindparam("batch", type_=Integer)).with_for_update(skip_locked=True).cte()
+        deleted = delete(table).where(in_array(position, select(locked))).returning(table.c.topic).cte()
+        counts.append(select(func.count()).select_from(deleted).scalar_subquery())
+    return select(func.greatest(*counts))
+
+
+def applies_to_key() -> ColumnElement[bool]:
+    """Match the rows of ``brooq_key`` that a worker obeys, given the seconds ``key_interval`` between two tokens.
+
+    A token that is further away was spent under a rate that has since been raised, or removed if that is NULL.
+    """
+    horizon = func.statement_timestamp() + bindparam("key_interval", type_=Double) * SECOND
+    return KEY.c.is_hold | (KEY.c.free_at <= horizon)
+
+
+def key_free_at(topic: Any, key_hash: ColumnElement[int], *conditions: ColumnElement[bool]) -> AnySelect:
+    """Select the last ``free_at`` among the rows of a key that meet *conditions*."""
+    rows = select(KEY.c.free_at).where(KEY.c.key_hash == key_hash, KEY.c.topic == topic, *conditions)
+    return rows.order_by(KEY.c.free_at.desc()).limit(_ONE).correlate_except(KEY)
+
+
+def key_not_held() -> ColumnElement[bool]:
+    """Match the jobs whose key is not held, with one lookup for each."""
+    return key_free_at(JOB.c.topic, key_group(JOB.c.concurrency_key), _HOLDS_KEY).scalar_subquery().is_(None)
+
+
+def among_held_keys() -> ColumnElement[bool]:
+    """Match the jobs whose key is held. It reads all holds once, which suits a statement that reads many jobs."""
+    held_keys = select(KEY.c.topic, KEY.c.key_hash).where(_HOLDS_KEY)
+    return among(tuple_(JOB.c.topic, key_group(JOB.c.concurrency_key)), held_keys)
+
+
+def next_key_free(topic: ColumnElement[str], *, is_hold: bool) -> ColumnElement[float]:
+    """Return when the next hold on a key of *topic* ends, or else when its next token is due, in Unix seconds."""
+    kind = KEY.c.is_hold if is_hold else ~KEY.c.is_hold
+    rows = select(KEY.c.free_at).where(KEY.c.topic == topic, kind, KEY.c.free_at > func.now())
+    return to_seconds(rows.order_by(KEY.c.free_at).limit(_ONE).correlate_except(KEY).scalar_subquery())
+
+
+def next_topic_free(topics: ColumnElement[Any]) -> ColumnElement[float]:
+    """Return the seconds until the next hold on one of the array *topics* ends, or NULL."""
+    until = select(func.min(HOLD.c.held_until)).where(_HOLDS_TOPIC, HOLD.c.topic == any_(topics)).scalar_subquery()
+    return to_seconds(until) - to_seconds(func.now())
+
+
+def held_topics() -> AnySelect:
+    """Select the topics that are held as a whole."""
+    return select(HOLD.c.topic).where(_HOLDS_TOPIC).distinct().order_by(HOLD.c.topic)
+
+
+def waits(topic: str, key: str | None) -> AnySelect:
+    """Select, for display, what the jobs of a key wait for: (topic_hold, key_hold, key_token), each a time or NULL."""
+    key_hash = key_group(bindparam(None, key, type_=Text()))
+    times = {
+        "topic_hold": select(func.max(HOLD.c.held_until)).where(HOLD.c.topic == topic, _HOLDS_TOPIC),
+        "key_hold": key_free_at(topic, key_hash, _HOLDS_KEY),
+        "key_token": key_free_at(topic, key_hash, ~KEY.c.is_hold, KEY.c.free_at > func.now()),
+    }
+    return select(*(clamp_nullable(time.scalar_subquery()).label(name) for name, time in times.items()))
 
 
 def active(topics: Collection[str] | None = None) -> AnySelect:
@@ -34,3 +155,7 @@ def active(topics: Collection[str] | None = None) -> AnySelect:
     )
     statement = statement.group_by(hold.c.topic).order_by(hold.c.topic)
     return statement if topics is None else statement.where(hold.c.topic.in_(topics))
+
+
+def _insert(table: Table, rows: AnySelect) -> Any:
+    return insert(table).from_select(list(table.c), materialized(rows)).on_conflict_do_nothing()

@@ -5,27 +5,29 @@ jobs, so it must be a later statement than the lock: a statement takes its snaps
 miss a claim that commits in between.
 
 The selections share these parameters: ``topic_name``, ``want``, ``global_limit`` (or NULL), ``key_limit``, and the
-array ``skip`` with the IDs of jobs not to select.
+array ``skip`` with the IDs of jobs not to select. Those by key also have ``key_burst`` and ``key_interval``, the size
+of a key's token bucket and the seconds between its tokens, or NULL.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import all_, and_, any_, bindparam, case, delete, exists, false, func, select, true, update
-from sqlalchemy.dialects.postgresql import array, insert
-from sqlalchemy.sql.expression import ColumnElement, Executable, literal_column
+from sqlalchemy import all_, and_, any_, bindparam, case, delete, exists, false, func, select, true, type_coerce, update
+from sqlalchemy.dialects.postgresql import ARRAY, array, insert
+from sqlalchemy.sql.expression import ColumnElement, Executable, Grouping, literal_column
 from sqlalchemy.types import BigInteger, Boolean, Double, Integer, Interval, Text
 
 from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
+    HASH_ARRAY,
     INTEGER_ARRAY,
     TOPIC_ARRAY,
     UUID_ARRAY,
     WORKER,
     AnySelect,
-    PackedArray,
+    among,
     configure_transaction,
     elapsed_seconds,
     first_rows,
@@ -35,12 +37,21 @@ from sqlalchemy_brooq.db.sql.common import (
     leased,
     leaving,
     not_expired,
-    not_paused,
+    not_paused_or_held,
     priority_levels,
     to_seconds,
     unnest_params,
 )
-from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
+from sqlalchemy_brooq.db.sql.holds import (
+    NO_KEY,
+    applies_to_key,
+    hash_key,
+    key_free_at,
+    key_group,
+    key_not_held,
+    next_key_free,
+)
+from sqlalchemy_brooq.models import JOB, KEY, LIMIT, PAUSE
 from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, Event, JobState
 
 _IDLE_TIMEOUT: Final = "2s"
@@ -53,14 +64,21 @@ _MAX_NEWEST: Final = 20
 """How many of the ended jobs, and of a topic's newest ready jobs at each priority, count towards the checksums."""
 _MAX_SAMPLE: Final = literal_column("500", Integer())
 """Below this number of ready jobs, reading them all is cheaper than finding their keys among the scheduled jobs."""
+_MIN_CROWD: Final = literal_column("100", Integer())
+"""With more blocked keys than this, it is worth searching for the others in advance."""
+_SOON: Final = literal_column("interval '2 seconds'", Interval())
+"""A key that is free within this time does not count as blocked, because the next search might come too late."""
+_MAX_SEARCHED_KEYS: Final = literal_column("100000", Integer())
 
 _TOPIC: Final = bindparam("topic_name", type_=Text())
 _WANT: Final = bindparam("want", type_=Integer())
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
-_KEY: Final = func.hashtextextended(JOB.c.concurrency_key, literal_column("0::bigint"), type_=BigInteger)
+_KEY: Final = hash_key(JOB.c.concurrency_key)
 """Keys are visited in hash order, so that ever-growing keys such as ``order-123`` cannot starve the first ones."""
-_KEY_ARRAY: Final = PackedArray(BigInteger(), str)
-_NO_KEY: Final = literal_column("0::bigint", BigInteger())
+_MIN_KEY: Final = literal_column(f"'{-(2**63)}'::bigint")
+_IS_BLOCKED: Final = and_(
+    KEY.c.topic == _TOPIC, KEY.c.is_hold.in_([false(), true()]), KEY.c.free_at > func.now() + _SOON, applies_to_key()
+)
 
 # Unlike leaving(Event.CLAIMED), this does not let the planner use the job_ready indexes.
 _WAITING: Final = and_(JOB.c.topic == _TOPIC, ~in_states(set(JobState) - CLAIMABLE))
@@ -70,7 +88,7 @@ _IS_DUE: Final = and_(JOB.c.available_at <= func.now(), not_expired())
 _NOT_SKIPPED: Final = JOB.c.id != all_(bindparam("skip", type_=UUID_ARRAY))
 _IS_LISTED: Final = JOB.c.id == any_(bindparam("ids", type_=UUID_ARRAY))
 
-_RUNNING_KEYS: Final = select(func.coalesce(_KEY, _NO_KEY)).where(leased(), JOB.c.topic == _TOPIC).scalar_subquery()
+_RUNNING_KEYS: Final = select(key_group(JOB.c.concurrency_key)).where(leased(), JOB.c.topic == _TOPIC).scalar_subquery()
 _RUNNING: Final = select(select(func.array(_RUNNING_KEYS)).cte("running").prefix_with("MATERIALIZED")).scalar_subquery()
 """An array with the key of each running job. Expired leases count until they are reaped."""
 
@@ -87,10 +105,10 @@ def resume_topic(topic: str) -> Executable:
 
 
 def topic_statuses() -> AnySelect:
-    """Select (topic, running, checksum) for the unpaused topics in ``limited_topic`` that have a ready job.
+    """Select (topic, running, checksum) for the topics in ``limited_topic`` that have a ready job and may be claimed.
 
-    The checksum changes when a job of the topic becomes ready, starts or ends, so that another one may be able to
-    start. Running and ended jobs are only read if ``count_leases`` is true.
+    The checksum changes when a job of the topic becomes ready, starts or ends, or a hold on a key ends, so that another
+    job may be able to start. Running and ended jobs are only read if ``count_leases`` is true.
     """
     limited = unnest_params("limited", {"topic": TOPIC_ARRAY})
     id_hash = func.uuid_hash(JOB.c.id, type_=Integer).label("id_hash")
@@ -109,10 +127,11 @@ def topic_statuses() -> AnySelect:
     arrivals = select(func.sum(newest.c.id_hash).label("id_hash")).join_from(level, newest, true()).lateral("arrivals")
 
     count = func.coalesce(activity.c.running, _ZERO)
-    checksum = arrivals.c.id_hash - func.coalesce(activity.c.id_hash, _ZERO) + count
+    hold_end = func.coalesce(next_key_free(limited.c.topic, is_hold=True), _ZERO)
+    checksum = arrivals.c.id_hash - func.coalesce(activity.c.id_hash, _ZERO) + count + hold_end
     topics = limited.join(arrivals, true()).outerjoin(activity, activity.c.topic == limited.c.topic)
     statuses = select(limited.c.topic, count.label("running"), checksum.label("checksum")).select_from(topics)
-    return statuses.where(not_paused(limited.c.topic), arrivals.c.id_hash.is_not(None))
+    return statuses.where(not_paused_or_held(limited.c.topic), arrivals.c.id_hash.is_not(None))
 
 
 def lock_topic() -> Executable:
@@ -147,17 +166,23 @@ def keyed_groups(*, fifo: bool) -> AnySelect:
     """Select the jobs that may start, grouped by priority and key, up to ``max_groups`` groups.
 
     A group has the columns ``priority``, ``key`` and ``ids``; ``key_slots`` and ``topic_slots``, the number of jobs
-    that the key and the topic may start; and ``is_last``: the search gave up here, after ``max_keys`` keys.
+    that the key and the topic may start; ``free_at``, since when the key has a token and no hold, if that is known; and
+    ``is_last``: the search gave up here, after ``max_keys`` keys.
+
+    Each row also has ``now``; ``next_free_at``, when the next blocked key is free; and ``is_crowded``, whether many are
+    blocked. If there is no group, one row has only these. Times are Unix seconds.
 
     The arrays ``range_priority``, ``range_after`` and ``range_until`` are the ranges of keys to search, in order. The
     search skips from key to key in the index, so a key costs the same however many jobs it has. That index also has
-    the scheduled jobs. So if few jobs are ready, the keys are taken from these instead.
+    the scheduled jobs. So if few jobs are ready, the keys are taken from these instead. From a key in one of the gaps
+    that the sorted arrays ``gap_start`` and ``gap_end`` describe, the search jumps to the end of that gap.
     """
-    range_ = unnest_params("range", {"priority": INTEGER_ARRAY, "after": _KEY_ARRAY, "until": _KEY_ARRAY})
+    range_ = unnest_params("range", {"priority": INTEGER_ARRAY, "after": HASH_ARRAY, "until": HASH_ARRAY})
     can_start = and_(JOB.c.priority == range_.c.priority, _IS_DUE)
     start = select(range_.c.after.label("key"), _ZERO.label("n")).correlate(range_)
     keys = start.cte("keys", recursive=True, nesting=True)
-    later = select(_KEY.label("key")).where(_IN_KEY_READY, can_start, keys.c.key < _KEY, range_.c.until >= _KEY)
+    after = _skip_gap(keys.c.key)
+    later = select(_KEY.label("key")).where(_IN_KEY_READY, can_start, after < _KEY, range_.c.until >= _KEY)
     following = later.order_by(_KEY).limit(_ONE).correlate_except(JOB).lateral("following")
     max_keys = bindparam("max_keys", type_=Integer)
     step = select(following.c.key, keys.c.n + _ONE).join_from(keys, following, true()).where(keys.c.n < max_keys)
@@ -170,16 +195,43 @@ def keyed_groups(*, fifo: bool) -> AnySelect:
     visited = walked.union_all(sampled.correlate(range_)).lateral("visited")
 
     key = visited.c.key
-    jobs = select(JOB.c.id).where(key == _KEY).limit(_key_slots(key)).correlate_except(JOB)
+    state = key_free_at(_TOPIC, key, applies_to_key()).lateral("key_state")
+    jobs = select(JOB.c.id).where(key == _KEY).limit(_key_slots(key, state.c.free_at)).correlate_except(JOB)
     if fifo:
         jobs = _first_in_line(jobs.where(_IN_KEY_ORDER), can_start)
     else:
         jobs = jobs.where(_IN_KEY_READY, can_start, _NOT_SKIPPED).order_by(JOB.c.available_at, JOB.c.id)
-    groups = _group(range_.c.priority, key, func.array(jobs.scalar_subquery()), visited.c.n == max_keys)
+    ids = func.array(jobs.scalar_subquery())
+    groups = _group(range_.c.priority, key, state.c.free_at, ids, visited.c.n == max_keys)
+    groups = groups.select_from(range_.join(visited, visited.c.n > _ZERO).outerjoin(state, true()))
     # OFFSET keeps PostgreSQL from selecting the IDs a second time for the filter.
-    group = groups.join_from(range_, visited, visited.c.n > _ZERO).offset(_ZERO).subquery("key_group")
+    group = groups.offset(_ZERO).subquery("key_group")
     is_useful = (func.cardinality(group.c.ids) > _ZERO) | group.c.is_last
-    return select(group).where(is_useful).limit(bindparam("max_groups", type_=Integer))
+    useful = select(group).where(is_useful).limit(bindparam("max_groups", type_=Integer)).subquery("useful")
+    summary = _key_summary(has_ready=select(sample).exists()).subquery("summary")
+    return select(useful, summary).select_from(summary.outerjoin(useful, true()))
+
+
+def open_keys() -> AnySelect:
+    """Select an array of the keys that have a ready job and are not blocked, and the seconds that this took.
+
+    The array is NULL if most keys are open, or few are blocked. So the cost depends on the number of blocked keys.
+    """
+    blocked = select(KEY.c.key_hash).where(_IS_BLOCKED).cte("blocked").prefix_with("MATERIALIZED")
+    count = select(func.count()).select_from(blocked).scalar_subquery()
+    max_keys = case((count > _MIN_CROWD, func.least(count + count, _MAX_SEARCHED_KEYS)), else_=_ZERO)
+    level = priority_levels()
+    start = select(level.c.priority, _MIN_KEY.label("key"), max_keys.label("remaining"))
+    keys = start.cte("keys", recursive=True)
+    later = select(_KEY.label("key")).where(
+        _IN_KEY_READY, JOB.c.priority == keys.c.priority, _IS_DUE, keys.c.key < _KEY
+    )
+    following = later.order_by(_KEY).limit(_ONE).correlate_except(JOB).lateral("following")
+    step = select(keys.c.priority, following.c.key, keys.c.remaining - _ONE).join_from(keys, following, true())
+    keys = keys.union_all(step.where(keys.c.remaining > _ZERO))
+    is_open = ~among(keys.c.key, select(blocked))
+    found = case((func.min(keys.c.remaining) > _ZERO, func.array_agg(keys.c.key).filter(is_open)))
+    return select(found, elapsed_seconds())
 
 
 def find_unkeyed(*, fifo: bool) -> AnySelect:
@@ -200,10 +252,11 @@ def find_unkeyed(*, fifo: bool) -> AnySelect:
 
 def unkeyed_groups(*, fifo: bool) -> AnySelect:
     """Like `keyed_groups`, with a group for each job that may start among the ``ids`` from `find_unkeyed`."""
-    jobs = select(JOB.c.id, JOB.c.priority).where(_IS_LISTED, _WAITING).limit(_key_slots(_NO_KEY))
+    free_at = key_free_at(_TOPIC, NO_KEY, applies_to_key()).scalar_subquery()
+    jobs = select(JOB.c.id, JOB.c.priority).where(_IS_LISTED, _WAITING).limit(_key_slots(NO_KEY, free_at))
     jobs = _first_in_line(jobs, _IS_DUE) if fifo else jobs.where(_IS_DUE, _NOT_SKIPPED).order_by(*execution_order(JOB))
     job = jobs.subquery("unkeyed")
-    return _group(job.c.priority, _NO_KEY, array([job.c.id]), false())
+    return _group(job.c.priority, NO_KEY, free_at, array([job.c.id]), false())
 
 
 def fifo_head(topic: str, key: str | None) -> AnySelect:
@@ -215,13 +268,18 @@ def fifo_head(topic: str, key: str | None) -> AnySelect:
     return select(head.label("id")).params(topic_name=topic)
 
 
-def claim_selected() -> Executable:
-    """Claim the jobs ``ids``, unless they are locked or have changed; returns (id, claimed_at).
+def claim_selected(*, by_key: bool = False) -> Executable:
+    """Claim the jobs ``ids``, unless they are locked, held or have changed; returns (id, claimed_at).
 
     The payloads are left to `read_claimed`. If they filled the socket of a frozen worker, no timeout would release the
     topic's lock. Other parameters: ``topic_name``, ``worker`` and ``lease``.
+
+    Args:
+        by_key: Whether holds on keys apply. One may have been committed since the jobs were selected.
     """
-    jobs = select(JOB.c.id).where(_IS_LISTED, _WAITING, _IS_DUE)
+    jobs = select(JOB.c.id).where(_IS_LISTED, _WAITING, _IS_DUE, not_paused_or_held(_TOPIC))
+    if by_key:
+        jobs = jobs.where(key_not_held())
     claimed = claim_cte(jobs.with_for_update(skip_locked=True, key_share=True), (JOB.c.id, JOB.c.claimed_at))
     return select(claimed)
 
@@ -248,17 +306,37 @@ def _first_in_line(jobs: AnySelect, is_due: ColumnElement[bool]) -> AnySelect:
     return select(*columns).where(can_start)
 
 
-def _group(priority: Any, key: Any, ids: Any, is_last: Any) -> AnySelect:
-    slots = _key_slots(key).label("key_slots"), _topic_slots().label("topic_slots")
-    return select(priority, key.label("key"), ids.label("ids"), *slots, is_last.label("is_last"))
+def _skip_gap(key: ColumnElement[int]) -> ColumnElement[int]:
+    """Return the end of the gap that contains *key*, or else *key*."""
+    # In a subquery, an array is parsed once instead of for each key.
+    starts, ends = (select(bindparam(name, type_=HASH_ARRAY)).scalar_subquery() for name in ("gap_start", "gap_end"))
+    end = Grouping(type_coerce(ends, ARRAY(BigInteger)))[func.width_bucket(key, starts)]
+    return func.greatest(key, end)
+
+
+def _key_summary(has_ready: ColumnElement[bool]) -> AnySelect:
+    next_token = case((has_ready, next_key_free(_TOPIC, is_hold=False)))
+    blocked = select(KEY.c.free_at).where(_IS_BLOCKED).order_by(KEY.c.is_hold, KEY.c.free_at)
+    return select(
+        to_seconds(func.statement_timestamp()).label("now"),
+        func.least(next_key_free(_TOPIC, is_hold=True), next_token, type_=Double).label("next_free_at"),
+        blocked.offset(_MIN_CROWD).limit(_ONE).scalar_subquery().is_not(None).label("is_crowded"),
+    )
+
+
+def _group(priority: Any, key: Any, free_at: Any, ids: Any, is_last: Any) -> AnySelect:
+    slots = _key_slots(key, free_at).label("key_slots"), _topic_slots().label("topic_slots")
+    state = to_seconds(free_at).label("free_at"), is_last.label("is_last")
+    return select(priority, key.label("key"), ids.label("ids"), *slots, *state)
 
 
 def _topic_slots() -> ColumnElement[int]:
-    return case((not_paused(_TOPIC), _remaining("global_limit", _RUNNING)), else_=_ZERO)
+    return case((not_paused_or_held(_TOPIC), _remaining("global_limit", _RUNNING)), else_=_ZERO)
 
 
-def _key_slots(key: ColumnElement[int]) -> ColumnElement[int]:
-    return _remaining("key_limit", func.array_positions(_RUNNING, key))
+def _key_slots(key: ColumnElement[int], free_at: ColumnElement[Any]) -> ColumnElement[int]:
+    slots = _remaining("key_limit", func.array_positions(_RUNNING, key))
+    return case((free_at > func.now(), _ZERO), else_=func.least(slots, bindparam("key_burst", type_=Integer)))
 
 
 def _remaining(limit: str, running: ColumnElement[Any]) -> ColumnElement[int]:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.db.sql.common import (
     clamp_timestamp,
     in_states,
     leased,
+    not_paused_or_held,
     state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
@@ -89,9 +90,9 @@ def ready_ages() -> AnySelect:
 
 
 def backlog_ages() -> AnySelect:
-    """Like `ready_ages`, without the paused topics, whose jobs are meant to wait."""
+    """Like `ready_ages`, without the paused and held topics, whose jobs are meant to wait."""
     ages = ready_ages().subquery()
-    return select(ages).where(ages.c.topic.not_in(select(PAUSE.c.topic)))
+    return select(ages).where(not_paused_or_held(ages.c.topic))
 
 
 def paused(topics: Collection[str] = ()) -> AnySelect:
@@ -101,7 +102,7 @@ def paused(topics: Collection[str] = ()) -> AnySelect:
 
 
 def unserved() -> AnySelect:
-    """Select the topics that have ready jobs and no live worker, unless they are paused: (topic, unserved)."""
+    """Select the topics that have ready jobs and no live worker, unless paused or held: (topic, unserved)."""
     ages = backlog_ages().subquery()
     statement = select(ages.c.topic, true().label("unserved")).order_by(ages.c.topic)
     return statement.where(ages.c.seconds.is_not(None), ages.c.topic.not_in(served_topics()))

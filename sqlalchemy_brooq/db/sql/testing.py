@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy import bindparam, case, cast, column, func, literal, select, table, update
+from sqlalchemy import bindparam, case, cast, column, delete, func, insert, literal, select, table, update
 from sqlalchemy.sql.expression import Executable, Update
 from sqlalchemy.types import Interval, Text
 
@@ -19,7 +20,7 @@ from sqlalchemy_brooq.db.sql.common import (
     skip_locked,
     update_keeping_timestamp,
 )
-from sqlalchemy_brooq.models import JOB, STEP, WAIT
+from sqlalchemy_brooq.models import HOLD, JOB, KEY, STEP, WAIT
 from sqlalchemy_brooq.states import Event
 
 _MICROSECOND: Final = literal(timedelta(microseconds=1), Interval())
@@ -73,6 +74,15 @@ def advance_steps() -> Update:
 def advance_waits() -> Update:
     """Subtract the interval ``by`` from the deadlines of all waits for messages."""
     return update(WAIT).values(expires_at=per_row(WAIT.c.expires_at - bindparam("by", type_=Interval)))
+
+
+def advance_holds() -> Iterator[Executable]:
+    """Yield statements that subtract the interval ``by`` from the ends of all holds."""
+    for holds, end in ((HOLD, "held_until"), (KEY, "free_at")):
+        # The end is part of the primary key, so an UPDATE could collide with a row that it has yet to move.
+        old = delete(holds).returning(holds).cte("old_holds")
+        values = (each - bindparam("by", type_=Interval) if each.name == end else each for each in old.c)
+        yield insert(holds).from_select(list(holds.c), select(*values).order_by(old.c[end]))
 
 
 def move_to_back() -> Executable:
