@@ -35,6 +35,7 @@ from sqlalchemy_brooq.db.schema import (
 )
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import holds as holds_sql
+from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.claim import settle_and_claim
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
@@ -417,6 +418,9 @@ def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, ma
         yield _note(f"skipped paused topics: {_join_topics(paused)}", _format_command(connection, "resume", "TOPIC"))
     if held := [_format_topic(topic) for topic in connection.scalars(holds_sql.held_topics())]:
         yield _note(f"skipped topics on hold: {_join_topics(held)}", _format_command(connection, "resume", "TOPIC"))
+    if overridden := sorted(_format_topic(row.topic) for row in connection.execute(overrides_sql.overrides())):
+        fix = _format_command(connection, "limit", "TOPIC")
+        yield _note(f"topics whose limits are overridden: {_join_topics(overridden)}", fix)
     # Topics without a handler are reported by _check_topics().
     rows = [row for row in connection.execute(stats_sql.backlog_ages()) if handled is None or row.topic in handled]
     late = [row for row in rows if row.seconds is not None and row.seconds >= max_wait.total_seconds()]

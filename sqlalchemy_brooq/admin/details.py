@@ -18,17 +18,20 @@ from uuid import UUID
 from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
+from sqlalchemy_brooq.admin.limits import Override, to_override
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso, indent_json
 from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.overrides import apply_override
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
@@ -331,9 +334,10 @@ def _explain_ready(fetch: _Fetch, job: Any) -> Reason:
     is_fifo = any(worker.limits.get(job.topic, {}).get("fifo") for worker in workers)
     heads = fetch(fifo_head(job.topic, job.concurrency_key)) if is_fifo else ()
     ahead = next((head.id for head in heads if head.id != job.id), None)
+    override = next(map(to_override, fetch(overrides_sql.overrides([job.topic]))), None)
     # During a deploy, workers can have different limits. Those with a free slot decide.
     free = [worker for worker in workers if worker.busy < worker.slots]
-    limits = [_find_limit(worker, job.topic, running, ahead) for worker in free or workers]
+    limits = [_find_limit(worker, job.topic, override, running, ahead) for worker in free or workers]
     if limits[0] is not None and all(limits):
         return limits[0]
     if not free:
@@ -341,9 +345,11 @@ def _explain_ready(fetch: _Fetch, job: Any) -> Reason:
     return Reason("ready", "ready, and a worker has a free slot")
 
 
-def _find_limit(worker: Any, topic: str, running: Sequence[Any], ahead: UUID | None) -> Reason | None:
+def _find_limit(
+    worker: Any, topic: str, override: Override | None, running: Sequence[Any], ahead: UUID | None
+) -> Reason | None:
     """Return the limit that keeps *worker* from claiming the job. *ahead* precedes the job in the order of its key."""
-    limits = worker.limits.get(topic, {})
+    limits = apply_override(worker.limits.get(topic, {}), override.limits if override else {})
     if limits.get("fifo") and ahead:
         return Reason("fifo", "held by fifo, behind an earlier job with the same key", ahead)
     counts = {
@@ -353,11 +359,17 @@ def _find_limit(worker: Any, topic: str, running: Sequence[Any], ahead: UUID | N
     }
     for name, count in counts.items():
         if name in limits and count >= limits[name]:
-            return Reason(name, f"held by {name}={limits[name]} ({count:,} running)")
+            return Reason(name, f"held by {name}={limits[name]} ({count:,} running){_describe_origin(name, override)}")
     for name in RATE_LIMITS:
         if name in limits and worker.busy < worker.slots:
-            return Reason(name, f"held by {name}={limits[name]}")
+            return Reason(name, f"held by {name}={limits[name]}{_describe_origin(name, override)}")
     return None
+
+
+def _describe_origin(limit: str, override: Override | None) -> str:
+    if override is None or limit not in override.limits:
+        return ""
+    return f", an override set {override.attribution}" if override.attribution else ", an override"
 
 
 # -- JSON columns, in which a mask or plain SQL may have put a value of any type

@@ -12,12 +12,13 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
-from sqlalchemy_brooq.overrides import apply_override, split_override
+from sqlalchemy_brooq.overrides import apply_override, describe_limits, split_override
 from sqlalchemy_brooq.producer.api import change_limits
 
 
@@ -38,6 +39,16 @@ class Override:
         """The values that workers apply, by name."""
         return split_override({"rate_limit": self.rate_limit, "global_concurrency": self.global_concurrency})[0]
 
+    @property
+    def attribution(self) -> Attribution:
+        """Who set the override, and why."""
+        return Attribution(self.by, self.reason)
+
+    def __str__(self) -> str:
+        """Return text such as ``rate_limit=5/s, set by ada (outage)``. It is not escaped."""
+        limits = describe_limits(self.limits) or "with no valid limit"
+        return f"{limits}, set {self.attribution}" if self.attribution else limits
+
 
 @dataclass(frozen=True, slots=True)
 class TopicLimits:
@@ -55,9 +66,7 @@ class TopicLimits:
 
 def topic_limits(transactions: Transactions, topics: Collection[str] = (), *, timeout: timedelta) -> list[TopicLimits]:
     """Return the limits of each of *topics*, sorted by topic; by default, of all topics that have some."""
-    overrides = {
-        row.topic: to_override(row) for row in fetch_rows(transactions, overrides_sql.overrides(topics), timeout)
-    }
+    overrides = find_overrides(transactions, topics, timeout)
     declarations: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     for worker in fetch_rows(transactions, workers_sql.declared_limits(), timeout):
         for topic in worker.topics:
@@ -66,18 +75,22 @@ def topic_limits(transactions: Transactions, topics: Collection[str] = (), *, ti
     return [_combine(topic, declarations[topic], overrides.get(topic)) for topic in sorted(names)]
 
 
+def find_overrides(transactions: Transactions, topics: Collection[str], timeout: timedelta) -> dict[str, Override]:
+    """Return the overrides of *topics*, or of all if it is empty, by topic."""
+    return {row.topic: to_override(row) for row in fetch_rows(transactions, overrides_sql.overrides(topics), timeout)}
+
+
 def change_override(
     transactions: Transactions,
     topic: str,
     limits: Mapping[str, Any],
-    by: str | None = None,
-    reason: str | None = None,
+    attribution: Attribution,
     timeout: timedelta = timedelta(0),
 ) -> bool:
     """Call `change_limits` in a transaction of its own. A *timeout* of zero means no limit."""
     with transactions() as connection:
         connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(timeout)})
-        return change_limits(connection, topic, limits, by=by, reason=reason)
+        return change_limits(connection, topic, limits, attribution)
 
 
 def to_override(row: Any) -> Override:

@@ -16,15 +16,18 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
+from sqlalchemy_brooq.admin.limits import Override, find_overrides, to_override
 from sqlalchemy_brooq.admin.redact import NOT_IN_JSON
 from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
+from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
+from sqlalchemy_brooq.overrides import apply_override
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import format_duration
 
@@ -38,7 +41,7 @@ MAX_FAILURE_GROUPS: Final = 20
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
-_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "unserved"})
+_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "override", "unserved"})
 """The fields that are not counts. They take a few index lookups per topic, and cannot be estimated."""
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
@@ -63,6 +66,8 @@ class TopicCounts:
     paused: bool | None = False
     pause: Attribution | None = None
     """Who paused the topic and why, if either is known."""
+    override: Override | None = None
+    """The limits that were set at run time."""
     unserved: bool | None = False
     """Whether the topic has ready jobs and no live worker, and is not paused."""
 
@@ -127,13 +132,15 @@ class LeaseHolder:
 
 @dataclass(frozen=True, slots=True)
 class LiveWorker:
-    """A worker that has recently reported. `limits` holds the handler options of each limited topic."""
+    """A worker that has recently reported. `limits` holds the limits in effect for each topic that has some."""
 
     name: str
     host: str
     version: str
     topics: list[str]
     limits: dict[str, dict[str, Any]]
+    overridden: dict[str, list[str]]
+    """The names of those limits that come from an override instead of the code, by topic."""
     slots: int
     busy: int
     started_at: datetime
@@ -141,8 +148,9 @@ class LiveWorker:
     as_of: datetime
 
     def describe_limits(self, topic: str) -> str:
-        """Return the limits of *topic*, such as ``fifo=True, rate_limit=5/s``."""
-        return ", ".join(f"{name}={value}" for name, value in self.limits[topic].items())
+        """Return the limits of *topic*, such as ``fifo=True, rate_limit=5/s [override]``."""
+        marks = dict.fromkeys(self.overridden.get(topic, ()), " [override]")
+        return ", ".join(f"{name}={value}{marks.get(name, '')}" for name, value in self.limits[topic].items())
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +238,8 @@ def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[Lea
 
 def live_workers(transactions: Transactions, *, timeout: timedelta) -> list[LiveWorker]:
     """Return the live workers, sorted by name."""
-    return [LiveWorker(**row._asdict()) for row in fetch_rows(transactions, workers_sql.live(), timeout)]
+    overrides = {topic: override.limits for topic, override in find_overrides(transactions, (), timeout).items()}
+    return [_to_worker(row, overrides) for row in fetch_rows(transactions, workers_sql.live(), timeout)]
 
 
 def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
@@ -268,6 +277,15 @@ def retention(
     return Retention(seconds, rows, oldest_end, now, due, references)
 
 
+def _to_worker(row: Any, overrides: Mapping[str, dict[str, Any]]) -> LiveWorker:
+    limits, overridden = dict(row.limits), {}
+    for topic in row.topics:
+        if override := overrides.get(topic):
+            limits[topic] = apply_override(limits.get(topic, {}), override)
+            overridden[topic] = list(override)
+    return LiveWorker(**row._asdict() | {"limits": limits}, overridden=overridden)
+
+
 def _count_by_topic(
     transactions: Transactions, topics: Collection[str], timeout: timedelta, **extra: AnySelect
 ) -> tuple[defaultdict[str, dict[str, Any]], _Queries]:
@@ -277,6 +295,7 @@ def _count_by_topic(
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
         ("paused", "pause"): stats_sql.paused(topics),
+        ("override",): overrides_sql.overrides(topics),
         ("unserved",): stats_sql.unserved(),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
         **{(name,): statement for name, statement in extra.items()},
@@ -313,6 +332,8 @@ def _estimate(transactions: Transactions, queries: _Queries, timeout: timedelta)
 def _field_value(name: str, row: Any, scale: int = 1) -> Any:
     if name in ("last_hour", "last_day"):
         return {state.value: getattr(row, state) * scale for state in FINISHED_STATES}
+    if name == "override":
+        return to_override(row)
     if name == "pause":
         return Attribution(row.paused_by, row.reason) or None
     if name == "oldest_ready_seconds":

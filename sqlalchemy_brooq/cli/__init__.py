@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.cli import database, dev, jobs, run, schedules, web
+from sqlalchemy_brooq.cli import database, dev, jobs, limits, run, schedules, web
 from sqlalchemy_brooq.cli.errors import translate_errors
 
 __all__ = ["execute", "main"]
@@ -65,5 +65,6 @@ main.add_command(jobs.retry_command)
 main.add_command(schedules.schedules_command)
 main.add_command(jobs.pause_command)
 main.add_command(jobs.resume_command)
+main.add_command(limits.limit_command)
 main.add_command(jobs.workers_command)
 main.add_command(web.web_command)

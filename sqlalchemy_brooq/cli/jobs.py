@@ -368,6 +368,8 @@ def stats_command(
         for topic in stats:
             if topic.pause:
                 click.echo(output.escape(f"{topic.topic} was paused {topic.pause}"))
+            if topic.override:
+                click.echo(output.escape(f"{topic.topic} has the override {topic.override}"))
     else:
         click.echo("no jobs are waiting, running or dead, and none finished in the last hour", err=True)
 
@@ -427,9 +429,14 @@ def pause_command(topic: str, attribution: Attribution, url: str | None, schema:
     with connect(url, schema) as transactions:
         changed = bulk.set_paused(transactions, topic, paused=True, attribution=attribution)
         click.echo(f"paused {topic}" if changed else f"{topic} is already paused")
-        with suppress(QueryTimeout):  # the pause has succeeded even if the job table is locked
-            if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT)):
-                click.echo(f"Warning: no live worker or waiting job has this topic{suggest(topic, known)}", err=True)
+        warn_if_unknown(transactions, topic)
+
+
+def warn_if_unknown(transactions: Transactions, topic: str) -> None:
+    """Print a warning if the *topic* that a command has changed may be misspelled."""
+    with suppress(QueryTimeout):  # the change has succeeded even if the job table is locked
+        if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT)):
+            click.echo(f"Warning: no live worker or waiting job has this topic{suggest(topic, known)}", err=True)
 
 
 @click.command("resume", short_help="Resume a paused or held topic.")

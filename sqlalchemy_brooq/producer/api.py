@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.attribution import validate_attribution
+from sqlalchemy_brooq.attribution import Attribution, validate_attribution
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
@@ -342,8 +342,8 @@ def set_limits(
         topic: A task or any valid topic, even one without jobs or a handler.
         rate_limit: A rate such as ``"5/s"``. It uses the default burst, whatever the ``rate_burst`` in the code.
         global_concurrency: How many jobs of the topic may run across all workers.
-        by: Who made the change. It is stored with the override, and shown to operators.
-        reason: Why, likewise.
+        by: Who changes the limits, as for `cancel`.
+        reason: Why. Both are stored with the override, until it is replaced or removed.
 
     Returns:
         Whether this call changed anything.
@@ -354,11 +354,11 @@ def set_limits(
         TypeError: *session* has the wrong type.
     """
     limits = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
-    return change_limits(resolve_session("set_limits", session), topic, limits, by=by, reason=reason)
+    return change_limits(resolve_session("set_limits", session), topic, limits, validate_attribution(by, reason))
 
 
 def change_limits(
-    target: Session | Connection, topic: TopicLike, limits: Mapping[str, Any], *, by: str | None, reason: str | None
+    target: Session | Connection, topic: TopicLike, limits: Mapping[str, Any], attribution: Attribution
 ) -> bool:
     """Like `set_limits`, but keep the limits of the override that *limits* does not name. ``None`` removes one."""
     topic = validate_topic(topic)
@@ -367,9 +367,9 @@ def change_limits(
     connection = orm.get_connection(target)
     use_tables(connection.dialect)
     if any(limits.values()):
-        changed = connection.scalar(overrides_sql.set_values(topic, {**limits, "changed_by": by, "reason": reason}))
+        changed = connection.scalar(overrides_sql.set_values(topic, limits, attribution))
     else:
-        changed = connection.scalar(overrides_sql.clear_values(topic, limits, by, reason))
+        changed = connection.scalar(overrides_sql.clear_values(topic, limits, attribution))
         connection.execute(overrides_sql.delete_empty(topic))
     if changed:
         _record(target, connection, JobChanges(topics={topic}))
@@ -428,9 +428,8 @@ async def aset_limits(
 ) -> bool:
     """`set_limits` in the transaction of an async session."""
     limits = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
-    return await run_sync(
-        "aset_limits", session, lambda target: change_limits(target, topic, limits, by=by, reason=reason)
-    )
+    attribution = validate_attribution(by, reason)
+    return await run_sync("aset_limits", session, lambda target: change_limits(target, topic, limits, attribution))
 
 
 def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:

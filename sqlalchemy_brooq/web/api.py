@@ -12,8 +12,10 @@ from werkzeug.exceptions import Conflict
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails
+from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage
+from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import schemas
 from sqlalchemy_brooq.web.auth import current_attribution, current_user
@@ -50,6 +52,25 @@ def pause_topic(topic: str, body: schemas.ReasonRequest = _NO_REASON) -> schemas
 def resume_topic(topic: str) -> schemas.PauseState:
     """Resume a paused topic, and end the holds on it and its keys."""
     return schemas.PauseState(paused=False, changed=current_backend().set_paused(topic, current_user(), paused=False))
+
+
+@api.operation("GET", "/limits")
+def list_limits() -> schemas.LimitsList:
+    """List the topics that have limits."""
+    return schemas.LimitsList(topics=current_backend().list_limits())
+
+
+@api.operation("GET", "/topics/{topic}/limits")
+def show_limits(topic: str) -> TopicLimits:
+    """Show the limits of a topic."""
+    return current_backend().list_limits([validate_topic(topic)])[0]
+
+
+@api.operation("POST", "/topics/{topic}/limits")
+def set_limits(topic: str, body: schemas.LimitsRequest) -> schemas.LimitsChange:
+    """Replace or remove the override of a topic's limits."""
+    changed = current_backend().set_limits(topic, current_user(), **dict(body))
+    return schemas.LimitsChange(changed=changed, limits=show_limits(topic))
 
 
 @api.operation("GET", "/workers")

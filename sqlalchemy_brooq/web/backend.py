@@ -23,7 +23,7 @@ from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
-from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution
+from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
@@ -216,9 +216,8 @@ class Backend:
         if problems:
             raise InvalidQuery("; ".join(problems))
         subject = f"topics={topic} {describe_limits(given) or '(override removed)'}"
-        return self._change(
-            "limited", subject, user, limits.change_override, topic, values, user, reason, self._timeout
-        )
+        attribution = validate_attribution(user_label(user), reason)
+        return self._change("limited", subject, user, limits.change_override, topic, values, attribution, self._timeout)
 
     def list_schedules(self, search: ScheduleSearch) -> schedules.SchedulePage:
         """Return a page of schedules."""

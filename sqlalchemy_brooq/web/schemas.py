@@ -13,8 +13,10 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
+from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
 from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH
+from sqlalchemy_brooq.config import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.states import JobState
@@ -30,6 +32,7 @@ _MESSAGES: Final = {
     "uuid_parsing": "Input should be a valid UUID",
 }
 _DURATION_SCHEMA: Final = {"type": "string", "pattern": "^[1-9][0-9]{0,3}[dhms]$"}
+_RATE_SCHEMA: Final = {"type": "string", "pattern": "^[1-9][0-9]{0,8}/([1-9][0-9]{0,3})?[dhms]$"}
 _TIMESTAMP_SCHEMA: Final = {"type": "string", "format": "date-time"}
 
 
@@ -75,6 +78,13 @@ def _parse_time_bound(value: object) -> datetime | timedelta:
     )
 
 
+def _validate_rate(value: object) -> object:
+    with suppress(ValueError):
+        parse_rate(value)
+        return value
+    raise ValueError("Input should be a count per period, such as 100/s, 12/m or 5/10s")
+
+
 def _normalize_integer(value: object) -> object:
     return int(value) if isinstance(value, float) and value.is_integer() else value  # in JSON, 2.0 is an integer
 
@@ -94,6 +104,8 @@ _Reason = Annotated[
 ]
 _PayloadPath = Annotated[str, AfterValidator(_validate_string)]
 _Count = Annotated[int, Field(strict=True, ge=0), BeforeValidator(_normalize_integer)]
+_Concurrency = Annotated[int, Field(strict=True, ge=1, le=MAX_INTEGER), BeforeValidator(_normalize_integer)]
+_Rate = Annotated[str, PlainValidator(_validate_rate), WithJsonSchema(_RATE_SCHEMA)]
 _Duration = Annotated[timedelta, PlainValidator(_parse_duration), WithJsonSchema(_DURATION_SCHEMA)]
 _TimeBound = Annotated[
     datetime | timedelta,
@@ -189,6 +201,13 @@ class ReasonRequest(RequestModel):
     """The reason for a change, which is stored with the name of the signed-in user."""
 
     reason: _Reason = ""
+
+
+class LimitsRequest(ReasonRequest):
+    """The new override of a topic. An omitted limit is the one in the code. Without any, the override is removed."""
+
+    rate_limit: _Rate | None = Field(None, description="How fast all workers together may claim, such as 5/s.")
+    global_concurrency: _Concurrency | None = Field(None, description="How many jobs may run across all workers.")
 
 
 class BulkRequest(RequestModel):
@@ -312,6 +331,19 @@ class PauseState(BaseModel):
 
     paused: bool
     changed: bool
+
+
+class LimitsList(BaseModel):
+    """The topics that have an override, or limits in the code of a live worker."""
+
+    topics: list[TopicLimits]
+
+
+class LimitsChange(BaseModel):
+    """The result of replacing an override."""
+
+    changed: bool
+    limits: TopicLimits
 
 
 class JobList(BaseModel):

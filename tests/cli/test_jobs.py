@@ -284,6 +284,7 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "estimated": [],
             "paused": False,
             "pause": None,
+            "override": None,
             "unserved": False,
             "oldest_ready_seconds": None,
             "last_hour": {"done": 2, "dead": 1, "canceled": 0},

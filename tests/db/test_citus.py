@@ -290,6 +290,16 @@ def test_pause_and_test_helpers(queue: brooq.Queue, session: Session) -> None:
     assert len(testing.drain(session, queue)) == 1
 
 
+def test_overrides(queue: brooq.Queue, session: Session) -> None:
+    queue.register("t", lambda _: None)
+    session.add(Job("t"))
+
+    assert brooq.set_limits(session, "t", rate_limit="1/s")
+    assert brooq.set_limits(session, "t", global_concurrency=1)
+    assert len(testing.drain(session, queue)) == 1
+    assert brooq.set_limits(session, "t")
+
+
 def test_commands_and_dashboard(engine: Engine, tmp_path: Path) -> None:
     ids = [insert_jobs(engine, state)[0] for state in STATE_COLUMNS]
     client = ApiClient(engine)

@@ -133,6 +133,7 @@ def check_test_helpers() -> None:
 def check_burst() -> None:
     add_jobs(engine, *workload())
     command("pause", "limited")
+    assert "1000/s" in command("limit", "echo", "--rate", "1000/s", "--concurrency", "3")
 
     arguments = "run", "tests.support.every_feature:queue", "--burst", "--processes", "1"
     result = brooq_worker(*arguments, cwd=Path.cwd(), traceback=True, DATABASE_URL=URL)

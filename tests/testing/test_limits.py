@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from tests.support.queues import MakeQueue, add_jobs
+from tests.support.rows import insert_jobs
 
 
 class Recorder:
@@ -133,6 +134,17 @@ def test_pause_is_transactional(database_url: URL, make_queue: MakeQueue, option
     engine.dispose()
 
 
+def test_override_is_treated_like_a_limit_in_the_code(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    recorder = Recorder(make_queue(engine))
+    insert_jobs(engine, "processing")
+    session.add_all([job("a", None), job("b", None)])
+
+    brooq.set_limits(session, "t", global_concurrency=1)
+    assert recorder.drain(session) == []
+    brooq.set_limits(session, "t", global_concurrency=2, rate_limit="1/h")
+    assert recorder.drain(session) == ["a", "b"]
+
+
 @pytest.mark.parametrize("options", [{"fifo": True}, {"key_concurrency": 1}, {"global_concurrency": 1}], ids=str)
 def test_async_forms(database_url: URL, make_queue: MakeQueue, options: dict[str, Any]) -> None:
     engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg"))
@@ -145,7 +157,9 @@ def test_async_forms(database_url: URL, make_queue: MakeQueue, options: dict[str
             assert await brooq.apause(session, "t")
             assert await testing.adrain(session, queue) == []
             assert await brooq.aresume(session, "t")
+            assert await brooq.aset_limits(session, "t", global_concurrency=1, by="ada")
             assert len(await testing.adrain(session, queue)) == 2
+            assert await brooq.aset_limits(session, "t")
         await engine.dispose()
 
     asyncio.run(main())

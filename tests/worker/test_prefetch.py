@@ -167,6 +167,7 @@ def test_stop_requeues_what_has_not_started(
     run_jobs(engine)
     add_blocking_jobs(engine, 5)
     eventually(lambda: count_by_state(engine) == {"processing": 5})
+    eventually(lambda: (health := queue.health()) and health.busy == SLOTS)
 
     stopping = threading.Thread(target=queue.stop)
     stopping.start()

@@ -13,14 +13,16 @@ from sqlalchemy.dialects.postgresql import array, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Text
 
+from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_timestamp
 from sqlalchemy_brooq.models import OVERRIDE
 
 _HAS_LIMIT: Final = or_(OVERRIDE.c.rate_limit.is_not(None), OVERRIDE.c.global_concurrency.is_not(None))
 
 
-def set_values(topic: str, values: Mapping[str, Any]) -> Executable:
-    """Write these column *values* into the override of *topic*, or create it; returns a row unless it had them."""
+def set_values(topic: str, limits: Mapping[str, Any], attribution: Attribution) -> Executable:
+    """Write *limits* into the override of *topic*, or create it; returns a row unless nothing has changed."""
+    values = {**limits, "changed_by": attribution.by, "reason": attribution.reason}
     statement = insert(OVERRIDE).values(topic=topic, **values)
     written = {name: statement.excluded[name] for name in (*values, "changed_at")}
     differs = or_(*(OVERRIDE.c[name].is_distinct_from(statement.excluded[name]) for name in values))
@@ -28,11 +30,12 @@ def set_values(topic: str, values: Mapping[str, Any]) -> Executable:
     return statement.returning(OVERRIDE.c.topic)
 
 
-def clear_values(topic: str, names: Collection[str], by: str | None, reason: str | None) -> Executable:
+def clear_values(topic: str, names: Collection[str], attribution: Attribution) -> Executable:
     """Remove the limits called *names* from the override of *topic*; returns a row if it had one of them."""
     has_one = or_(*(OVERRIDE.c[name].is_not(None) for name in names))
-    values = {**dict.fromkeys(names), "changed_by": by, "reason": reason, "changed_at": func.now()}
-    return update(OVERRIDE).where(OVERRIDE.c.topic == topic, has_one).values(values).returning(OVERRIDE.c.topic)
+    values = {**dict.fromkeys(names), "changed_by": attribution.by, "reason": attribution.reason}
+    statement = update(OVERRIDE).where(OVERRIDE.c.topic == topic, has_one)
+    return statement.values(**values, changed_at=func.now()).returning(OVERRIDE.c.topic)
 
 
 def delete_empty(topic: str) -> Executable:
