@@ -33,7 +33,7 @@ class HookEnqueuer:
         self._transactions = transactions
         self._batch_size = BatchSize(BATCH_SIZE)
         self._cursor = MIN_ID
-        self._rejections = RejectionLog("enqueue the hook of")
+        self.rejections = RejectionLog("enqueue the hook of")
 
     def run_batch(self) -> bool:
         """Enqueue the next hooks, and return whether the pass has more."""
@@ -41,7 +41,7 @@ class HookEnqueuer:
         with self._transactions() as connection:
             ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "batch": size}))
         try:
-            self._rejections.report(isolate_rejected_rows([ids] if ids else [], self._enqueue))
+            self.rejections.report(isolate_rejected_rows([ids] if ids else [], self._enqueue))
         except DBAPIError as error:
             if self._batch_size.reduce_after(error, "resolver: enqueuing the hooks of failed jobs"):
                 return True

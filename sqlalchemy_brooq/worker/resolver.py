@@ -177,6 +177,10 @@ class Resolver(Service):
         self._batch_size = BatchSize(BATCH_SIZE)
         self._hooks = HookEnqueuer(connection.transaction)
 
+    def rejected_hooks(self) -> list[UUID]:
+        """Return the IDs of the failed jobs whose hook the database has rejected. Any thread may call this."""
+        return list(self._hooks.rejections.job_ids)
+
     def on_wakeup(self) -> None:
         """Look for work again soon: producers do not notify for commits that follow closely."""
         self._delay = MIN_DELAY

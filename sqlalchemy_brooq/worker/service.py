@@ -71,13 +71,13 @@ class RejectionLog:
 
     def __init__(self, action: str) -> None:
         self._action = action
-        self._logged: set[UUID] = set()
+        self.job_ids: set[UUID] = set()
 
     def report(self, rejections: Iterable[tuple[UUID, Exception]]) -> None:
         """Log the errors of the jobs that were not reported before."""
         for job_id, error in rejections:
-            if job_id not in self._logged:
-                self._logged.add(job_id)
+            if job_id not in self.job_ids:
+                self.job_ids.add(job_id)
                 extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
                 log.error("could not %s job %s: %s", self._action, job_id, format_error(error), extra=extra)
 

@@ -126,6 +126,9 @@ class Worker:
             self._loop, self._executor, self._dispatchers.check_for_jobs, enabled=bool(self._async_topics)
         )
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
+        self._resolver = Resolver(
+            self._shared, config, self._tracker.reporter, self._dispatchers.check_for_jobs, self._resolver_wakeup
+        )
         self._autostop = AutoStop(options, self._executor, self._tracker, self._scheduler, self._jobs_left)
         self._presence = Presence(self._shared, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
@@ -153,7 +156,7 @@ class Worker:
             Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
-            Resolver(self._shared, config, tracker.reporter, group.check_for_jobs, self._resolver_wakeup),
+            self._resolver,
             Retention(maintenance, config, self._count_deleted, temporary_connection=temporary),
             Sampler(maintenance, self._metrics.samples, temporary_connection=temporary),
             self._presence,
@@ -258,7 +261,8 @@ class Worker:
     def _jobs_left(self) -> bool:
         """Return whether a burst has jobs to wait for. If so, look for them now rather than at the next poll."""
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
-        parameters = {"topics": list(self._handlers), "fifo_topics": fifo}
+        rejected = self._resolver.rejected_hooks()
+        parameters = {"topics": list(self._handlers), "fifo_topics": fifo, "rejected_hooks": rejected}
         (left,) = self._shared.fetch_all(jobs_left(), parameters)
         if left.overdue:
             self._services[Reaper.name].wake()

@@ -219,6 +219,19 @@ def test_burst_runs_hooks(engine: Engine, tmp_path: Path) -> None:
     assert count_by_state(engine) == {"dead": 2, "canceled": 1, "done": 3}
 
 
+def test_burst_does_not_wait_for_a_rejected_hook(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "import sqlalchemy_brooq as brooq\nqueue = brooq.Queue()\nqueue.register('hook', lambda _: None)\n"
+    )
+    add_failed(engine)
+    add_failed(engine, payload="'2'")
+    run_sql(engine, "ALTER TABLE job ADD CHECK (topic <> 'hook' OR payload <> '2')")
+
+    result = invoke("run", "shop:queue", "--burst", "--listen=off", url=engine.url, cwd=tmp_path)
+
+    assert (result.code, count_by_state(engine)) == (0, {"dead": 2, "done": 1})
+
+
 def register_failures(queue: brooq.Queue, seen: list[tuple[str, int, UUID, str]], running: list[int]) -> None:
     @queue.task
     def hook(way: str, n: Any) -> None:

@@ -7,7 +7,7 @@ from functools import cache
 from sqlalchemy import all_, any_, bindparam, exists, func, select
 from sqlalchemy.sql.expression import Executable
 
-from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, leased, leaving, not_paused_or_held
+from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, UUID_ARRAY, leased, leaving, not_paused_or_held
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.db.sql.holds import among_held_keys
 from sqlalchemy_brooq.models import JOB
@@ -18,8 +18,8 @@ from sqlalchemy_brooq.states import Event
 def jobs_left() -> Executable:
     """Select one flag for each kind of job that a burst waits for. ``overdue`` jobs are those for the reaper.
 
-    It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics`` and
-    ``fifo_topics``, which is a subset.
+    It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics``;
+    ``fifo_topics``, which is a subset; and ``rejected_hooks``, the IDs of jobs whose hook cannot be enqueued.
     """
     topics, fifo = bindparam("topics", type_=TOPIC_ARRAY), bindparam("fifo_topics", type_=TOPIC_ARRAY)
     served = (JOB.c.topic == any_(topics)) & not_paused_or_held(JOB.c.topic)
@@ -30,7 +30,7 @@ def jobs_left() -> Executable:
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")
     ready = exists().where(served, waiting, JOB.c.topic != all_(fifo), is_due) | exists().where(queued.c.can_start)
     expired = exists().where(waiting, JOB.c.expires_at <= func.now())
-    work = probe().selected_columns
+    work = probe(JOB.c.id != all_(bindparam("rejected_hooks", type_=UUID_ARRAY))).selected_columns
     return select(
         ready.label("ready"),
         exists().where(served, leased()).label("running"),

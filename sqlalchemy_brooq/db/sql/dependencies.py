@@ -163,12 +163,17 @@ def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
 
 
 @cache
-def probe() -> AnySelect:
-    """Select whether blocked jobs are due, any exists, and messages and hooks are due."""
+def probe(*hook_conditions: ColumnElement[bool]) -> AnySelect:
+    """Select whether blocked jobs are due, any exists, and messages and hooks are due.
+
+    Args:
+        hook_conditions: Restrict the failed jobs whose hooks count.
+    """
     last = _first(select(JOB.c.waits_for).where(blocked()).order_by(JOB.c.waits_for.desc()))
     is_due = or_(last == UNRESOLVED, _first(_ENDED_PARENTS).is_not(None))
     has_messages = has_due_messages().label("has_messages")
-    has_hooks = _first(select(JOB.c.id).where(needs_hook()).order_by(JOB.c.id)).is_not(None).label("has_hooks")
+    failed = select(JOB.c.id).where(needs_hook(), *hook_conditions).order_by(JOB.c.id)
+    has_hooks = _first(failed).is_not(None).label("has_hooks")
     return select(is_due.is_(true()).label("is_due"), last.is_not(None).label("has_blocked"), has_messages, has_hooks)
 
 
