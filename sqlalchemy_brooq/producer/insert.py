@@ -21,8 +21,10 @@ from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.db.connection import is_autocommit
 from sqlalchemy_brooq.db.schema import raise_if_outdated, translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
-from sqlalchemy_brooq.db.sql.catalog import can_read
+from sqlalchemy_brooq.db.sql.catalog import has_privilege
+from sqlalchemy_brooq.db.sql.common import IN_BATCH
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
+from sqlalchemy_brooq.db.sql.leases import cancel_expired
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import (
     BASIC_COLUMNS,
@@ -375,12 +377,16 @@ def _insert_or_find(
     Jobs with a unique key may end so quickly that this happens in every try. And after other rows were inserted, a
     retry would lock keys out of order, and could deadlock. In these cases the result is the job that has ended, of
     which the row was a duplicate when its insert was skipped.
+
+    A job that has expired will never run, so it is canceled to free its unique key.
     """
     results: dict[UUID, InsertResult] = {}
 
-    def find(lookup: Executable, skipped: Sequence[InsertParams], keys: Sequence[str]) -> None:
-        for old in connection.execute(lookup, _to_arrays(skipped, ("id", "topic", *keys))):
+    def find(lookup: Executable, skipped: Sequence[InsertParams], keys: Sequence[str]) -> Sequence[Any]:
+        found = connection.execute(lookup, _to_arrays(skipped, ("id", "topic", *keys))).all()
+        for old in found:
             results[old[0]] = InsertResult(old[1], False, existing=old._asdict() if load_existing else None)
+        return found
 
     for tries in range(MAX_TRIES):
         if "debounce_key" in rows[0].extra:
@@ -390,10 +396,12 @@ def _insert_or_find(
                 results[new[0]] = InsertResult(new[0], True, *new[1:])
         if rows := [row for row in rows if row.id not in results]:
             keys = [key for key in sql.LOOKUP_KEYS if any(key in row.extra for row in rows)]
-            find(sql.find_jobs(*keys, all_columns=load_existing), rows, keys)
+            found = find(sql.find_jobs(*keys, all_columns=load_existing), rows, keys)
             ended = [row for row in rows if row.id not in results and "unique_key" in row.extra]
             if ended and (tries or any(result.created for result in results.values())):
                 find(sql.find_ended_jobs(all_columns=load_existing), ended, ["unique_key"])
+            for row_id in () if tries else _free_expired_keys(connection, rows, found):
+                del results[row_id]
             rows = [row for row in rows if row.id not in results]
         if not rows:
             return results
@@ -441,9 +449,27 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
 
 def _release_debounce_key(connection: Connection, job_id: UUID) -> bool:
     """Remove the key of a starved job, unless its topic is known to be paused. Return whether it was removed."""
-    # A producer needs privileges only on job, and a denied statement would abort its transaction.
-    sees_pauses = bool(connection.scalar(can_read(translated_schema(connection), PAUSE.name)))
+    sees_pauses = _is_granted(connection, "SELECT", PAUSE.name)
     return connection.scalar(sql.release_debounce_key(unless_paused=sees_pauses), {"job_id": job_id}) is not None
+
+
+def _free_expired_keys(connection: Connection, rows: Sequence[InsertParams], found: Sequence[Any]) -> set[UUID]:
+    """Cancel the expired jobs that `sql.find_jobs` has *found*, and return the ids of the *rows* whose key is now free.
+
+    Locked jobs are skipped. No other transaction can have the key of the rest, so a second insert cannot deadlock.
+    """
+    unique = {row.id for row in rows if "unique_key" in row.extra}
+    holders = {old.given: old.id for old in found if old.given in unique and old.is_expired and old.given != old.id}
+    if not holders or not _is_granted(connection, "UPDATE", JOB.name):
+        return set()
+    parameters = {"job_id": list(holders.values()), "batch": len(holders)}
+    canceled = set(connection.scalars(cancel_expired(IN_BATCH), parameters))
+    return {row_id for row_id, holder in holders.items() if holder in canceled}
+
+
+def _is_granted(connection: Connection, privilege: str, table_name: str) -> bool:
+    """Return whether the role has *privilege*. A producer needs few, and a denial would abort its transaction."""
+    return bool(connection.scalar(has_privilege(translated_schema(connection), table_name, privilege)))
 
 
 def _to_parameters(row: InsertParams) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final
@@ -128,6 +129,7 @@ def test_enqueue_debounce_and_cancel(engine: Engine, session: Session) -> None:
     for n in range(REPEATS):
         keyed = brooq.enqueue(session, Job("t", idempotency_key="k"))
         debounced = brooq.enqueue(session, Job("t", {"n": n}, debounce_key="k", delay="1h", max_delay="1m"))
+        brooq.enqueue(session, Job("t", unique_key="k", expires=datetime(2000, 1, 1, tzinfo=UTC)))
         unique = [brooq.enqueue(session, Job("t", unique_key="k")) for _ in range(2)]
         assert unique == [(unique[0].id, True), (unique[0].id, False)]
         assert brooq.cancel(session, unique[0].id)
@@ -137,7 +139,7 @@ def test_enqueue_debounce_and_cancel(engine: Engine, session: Session) -> None:
 
     row = job_row(engine, debounced.id)
     assert (row["payload"], (row["available_at"] - row["created_at"]).total_seconds()) == ({"n": REPEATS - 1}, 60)
-    assert count_by_state(engine) == {"pending": 2_001, "canceled": 1 + REPEATS}
+    assert count_by_state(engine) == {"pending": 2_001, "canceled": 1 + 2 * REPEATS}
 
 
 def test_steps_errors_and_results(engine: Engine, queue: brooq.Queue) -> None:

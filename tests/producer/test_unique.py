@@ -315,3 +315,36 @@ def test_duplicates_are_counted(engine: Engine, make_queue: MakeQueue) -> None:
         queue.enqueue(unique())
 
     assert sorted(values(registry, "brooq_enqueued_total").values()) == [1, 2]
+
+
+# -- expiry
+
+
+@entry_points
+def test_expired_job_gives_up_its_key(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
+    for state in ("pending", "failed"):
+        (expired,) = insert_jobs(engine, state, unique_key=f"'{state}'", expires_at="now() - interval '1h'")
+        new = enqueue(session, unique(key=state))
+        assert new.created
+        assert enqueue(session, unique(key=state)) == (new.id, False)
+        session.commit()
+        assert job_row(engine, expired)["state"] == "canceled"
+        assert job_row(engine, expired)["last_error"].startswith("Expired")
+
+
+def test_expired_job_keeps_its_key_while_it_is_running_or_locked(engine: Engine, session: Session) -> None:
+    states = "processing", "failed", "pending"
+    ids = [insert_jobs(engine, state, unique_key=f"'{state}'", expires_at="now()")[0] for state in states]
+
+    with engine.begin() as other:
+        other.execute(text("SELECT FROM job WHERE state = 'failed' FOR UPDATE"))
+        running, locked, new = brooq.enqueue_many(session, [unique(key=state) for state in states])
+
+    assert [running, locked, new.created] == [(ids[0], False), (ids[1], False), True]
+
+
+def test_producer_without_update_privilege_gets_the_expired_job(engine: Engine, other_role: Engine) -> None:
+    (job_id,) = insert_jobs(engine, "pending", unique_key="'k'", expires_at="now()")
+
+    with other_role.begin() as connection:
+        assert brooq.enqueue(connection, unique()) == (job_id, False)

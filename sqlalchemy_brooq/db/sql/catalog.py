@@ -143,9 +143,9 @@ def privileges(schema: str | None) -> AnySelect:
     return _select_tables_info(schema, _PG_CLASS.c.relname, *granted).order_by(_PG_CLASS.c.oid)
 
 
-def can_read(schema: str | None, table_name: str) -> AnySelect:
-    """Select whether the role has the ``SELECT`` privilege on one of the library's tables."""
-    is_granted = func.has_table_privilege(_PG_CLASS.c.oid, "SELECT")
+def has_privilege(schema: str | None, table_name: str, privilege: str) -> AnySelect:
+    """Select whether the role has *privilege* on one of the library's tables."""
+    is_granted = func.has_table_privilege(_PG_CLASS.c.oid, privilege)
     return _select_tables_info(schema, is_granted).where(_PG_CLASS.c.relname == table_name)
 
 

@@ -173,6 +173,8 @@ def delete_unclaimed() -> Executable:
 def find_jobs(*keys: str, all_columns: bool = False) -> Executable:
     """Select the existing rows that prevented an insert: (given, id), the id that was given and the id of the row.
 
+    With ``unique_key``, the column ``is_expired`` tells whether the row is waiting and past its ``expires_at``.
+
     This can't be part of the insert, which doesn't see rows that were committed after it began. There is one lookup for
     each row, so that no plan reads the whole table. Parameters: the arrays ``id`` and ``topic``, and *keys*.
 
@@ -182,6 +184,8 @@ def find_jobs(*keys: str, all_columns: bool = False) -> Executable:
     """
     given = _unnest(("id", "topic", *keys))
     jobs = select(JOB if all_columns else JOB.c.id)
+    if "unique_key" in keys:
+        jobs = jobs.add_columns(sa.and_(leaving(Event.CLAIMED), JOB.c.expires_at <= func.now()).label("is_expired"))
     lookups = {key: jobs.where(JOB.c.topic == given.c.topic, JOB.c[key] == given.c[key]) for key in keys}
     if "unique_key" in lookups:
         # A snapshot of REPEATABLE READ may still show the predecessor of a job that this transaction has inserted.
