@@ -47,7 +47,7 @@ def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve
     later = "now() + interval '1 h'"
     (job_id,) = insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 502'")
     insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 402'")
-    page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)) + "jobs")
+    page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)) + "/jobs")
 
     page.fill("#filter-error", "502")
     page.click("#filter-submit")
