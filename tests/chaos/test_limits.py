@@ -140,3 +140,30 @@ def test_limits_hold_through_kills(database: tuple[URL, str], request: pytest.Fi
     with engine.connect() as connection:
         assert connection.execute(text("SELECT * FROM document WHERE version > 0 EXCEPT TABLE indexed")).all() == []
         assert connection.execute(text("SELECT sum(requeues) FROM job")).scalar_one() >= KILLS
+
+
+def test_all_processes_obey_an_override_in_time(database: tuple[URL, str], request: pytest.FixtureRequest) -> None:
+    engine = connect(database[0])
+    request.addfinalizer(engine.dispose)
+    with engine.begin() as connection:
+        connection.execute(text(LEASE_LOG_DDL))
+    started = PROCESS_CONTEXT.Semaphore(0)
+    for _ in range(3):
+        worker = PROCESS_CONTEXT.Process(target=run_worker, args=[*database, started])
+        worker.start()
+        request.addfinalizer(worker.join)
+        request.addfinalizer(worker.kill)
+    for _ in range(3):
+        eventually(lambda: started.acquire(block=False))
+    add_jobs(engine, *(brooq.Job("global", {"n": n}) for n in range(2_000)))
+    eventually(lambda: count_by_state(engine).get("done"))
+
+    with engine.begin() as connection:
+        brooq.set_limits(connection, "global", rate_limit="10/s")
+    deadline = time.time() + 2
+
+    eventually(lambda: LeaseLog(engine, "global").claims[-1].at > deadline + 1)
+    log = LeaseLog(engine, "global")
+    log.claims = [claim for claim in log.claims if claim.at > deadline]
+    assert log.burst(10) < 1.5
+    assert log.peak() <= 3

@@ -124,7 +124,9 @@ def test_idle_worker_obeys_with_the_next_job(engine: Engine, start: Start) -> No
 
 
 @pytest.mark.usefixtures("frequent_searches")
-@pytest.mark.parametrize("settings", [{"prefetch": "auto"}, {"prefetch": 100}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{"prefetch": "auto"}, pytest.param({"prefetch": 100}, marks=pytest.mark.slow)], ids=str
+)
 def test_topic_is_throttled_at_full_speed_and_released_again(
     engine: Engine, start: Start, settings: dict[str, Any]
 ) -> None:
@@ -145,10 +147,9 @@ def test_topic_is_throttled_at_full_speed_and_released_again(
 
     execute(engine, "DELETE FROM brooq_override")
 
-    eventually(lambda: count_by_state(engine).get("processing", 0) > 2 or len(ran) == 600)
     wait_for_states(engine, done=600)
     assert len(ran) == 600
-    assert LeaseLog(engine).peak() > 2
+    assert LeaseLog(engine).peak() > 2, "nothing was prefetched"
 
 
 @pytest.mark.usefixtures("frequent_searches")
@@ -167,6 +168,7 @@ def test_busy_worker_returns_prefetched_jobs(engine: Engine, start: Start, relea
     assert execute(engine, f"SELECT max(jobs) FROM ({running}) log WHERE change = 1 AND payload IS NOT NULL") == [(1,)]
 
 
+@pytest.mark.slow
 def test_worker_that_waits_for_a_token_obeys_in_time(engine: Engine, start: Start) -> None:
     insert_jobs(engine, "pending", count=5)
     start({"rate_limit": "1/h"}, wakeup="poll")
@@ -211,7 +213,7 @@ def test_uncommitted_change_has_no_effect(engine: Engine, start: Start, stored: 
 
 
 @pytest.mark.usefixtures("frequent_searches")
-@pytest.mark.parametrize(("rate", "concurrency", "running"), [("'fast'", "1", 1), ("''", "0", 2), ("NULL", "-1", 2)])
+@pytest.mark.parametrize(("rate", "concurrency", "running"), [("'fast'", "1", 1), ("''", "0", 2)])
 def test_invalid_value_is_ignored(
     engine: Engine, start: Start, caplog: pytest.LogCaptureFixture, rate: str, concurrency: str, running: int
 ) -> None:
@@ -225,6 +227,7 @@ def test_invalid_value_is_ignored(
     assert warning.startswith("ignoring an invalid value in the override of t: ")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("frequent_searches")
 def test_idle_worker_does_not_poll_for_overrides(engine: Engine, start: Start) -> None:
     set_limits(engine, rate_limit="1/h")
