@@ -12,7 +12,7 @@ import secrets
 import shlex
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
@@ -21,6 +21,8 @@ from typing import Final
 from sqlalchemy import Connection, Engine, select
 from sqlalchemy.exc import NotSupportedError, OperationalError, ProgrammingError, SQLAlchemyError
 
+from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import PrivateConnection, limit_connect, short_transaction
@@ -36,11 +38,13 @@ from sqlalchemy_brooq.db.schema import (
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
+from sqlalchemy_brooq.db.sql import schedules as schedules_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.claim import settle_and_claim
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
+from sqlalchemy_brooq.overrides import describe_limits
 from sqlalchemy_brooq.util import pluralize, short_repr
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log
@@ -62,6 +66,7 @@ _NOT_COMPARED: Final = "skipped (only the newer sqlalchemy-brooq knows the defin
 MAX_LISTED_TOPICS: Final = 10
 REQUEUE_THRESHOLD: Final = 3
 MAX_LISTED_JOBS: Final = 5
+MAX_LISTED_SCHEDULES: Final = 5
 TYPO_SIMILARITY: Final = 0.7
 
 
@@ -135,6 +140,7 @@ def run_checks(
         yield from _run(engine, "ready jobs", _check_ready_jobs, topics, long_wait)
         yield from _run(engine, "leases", _check_leases, max(MIN_LEASE_GRACE, 2 * reaper_period))
         yield from _run(engine, "requeues", _check_requeues)
+        yield from _run(engine, "schedules", _check_schedules)
     if is_standby:  # it neither vacuums nor delivers notifications
         return
     if revision.level is Level.OK:
@@ -173,8 +179,8 @@ def _run(engine: Engine, name: str, check: Callable[..., Iterator[Finding]], *ar
         with short_transaction(engine) as connection:
             connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(QUERY_TIMEOUT)})
             return [replace(finding, check=name) for finding in check(connection, *args)]
-    except SQLAlchemyError as error:
-        timed_out = sqlstate(error) == QUERY_CANCELED
+    except (SQLAlchemyError, QueryTimeout) as error:
+        timed_out = isinstance(error, QueryTimeout) or sqlstate(error) == QUERY_CANCELED
         text = f"timed out after {format_duration(QUERY_TIMEOUT)}" if timed_out else f"failed: {format_error(error)}"
         return [Finding(name, Level.UNKNOWN, text, ("check the server and try again",))]
 
@@ -423,22 +429,31 @@ def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, ma
         yield _note(f"topics whose limits are overridden: {_join_topics(overridden)}", fix)
     # Topics without a handler are reported by _check_topics().
     rows = [row for row in connection.execute(stats_sql.backlog_ages()) if handled is None or row.topic in handled]
-    late = [row for row in rows if row.seconds is not None and row.seconds >= max_wait.total_seconds()]
+    late = {topic: age for topic, age in rows if age is not None and age >= max_wait.total_seconds()}
     waiting = f"been ready for {format_duration(max_wait)} or longer"
     if not late:
         yield _ok(f"no job has {waiting}" if handled is None else f"no job with a handler has {waiting}")
         return
     running = {row.topic: row.in_flight for row in connection.execute(stats_sql.in_flight())}
-    topics = [
-        f"{_format_topic(topic)} (oldest {_format_age(seconds)}, {running.get(topic, 0):,} running)"
-        for topic, seconds in sorted(late, key=lambda row: (-row.seconds, row.topic))
-    ]
-    yield _problem(
-        f"jobs have {waiting}: {_join_topics(topics)}",
-        "if none are running: start a worker for the topic, and check its --pool and --topic",
-        "otherwise: check the workers' /healthz for hung handlers, or add workers",
-        f"to watch the backlog: {_format_command(connection, 'stats')}",
-    )
+    limits = topic_limits(lambda: nullcontext(connection), late, timeout=QUERY_TIMEOUT)
+    topics = []
+    for each in sorted(limits, key=lambda each: -late[each.topic]):
+        facts = f"oldest {_format_age(late[each.topic])}", f"{running.get(each.topic, 0):,} running"
+        topics.append(
+            f"{_format_topic(each.topic)} ({', '.join(filter(None, (*facts, describe_limits(each.effective))))})"
+        )
+    yield _problem(f"jobs have {waiting}: {_join_topics(topics)}", *_advise_on_late_topics(connection, limits))
+
+
+def _advise_on_late_topics(connection: Connection, topics: list[TopicLimits]) -> Iterator[str]:
+    if unserved := [_format_topic(each.topic) for each in topics if not each.workers]:
+        yield f"start a worker for {_join_topics(unserved)}, and check its --pool and --topic"
+    if any(each.workers and each.effective for each in topics):
+        command = _format_command(connection, "limit", "TOPIC")
+        yield f"if a limit holds a topic back, raise it in the code or with: {command}"
+    if any(each.workers and not each.effective for each in topics):
+        yield "for a topic without limits: check the workers' /healthz for hung handlers, or add workers"
+    yield f"to watch the backlog: {_format_command(connection, 'stats')}"
 
 
 def _check_leases(connection: Connection, grace: timedelta) -> Iterator[Finding]:
@@ -466,6 +481,20 @@ def _check_requeues(connection: Connection) -> Iterator[Finding]:
         "set max_requeues on the handler, or QUEUE_MAX_REQUEUES, so that such a job becomes dead",
         f"to stop one now: {_format_command(connection, 'cancel', str(rows[0].id))}",
     )
+
+
+def _check_schedules(connection: Connection) -> Iterator[Finding]:
+    rows = connection.execute(schedules_sql.invalid()).all()
+    if not rows:
+        yield _ok("none is invalid")
+    for name, error in rows[:MAX_LISTED_SCHEDULES]:
+        yield _problem(
+            f"the schedule {short_repr(name)} is invalid and enqueues no jobs: {error!r}",
+            "correct its definition, or pause it",
+        )
+    if len(rows) > MAX_LISTED_SCHEDULES:
+        more = pluralize(len(rows) - MAX_LISTED_SCHEDULES, "more invalid schedule")
+        yield _problem(more, f"to list them: {_format_command(connection, 'schedules')}")
 
 
 # -- vacuum: every update leaves a dead row, which slows down claims until it is removed

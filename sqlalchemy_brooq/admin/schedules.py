@@ -90,6 +90,11 @@ def list_schedules(
     return SchedulePage(schedules, rows[limit - 1].name if len(rows) > limit else None)
 
 
+def invalid_names(transactions: Transactions, *, timeout: timedelta) -> list[str]:
+    """Return the sorted names of the schedules that should fire but cannot."""
+    return [row.name for row in fetch_rows(transactions, sql.invalid(), timeout)]
+
+
 def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:
     """Pause or resume a schedule, and return whether that changed it. Raises `ScheduleNotFoundError`."""
     with transactions() as connection:

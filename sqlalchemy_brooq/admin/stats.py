@@ -11,17 +11,18 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeAlias
 
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, find_overrides, to_override
-from sqlalchemy_brooq.admin.redact import NOT_IN_JSON
+from sqlalchemy_brooq.admin.redact import HIDDEN, NOT_IN_JSON, Redactor
 from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
+from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
@@ -36,12 +37,13 @@ DEAD_SAMPLE_SIZE: Final = 100_000
 MAX_AGE: Final = timedelta(days=3_650_000).total_seconds()
 """The age in seconds that is reported for a timestamp of ``-infinity``."""
 MAX_FAILURES: Final = 10_000
-"""How many retrying jobs are grouped, and how many dead ones."""
+"""How many failed jobs are grouped, and how many dead ones."""
 MAX_FAILURE_GROUPS: Final = 20
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
 _LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "override", "unserved"})
+_WAITING: Final = ("ready", "scheduled", "blocked", "failed")
 """The fields that are not counts. They take a few index lookups per topic, and cannot be estimated."""
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
@@ -88,6 +90,13 @@ class TopicOverview(TopicCounts):
     """The counts of a topic that need no full table scan. A count is null if its query timed out."""
 
     last_day: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
+    failed_scheduled: int | None = 0
+    """How many of the scheduled jobs are failed, and wait for a retry."""
+    replayed_last_hour: int | None = 0
+    """How many of the dead jobs of the last hour have been replayed."""
+    held: bool | None = False
+    """Whether a handler has put the whole topic on hold."""
+    held_keys: int | None = 0
     failure_share_last_hour: float | None = None
     """The failure rate, dead / (done + dead); ``None`` if it is unknown or there were no such jobs."""
     failure_share_last_day: float | None = None
@@ -126,6 +135,8 @@ class LeaseHolder:
     until: datetime
     """The earliest expiry of its leases."""
     expired: int
+    is_gone: bool
+    """Whether it is not among the live workers: it was killed, is shutting down or cannot reach the database."""
     as_of: datetime
     """The time of the query, on the database clock."""
 
@@ -155,12 +166,20 @@ class LiveWorker:
 
 @dataclass(frozen=True, slots=True)
 class FailureGroup:
-    """The retrying (`failed`) and recently dead jobs of a topic whose last error has the same type."""
+    """The failed and recently dead jobs of a topic whose last error has the same type."""
 
     topic: str
     error_type: str
     failed: int
     dead: int
+    replayed: int
+    """How many of the dead jobs have been replayed."""
+    prefix: str | None
+    """If the group is for one message, the text with which all its errors begin."""
+    messages: int
+    """The number of different messages. Their ends are ignored, from the first ID, path or similar word."""
+    sample: str
+    """The first line of the latest error, preferably of a job that has not been replayed."""
     latest: datetime
     as_of: datetime
 
@@ -194,7 +213,8 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
 
     Counts that time out are estimated. They are ``None`` if that times out too, as when the table is locked.
     """
-    counts, timed_out = _count_by_topic(transactions, topics, timeout, dead=stats_sql.dead(topics))
+    queries: _Queries = {_WAITING: stats_sql.waiting(topics), ("dead",): stats_sql.dead(topics)}
+    counts, timed_out = _count_by_topic(transactions, topics, queries, timeout)
     common: dict[str, Any] = {name: None for names in timed_out for name in names}
     with contextlib.suppress(QueryTimeout):
         if timed_out:
@@ -204,17 +224,31 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
     return [TopicStats(topic, **counts[topic], **common) for topic in sorted(counts) if not topics or topic in topics]
 
 
-def topic_overview(transactions: Transactions, *, timeout: timedelta) -> list[TopicOverview]:
+def topic_overview(
+    transactions: Transactions, topics: Collection[str] = (), *, timeout: timedelta
+) -> list[TopicOverview]:
     """Count unfinished jobs and those finished in the last day, sorted by topic. Counts that time out are ``None``.
 
     Raises:
         QueryTimeout: Some queries timed out and the others found no topics.
     """
-    counts, timed_out = _count_by_topic(transactions, (), timeout, last_day=stats_sql.finished((), timedelta(days=1)))
+    queries: _Queries = {
+        (*_WAITING, "failed_scheduled"): stats_sql.waiting(topics).add_columns(stats_sql.count_failed_scheduled()),
+        ("last_day",): stats_sql.finished(topics, timedelta(days=1)),
+        ("replayed_last_hour",): stats_sql.replayed_last_hour(topics),
+        ("held", "held_keys"): holds_sql.active(topics or None),
+    }
+    counts, timed_out = _count_by_topic(transactions, topics, queries, timeout)
     unknown = {name: None for names in timed_out for name in names}
     if unknown and not counts:
         raise QueryTimeout(f"counting jobs took longer than {format_duration(timeout)} and was canceled")
-    return [TopicOverview(topic, **counts[topic], **unknown) for topic in sorted(counts)]
+    return [TopicOverview(topic, **counts[topic], **unknown) for topic in sorted(topics or counts)]
+
+
+def bucket_starts(transactions: Transactions, width: timedelta, buckets: int, timeout: timedelta) -> list[datetime]:
+    """Return the starts of the latest *buckets* intervals, of which the last is the current one."""
+    ((current,),) = fetch_rows(transactions, stats_sql.current_bucket(width), timeout)
+    return [current.astimezone(UTC) - width * n for n in reversed(range(buckets))]
 
 
 def throughput(
@@ -222,8 +256,7 @@ def throughput(
 ) -> Throughput:
     """Count the jobs that finished within the last *period*, in *buckets* intervals of equal length."""
     width = period / buckets
-    ((current,),) = fetch_rows(transactions, stats_sql.current_bucket(width), timeout)
-    starts = [current.astimezone(UTC) - width * n for n in reversed(range(buckets))]
+    starts = bucket_starts(transactions, width, buckets, timeout)
     series = defaultdict[str, Series](lambda: Series([0] * buckets, [0] * buckets, [0] * buckets))
     for row in fetch_rows(transactions, stats_sql.throughput([topic] if topic else [], starts[0], width), timeout):
         index = min(round((row.bucket - starts[0].timestamp()) / width.total_seconds()), buckets - 1)
@@ -248,10 +281,20 @@ def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
     return {row[0] for statement in statements for row in fetch_rows(transactions, statement, timeout)}
 
 
-def failure_groups(transactions: Transactions, *, timeout: timedelta) -> list[FailureGroup]:
-    """Return the largest groups of jobs that are retrying or died within the last day."""
-    statement = stats_sql.failure_groups(DEFAULT_PERIOD, MAX_FAILURES, MAX_FAILURE_GROUPS)
-    return [FailureGroup(*row) for row in fetch_rows(transactions, statement, timeout)]
+def failure_groups(
+    transactions: Transactions, redactor: Redactor, topic: str | None = None, *, timeout: timedelta
+) -> list[FailureGroup]:
+    """Return the largest groups of jobs that are failed or died within the last day.
+
+    Those of one *topic* are also grouped by their message, unless it is masked.
+    """
+    is_masked = redactor.covers(["last_error"])
+    topics = [] if topic is None else [topic]
+    statement = stats_sql.failure_groups(
+        topics, DEFAULT_PERIOD, MAX_FAILURES, MAX_FAILURE_GROUPS, by_message=bool(topics) and not is_masked
+    )
+    groups = [FailureGroup(*row) for row in fetch_rows(transactions, statement, timeout)]
+    return [replace(group, messages=1, sample=HIDDEN) for group in groups] if is_masked else groups
 
 
 def retention(
@@ -287,18 +330,17 @@ def _to_worker(row: Any, overrides: Mapping[str, dict[str, Any]]) -> LiveWorker:
 
 
 def _count_by_topic(
-    transactions: Transactions, topics: Collection[str], timeout: timedelta, **extra: AnySelect
+    transactions: Transactions, topics: Collection[str], extra: _Queries, timeout: timedelta
 ) -> tuple[defaultdict[str, dict[str, Any]], _Queries]:
-    """Query the fields of `TopicCounts` and *extra*. Return the values by topic, and the queries that timed out."""
+    """Run *extra* and the queries that all callers need. Return the values by topic, and the queries that timed out."""
     queries: _Queries = {
-        ("ready", "scheduled", "blocked", "failed"): stats_sql.waiting(topics),
+        **extra,
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
         ("paused", "pause"): stats_sql.paused(topics),
         ("override",): overrides_sql.overrides(topics),
         ("unserved",): stats_sql.unserved(),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
-        **{(name,): statement for name, statement in extra.items()},
     }
     counts: defaultdict[str, dict[str, Any]] = defaultdict(dict)
     timed_out: _Queries = {}
@@ -336,6 +378,8 @@ def _field_value(name: str, row: Any, scale: int = 1) -> Any:
         return to_override(row)
     if name == "pause":
         return Attribution(row.paused_by, row.reason) or None
+    if name == "held":
+        return row.topic_until is not None
     if name == "oldest_ready_seconds":
         return None if row.seconds is None else min(row.seconds, MAX_AGE)
     return getattr(row, name) if name in _LOOKUPS else getattr(row, name) * scale

@@ -12,6 +12,7 @@ from werkzeug.exceptions import Conflict
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails
+from sqlalchemy_brooq.admin.durations import Durations
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage
@@ -38,6 +39,13 @@ def describe() -> dict[str, Any]:
 def list_topics() -> schemas.TopicList:
     """List topics and their counts."""
     return schemas.TopicList(topics=current_backend().list_topics())
+
+
+@api.operation("GET", "/topic")
+def show_topic(params: schemas.TopicParams) -> schemas.TopicDetails:
+    """Show one topic, and what holds it back."""
+    counts, status = current_backend().count_topic(params.name), current_backend().get_topic_status(params.name)
+    return schemas.TopicDetails(counts=counts, limits=status.limits, holds=status.holds, reasons=status.reasons)
 
 
 @api.operation("POST", "/topics/{topic}/pause")
@@ -80,15 +88,21 @@ def list_workers() -> schemas.WorkerList:
 
 
 @api.operation("GET", "/failures")
-def list_failures() -> schemas.FailureList:
+def list_failures(params: schemas.FailureParams) -> schemas.FailureList:
     """Count recent failures by topic and exception type."""
-    return schemas.FailureList(failures=current_backend().list_failures())
+    return schemas.FailureList(failures=current_backend().list_failures(params.topic))
 
 
 @api.operation("GET", "/throughput")
 def show_throughput(params: schemas.ThroughputParams) -> stats.Throughput:
     """Count finished jobs by topic and time."""
     return current_backend().get_throughput(params.period, params.buckets, params.topic)
+
+
+@api.operation("GET", "/durations")
+def show_durations(params: schemas.DurationParams) -> Durations:
+    """Show the p50 and p95 of a topic's run time and waiting time."""
+    return current_backend().get_durations(params.period, params.buckets, params.topic)
 
 
 @api.operation("GET", "/holders")

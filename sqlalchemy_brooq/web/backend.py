@@ -18,11 +18,12 @@ from flask import current_app
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
-from sqlalchemy_brooq.admin import bulk, jobs, limits, schedules, stats
+from sqlalchemy_brooq.admin import bulk, durations, jobs, limits, schedules, stats
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
 from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
@@ -90,9 +91,23 @@ class Backend:
         topics = self._cache.get("topics", CACHE_TTL, lambda: self._query(stats.topic_overview))
         return list(map(self._redactor.redact_fields, topics))
 
+    def count_topic(self, topic: str) -> stats.TopicOverview:
+        """Return the statistics of one topic (cached)."""
+        (counts,) = self._cache.get(("topic", topic), CACHE_TTL, lambda: self._query(stats.topic_overview, [topic]))
+        return self._redactor.redact_fields(counts)
+
+    def get_topic_status(self, topic: str) -> TopicStatus:
+        """Return the limits of a topic, and what holds it back."""
+        return self._query(topic_status, topic, self._redactor)
+
+    def get_durations(self, period: timedelta, buckets: int, topic: str) -> durations.Durations:
+        """Return the percentiles of a topic's run time and waiting time, cached like the throughput."""
+        key, ttl = ("durations", period, buckets, topic), _chart_cache_ttl(period / buckets)
+        return self._cache.get(key, ttl, lambda: self._query(durations.topic_durations, topic, period, buckets))
+
     def get_throughput(self, period: timedelta, buckets: int, topic: str | None = None) -> stats.Throughput:
         """Count finished jobs per bucket. The wider the buckets, the longer the result is cached."""
-        ttl = min(max(period / buckets / _REFRESHES_PER_BUCKET, CACHE_TTL), MAX_CHART_CACHE_TTL)
+        ttl = _chart_cache_ttl(period / buckets)
         arguments = (period, buckets, topic)
         return self._cache.get(arguments, ttl, lambda: self._query(stats.throughput, *arguments))
 
@@ -104,9 +119,14 @@ class Backend:
         """Return the live workers."""
         return self._query(stats.live_workers)
 
-    def list_failures(self) -> list[stats.FailureGroup]:
-        """Return the recent failures by topic and exception type (cached)."""
-        return self._cache.get("failures", CACHE_TTL, lambda: self._query(stats.failure_groups))
+    def list_failures(self, topic: str | None = None) -> list[stats.FailureGroup]:
+        """Return the recent failures by topic and exception type, or those of one topic by message (cached)."""
+        key = ("failures", topic)
+        return self._cache.get(key, CACHE_TTL, lambda: self._query(stats.failure_groups, self._redactor, topic))
+
+    def list_invalid_schedules(self) -> list[str]:
+        """Return the names of the schedules that cannot fire (cached)."""
+        return self._cache.get("invalid schedules", CACHE_TTL, lambda: self._query(schedules.invalid_names))
 
     def get_retention(self) -> stats.Retention:
         """Return the retention periods and the number of jobs due for deletion."""
@@ -383,6 +403,10 @@ def _translate_errors() -> Iterator[None]:
         reason = server_message(error)
         message = f"Database error: {reason}" if reason else "Could not connect to the database."
         raise DatabaseUnavailableError(message, format_error(error)) from error
+
+
+def _chart_cache_ttl(bucket_width: timedelta) -> timedelta:
+    return min(max(bucket_width / _REFRESHES_PER_BUCKET, CACHE_TTL), MAX_CHART_CACHE_TTL)
 
 
 def _describe_selection(selection: _Selection) -> str:

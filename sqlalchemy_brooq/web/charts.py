@@ -1,4 +1,4 @@
-"""Geometry and labels of the SVG throughput charts.
+"""Geometry and labels of the SVG charts.
 
 A chart is one unit wide per bucket and `HEIGHT` units high; the stylesheet stretches it to fit.
 """
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final, TypeAlias
 
+from sqlalchemy_brooq.admin.durations import Durations
 from sqlalchemy_brooq.admin.stats import Throughput
 from sqlalchemy_brooq.web.formatting import format_duration, format_time
 
@@ -18,6 +19,7 @@ HEIGHT: Final = 100
 _MIN_BAR_HEIGHT: Final = 3  # keeps one job visible next to a million
 _BAR_WIDTH: Final = 0.76
 _TICK_COUNT: Final = 4
+_TIME_UNITS: Final = (86_400, 3_600, 60, 1, 0.001)  # seconds
 _STATES: Final = ("done", "dead", "canceled")
 
 _Counts: TypeAlias = Mapping[str, Sequence[int]]
@@ -40,13 +42,26 @@ class Chart:
         ]
         self.main_plot = _Plot({"done": counts["done"], "canceled": counts["canceled"]})
         self.dead_plot = _Plot({"dead": counts["dead"]})
-        tick_interval = width * len(starts) / _TICK_COUNT
-        self.ticks = [*(format_time(starts[0] + tick_interval * index) for index in range(_TICK_COUNT)), "now"]
+        self.ticks = _ticks(starts, width)
         self.summary = _summarize(title, counts)
         peak = max(self.buckets, key=lambda bucket: bucket.total)
         self.is_empty = not peak.total
         if peak.total:
             self.summary += f"; peak of {peak.total:,} per {format_duration(width)} at {format_time(peak.start)} UTC"
+
+
+class DurationChart:
+    """The p50 and p95 of a topic over time, with one plot for the run time and one for the waiting time."""
+
+    def __init__(self, durations: Durations) -> None:
+        starts, width = durations.bucket_starts, timedelta(seconds=durations.width_seconds)
+        self.buckets = [
+            (_format_interval(start, start + width), bucket)
+            for start, bucket in zip(starts, durations.buckets, strict=True)
+        ]
+        self.run_plot = _PercentilePlot([(each.run_p50_seconds, each.run_p95_seconds) for each in durations.buckets])
+        self.wait_plot = _PercentilePlot([(each.wait_p50_seconds, each.wait_p95_seconds) for each in durations.buckets])
+        self.ticks = _ticks(starts, width)
 
 
 class Sparkline:
@@ -76,7 +91,7 @@ class _Bucket:
 
     @property
     def label(self) -> str:
-        return f"{format_time(self.start)} to {format_time(self.end)}"
+        return _format_interval(self.start, self.end)
 
 
 class _Plot:
@@ -87,10 +102,33 @@ class _Plot:
         self.paths = _stack_bars(counts, self.maximum)
 
 
+class _PercentilePlot:
+    """Bars for the p95, with those for the p50 in front of them. `maximum` is a round number of a unit of time."""
+
+    def __init__(self, pairs: Sequence[tuple[float | None, float | None]]) -> None:
+        self.pairs = pairs
+        highest = max(p95 or 0 for _, p95 in pairs)
+        unit = next((unit for unit in _TIME_UNITS if highest >= unit), _TIME_UNITS[-1])
+        self.maximum = round_up_axis(math.ceil(highest / unit)) * unit
+        self.paths = {
+            **_stack_bars({"p95": [p95 or 0 for _, p95 in pairs]}, self.maximum),
+            **_stack_bars({"p50": [p50 or 0 for p50, _ in pairs]}, self.maximum),
+        }
+
+
 def round_up_axis(value: int) -> int:
     """Round *value* up to 1, 2, 4, 6 or 8 times a power of ten."""
     power = 10 ** math.floor(math.log10(max(value, 1)))
     return next(int(step * power) for step in (1, 2, 4, 6, 8, 10) if step * power >= value)
+
+
+def _ticks(starts: Sequence[datetime], width: timedelta) -> list[str]:
+    interval = width * len(starts) / _TICK_COUNT
+    return [*(format_time(starts[0] + interval * index) for index in range(_TICK_COUNT)), "now"]
+
+
+def _format_interval(start: datetime, end: datetime) -> str:
+    return f"{format_time(start)} to {format_time(end)}"
 
 
 def _sum_topics(throughput: Throughput, topics: Sequence[str]) -> _Counts:
@@ -103,7 +141,7 @@ def _tallest_stack(counts: _Counts) -> int:
     return max(sum(stack) for stack in zip(*counts.values(), strict=True))
 
 
-def _stack_bars(counts: _Counts, maximum: int) -> dict[str, str]:
+def _stack_bars(counts: Mapping[str, Sequence[float]], maximum: float) -> dict[str, str]:
     """Return one SVG path per state, stacked from the bottom in the order of *counts*."""
     paths = dict.fromkeys(counts, "")
     for index, stack in enumerate(zip(*counts.values(), strict=True)):

@@ -86,6 +86,12 @@ def format_period(duration: timedelta) -> str:
 
 
 @_filter
+def format_bucket(seconds: float) -> str:
+    """Name the interval of a chart's bar, to follow "per": ``minute``, ``30 minutes``."""
+    return pluralize(round(seconds / 60), "minute").removeprefix("1 ")
+
+
+@_filter
 def format_since(start: timedelta | datetime) -> str:
     """Describe a period that ends now: ``in the last day``, ``since 2026-12-01 08:00:00 UTC``."""
     if isinstance(start, datetime):

@@ -13,6 +13,7 @@ from werkzeug.datastructures import MultiDict
 
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery
+from sqlalchemy_brooq.admin.limits import Override
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.web.schemas import JobSearch, validate
 
@@ -111,6 +112,32 @@ class BulkForm(SearchForm):
         if not states:
             raise InvalidQuery(f"Cannot {self.action} jobs in the selected states.")
         return replace(query, states=frozenset(map(JobState, states)))
+
+
+class LimitsForm(BaseModel):
+    """The override of a topic's limits as entered, so that invalid input can be displayed again."""
+
+    rate_limit: str = ""
+    global_concurrency: str = ""
+    reason: str = ""
+
+    @classmethod
+    def parse(cls, fields: MultiDict[str, str]) -> Self:
+        """Read a submitted form. Its button ``clear`` empties the limits."""
+        return cls() if fields.get("clear") else validate(cls, {name: value.strip() for name, value in fields.items()})
+
+    @classmethod
+    def from_override(cls, override: Override | None) -> Self:
+        """Return the form for changing *override*."""
+        return cls(**{name: str(value) for name, value in override.limits.items()}) if override else cls()
+
+    def to_limits(self) -> dict[str, Any]:
+        """Return the arguments of ``set_limits``, which validates their values, or raise `InvalidQuery`."""
+        try:
+            concurrency = int(self.global_concurrency) if self.global_concurrency else None
+        except ValueError:
+            raise InvalidQuery("global_concurrency: Input should be a whole number") from None
+        return {"rate_limit": self.rate_limit or None, "global_concurrency": concurrency}
 
 
 @dataclass(frozen=True, slots=True)

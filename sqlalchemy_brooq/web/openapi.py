@@ -148,11 +148,19 @@ def _json_schema(annotation: Any, mode: JsonSchemaMode, schemas: dict[str, Any])
 
 
 def _describe_query_string(model: type[BaseModel], schemas: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    for name, schema in _json_schema(model, "validation", schemas)["properties"].items():
+    parameters = _json_schema(model, "validation", schemas)
+    for name, schema in parameters["properties"].items():
         if name == "payload":  # sent as one payload.PATH parameter per path
             pattern = schema.pop("propertyNames")["pattern"].replace("^", "^payload[.]", 1)
             schema.update(patternProperties={pattern: schema["additionalProperties"]}, additionalProperties=False)
-        yield {"name": name, "in": "query", "description": schema.pop("description"), "schema": schema, "explode": True}
+        yield {
+            "name": name,
+            "in": "query",
+            "description": schema.pop("description"),
+            "required": name in parameters.get("required", ()),
+            "schema": schema,
+            "explode": True,
+        }
 
 
 def _read_query_string(model: type[BaseModel]) -> dict[str, object]:

@@ -12,6 +12,8 @@ import pydantic
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainValidator, WithJsonSchema
 
 from sqlalchemy_brooq.admin.bulk import BulkResult
+from sqlalchemy_brooq.admin.details import Reason
+from sqlalchemy_brooq.admin.holds import TopicHolds
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
@@ -274,6 +276,24 @@ class ThroughputParams(RequestModel):
         return self
 
 
+class DurationParams(ThroughputParams):
+    """The topic, range and resolution of a query for percentiles."""
+
+    topic: _Name = Field(description="The topic.")
+
+
+class TopicParams(RequestModel):
+    """Names a topic. It is not part of the path, where clients would change a name such as ``..``."""
+
+    name: _Name = Field(description="The topic.")
+
+
+class FailureParams(RequestModel):
+    """The parameters of a list of failures."""
+
+    topic: _Name | None = Field(None, description="Only this topic, with a group for each message.")
+
+
 class ScheduleSearch(RequestModel):
     """The parameters of a list of schedules."""
 
@@ -306,6 +326,15 @@ class TopicList(BaseModel):
     """The topics that are paused or were active in the last 24 hours."""
 
     topics: list[TopicOverview]
+
+
+class TopicDetails(BaseModel):
+    """The counts, limits and holds of a topic."""
+
+    counts: TopicOverview
+    limits: TopicLimits
+    holds: TopicHolds | None
+    reasons: list[Reason] = Field(description="Everything that holds its jobs back now.")
 
 
 class HolderList(BaseModel):

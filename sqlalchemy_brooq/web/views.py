@@ -19,16 +19,19 @@ from flask.typing import ResponseReturnValue
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, MatchCounts, QueryTimeout
+from sqlalchemy_brooq.admin.topics import TopicStatus
 from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
-from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
+from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, current_backend
 from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
-from sqlalchemy_brooq.web.forms import BulkForm, Pagination, SearchForm
-from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, validate
+from sqlalchemy_brooq.web.forms import BulkForm, LimitsForm, Pagination, SearchForm
+from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, TopicParams, validate
+from sqlalchemy_brooq.web.topics import TopicOrder, TopicRow, counted_jobs_url
 
 PAGE_SIZE: Final = 50
 TOPICS_PER_PAGE: Final = 25
@@ -42,6 +45,13 @@ _MESSAGES: Final = SKIP_MESSAGES | {
     "already-replayed": "The job was already replayed. This is the existing replay.",
     "expedited": "The job was made ready. Pauses and limits still apply.",
 }
+_TOPIC_MESSAGES: Final = {
+    "pause": "Topic paused. Jobs that are processing continue.",
+    "resume": "Topic resumed.",
+    "limited": "Override saved. Workers obey it within two seconds.",
+    "cleared": "Override cleared. The limits in the code apply again.",
+}
+_CHART_BUCKETS: Final = {"hour": (timedelta(hours=1), 60), "day": (timedelta(days=1), 48)}
 
 _GetContext = Callable[..., dict[str, Any]]
 
@@ -56,7 +66,9 @@ def _configure_templates(state: BlueprintSetupState) -> None:
     environment.tests["timeout"] = lambda value: isinstance(value, QueryTimeout)
     environment.globals.update(
         Chart=charts.Chart,
+        DurationChart=charts.DurationChart,
         Sparkline=charts.Sparkline,
+        counted_jobs_url=counted_jobs_url,
         now=lambda: datetime.now(UTC),
         timedelta=timedelta,
         version=__version__,
@@ -68,6 +80,7 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         max_reason_length=MAX_REASON_LENGTH,
         max_due_count=stats.MAX_DUE_COUNT,
         max_failures=stats.MAX_FAILURES,
+        max_failure_groups=stats.MAX_FAILURE_GROUPS,
         topics_per_page=TOPICS_PER_PAGE,
         too_large=TOO_LARGE,
     )
@@ -96,10 +109,32 @@ def overview() -> str:
 
 @views.post("/topics/<any(pause, resume):action>")
 def change_topic(action: str) -> ResponseReturnValue:
-    """Pause or resume a topic, and return to the same page of topics."""
+    """Pause or resume a topic, and return to its page or to the same page of topics."""
     topic = request.form.get("topic", "")
     current_backend().set_paused(topic, current_user(), paused=action == "pause", attribution=_read_attribution())
-    return redirect(url_for(".overview", page=request.args.get("page", type=int)), HTTPStatus.SEE_OTHER)
+    if request.args.get("back") == "topic":
+        return redirect(url_for(".topic", name=topic, note=action), HTTPStatus.SEE_OTHER)
+    page, order = request.args.get("page", type=int), TopicOrder.parse(request.args)
+    return redirect(url_for(".overview", page=page, sort=order.param), HTTPStatus.SEE_OTHER)
+
+
+@views.get("/topic")
+def topic() -> str:
+    """Show a topic: its counts, limits, failures and durations, and what holds it back."""
+    return _render_topic()
+
+
+@views.post("/topic/limits")
+def limit_topic() -> ResponseReturnValue:
+    """Replace or clear the override of a topic's limits."""
+    name, form = _read_topic(), LimitsForm.parse(request.form)
+    try:
+        limits = form.to_limits()
+        current_backend().set_limits(name, current_user(), **limits, reason=_read_attribution().reason)
+    except (InvalidQuery, InvalidJob) as error:
+        return _render_topic(form, str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
+    note = "limited" if any(limits.values()) else "cleared"
+    return redirect(url_for(".topic", name=name, note=note), HTTPStatus.SEE_OTHER)
 
 
 @views.get("/workers")
@@ -216,17 +251,40 @@ def logout() -> ResponseReturnValue:
 
 @_live_section("summary", "/parts/summary")
 def _summary_context() -> dict[str, Any]:
-    topics = _catch_timeout(current_backend().list_topics)
-    holders, page = _catch_timeout(current_backend().list_holders), request.args.get("page", type=int)
-    return {"topics": topics, "holders": holders, "requested_page": page, **_activity_context()}
+    backend, order = current_backend(), TopicOrder.parse(request.args)
+    return {
+        "topics": _catch_timeout(lambda: order.sort(map(TopicRow, backend.list_topics()))),
+        "order": order,
+        "requested_page": request.args.get("page", type=int),
+        "holders": _catch_timeout(backend.list_holders),
+        "invalid_schedules": _catch_timeout(backend.list_invalid_schedules),
+        **_activity_context(),
+    }
+
+
+@_live_section("topic", "/parts/topic")
+def _topic_context() -> dict[str, Any]:
+    backend, name = current_backend(), _read_topic()
+    return {
+        "topic": name,
+        "row": _catch_timeout(lambda: TopicRow(backend.count_topic(name))),
+        "status": _catch_timeout(backend.get_topic_status, name),
+        "is_valid_topic": _is_valid_topic(name),
+    }
+
+
+@_live_section("durations", "/parts/durations")
+def _durations_context() -> dict[str, Any]:
+    name, query = _read_topic(), current_backend().get_durations
+    periods = {f"{period}_durations": _catch_timeout(query, *size, name) for period, size in _CHART_BUCKETS.items()}
+    return {"topic": name, **periods}
 
 
 @_live_section("activity", "/parts/activity")
 def _activity_context() -> dict[str, Any]:
-    return {
-        "last_hour": _catch_timeout(current_backend().get_throughput, timedelta(hours=1), buckets=60),
-        "last_day": _catch_timeout(current_backend().get_throughput, timedelta(days=1), buckets=48),
-    }
+    name, query = _read_optional_topic(), current_backend().get_throughput
+    periods = {f"last_{period}": _catch_timeout(query, *size, name) for period, size in _CHART_BUCKETS.items()}
+    return {"topic": name, **periods}
 
 
 @_live_section("running", "/parts/running")
@@ -238,7 +296,8 @@ def _running_context() -> dict[str, Any]:
 
 @_live_section("failures", "/parts/failures")
 def _failures_context() -> dict[str, Any]:
-    return {"failures": _catch_timeout(current_backend().list_failures)}
+    name = _read_optional_topic()
+    return {"topic": name, "failures": _catch_timeout(current_backend().list_failures, name)}
 
 
 @_live_section("retention", "/retention/part")
@@ -276,6 +335,29 @@ def _job_context(job_id: UUID) -> dict[str, Any]:
 def _schedules_context() -> dict[str, Any]:
     search = validate(ScheduleSearch, _schedule_params())
     return {"params": _schedule_params(), "page": _catch_timeout(current_backend().list_schedules, search)}
+
+
+def _render_topic(form: LimitsForm | None = None, error: str | None = None) -> str:
+    context = _topic_context() | _failures_context() | _durations_context() | _activity_context()
+    if form is None and isinstance(status := context["status"], TopicStatus):
+        form = LimitsForm.from_override(status.limits.override)
+    message = _TOPIC_MESSAGES.get(request.args.get("note", ""))
+    return render_template("topic.html", form=form, error=error, message=message, **context)
+
+
+def _read_topic() -> str:
+    return validate(TopicParams, {"name": request.args.get("name", "")}).name
+
+
+def _read_optional_topic() -> str | None:
+    return _read_topic() if "name" in request.args else None
+
+
+def _is_valid_topic(name: str) -> bool:
+    """Return whether *name* can be paused and limited. Plain SQL can give a job any topic."""
+    with suppress(InvalidJob):
+        return bool(validate_topic(name))
+    return False
 
 
 def _schedule_params() -> dict[str, Any]:

@@ -46,7 +46,7 @@ def test_healthy_database_passes(engine: Engine) -> None:
     assert {finding.level for finding in findings} == {Level.OK}
     assert [finding.check for finding in findings] == [
         *("database", "version", "clock", "schema", "indexes", "privileges", "claim", "topics"),
-        *("workers", "ready jobs", "leases", "requeues"),
+        *("workers", "ready jobs", "leases", "requeues", "schedules"),
         *("autovacuum", "dead rows", "old transactions", "wake-up"),
     ]
 
@@ -253,6 +253,7 @@ def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     assert findings_for(engine, "ready jobs") == []
     insert_jobs(engine, "failed", topic="busy", available_at="now() - interval '11 min'")
     insert_jobs(engine, "processing", topic="busy", count=2)
+    insert_worker(engine, topics=["busy"])
     insert_jobs(engine, "pending", topic="mail", count=2, available_at="now() - interval '3 h'")
     insert_jobs(engine, "pending", topic="odd\n one", available_at="'-infinity'")
 
@@ -267,6 +268,27 @@ def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     assert "/healthz" in problem.advice[1]
     assert invoke("check", url=database_url).code == 1
     assert "busy (" not in invoke("check", "--long-wait", "20m", url=database_url).out
+
+
+def test_late_topic_with_a_worker_is_blamed_on_its_limit(engine: Engine) -> None:
+    insert_jobs(engine, "pending")
+    insert_worker(engine, limits={"t": {"rate_limit": "5/s"}})
+
+    problem = single_problem(engine, "ready jobs")
+
+    assert problem.text.endswith("0 running, rate_limit=5/s)")
+    assert "brooq-worker limit" in problem.advice[0]
+    assert "start a worker" not in str(problem.advice)
+
+
+def test_invalid_schedule(engine: Engine) -> None:
+    run_sql(
+        engine,
+        "INSERT INTO brooq_schedule (name, topic, cron, last_error, paused)"
+        " VALUES ('nightly', 't', 'x', 'bad cron', false), ('off', 't', 'x', 'bad cron', true)",
+    )
+
+    assert re.search("'nightly' is invalid.*bad cron", single_problem(engine, "schedules").text)
 
 
 def test_unhandled_ready_jobs_are_reported_once(engine: Engine) -> None:
@@ -331,6 +353,7 @@ def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -
         ("ready jobs", Level.UNKNOWN),
         ("leases", Level.UNKNOWN),
         ("requeues", Level.UNKNOWN),
+        ("schedules", Level.UNKNOWN),
     ]
     assert "failed: " in findings[2].text
     assert "permission denied for table job" in findings[2].text

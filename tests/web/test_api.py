@@ -44,6 +44,7 @@ def test_list_topics(engine: Engine, api: ApiClient) -> None:
     zeros = {"done": 0, "dead": 0, "canceled": 0}
     unknown = {"failure_share_last_hour": None, "failure_share_last_day": None, "pause": None, "override": None}
     counts = {"ready": 4, "scheduled": 1, "blocked": 0, "in_flight": 0, "failed": 1, "paused": False, "unserved": True}
+    counts |= {"failed_scheduled": 0, "replayed_last_hour": 0, "held": False, "held_keys": 0}
     assert a == {"topic": "a", **counts, "last_hour": zeros, "last_day": zeros, **unknown}
     assert (b["in_flight"], b["failure_share_last_hour"], b["failure_share_last_day"]) == (2, 0.25, 5 / 8)
     assert (b["last_hour"], b["last_day"]) == ({**zeros, "done": 3, "dead": 1}, {**zeros, "done": 3, "dead": 5})

@@ -107,9 +107,9 @@ def test_topics_are_paginated(engine: Engine, api: ApiClient) -> None:
 
     pages = [api.get_page(f"/parts/summary{query}") for query in ("", "?page=2", "?page=99", "?page=-1", "?page=x")]
 
-    assert [page.count('class="topic"') for page in pages] == [25, 5, 5, 25, 25]
+    assert [page.count('class="topic" id="topic-') for page in pages] == [25, 5, 5, 25, 25]
     assert 'hx-get="/parts/summary?page=2"' in pages[1]
-    assert "ready jobs of <code>t39</code>." in pages[0]
+    assert "ready jobs of t39." in re.sub("<.+?>", "", pages[0])
 
 
 def test_empty_topic_list_is_rejected(engine: Engine, api: ApiClient) -> None:

@@ -43,7 +43,16 @@ def test_masked_value_appears_nowhere(engine: Engine, mask: str) -> None:
     client = ApiClient(engine, masks=[mask])
 
     assert VALUE in ApiClient(engine).get_page(f"/jobs/{job_id}")
-    for path in ("/", "/jobs", f"/jobs/{job_id}", listing, f"/api/jobs/{job_id}"):
+    for path in (
+        "/",
+        "/topic?name=t",
+        "/api/failures",
+        "/api/failures?topic=t",
+        "/jobs",
+        f"/jobs/{job_id}",
+        listing,
+        f"/api/jobs/{job_id}",
+    ):
         assert VALUE not in client.get_page(path), path
 
 

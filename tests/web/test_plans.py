@@ -112,6 +112,11 @@ def test_queries_use_partial_indexes(checker: PlanChecker) -> None:
     checker.check(lambda: checker.uncached().get_throughput(HOUR, 60))
     checker.check(lambda: checker.uncached().get_throughput(DAY, 48))
     checker.check(lambda: checker.uncached().get_throughput(DAY, 48, "history-3"))
+    checker.check(lambda: checker.uncached().count_topic("history-3"))
+    checker.check(lambda: checker.uncached().get_topic_status("history-3"))
+    checker.check(lambda: checker.uncached().list_failures("history-3"))
+    checker.check(lambda: checker.uncached().get_durations(DAY, 48, "history-3"))
+    checker.check(lambda: checker.uncached().get_durations(DAY * 30, 48, "history-3"), max_pages=2 * MAX_PAGES)
 
 
 def test_later_pages_use_partial_indexes(checker: PlanChecker) -> None:

@@ -119,7 +119,7 @@ def test_not_found_page(engine: Engine, path: str) -> None:
 def test_pages_and_their_partials_render(engine: Engine, client: FlaskClient) -> None:
     job_paths = [f"/jobs/{insert_jobs(engine, state.value)[0]}" for state in JobState]
 
-    for path in ("/", "/jobs", "/retention", *job_paths):
+    for path in ("/", "/topic?name=t", "/jobs", "/retention", *job_paths):
         page = client.get(path)
         assert page.status_code == 200
         for url in re.findall(r'hx-get="([^"]+)"', page.text):

@@ -156,6 +156,11 @@ def error_type() -> ColumnElement[str]:
     return func.btrim(func.substring(JOB.c.last_error, "^[^:\n]{1,100}"))
 
 
+def has_replay() -> ColumnElement[bool]:
+    """Match jobs that have been replayed."""
+    return exists().where(_IS_REPLAY).correlate(JOB)
+
+
 def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None = None) -> AnySelect:
     """Select a job with its optional columns, its metadata, its replay and its hook."""
     meta = ("chained_by", "replays", "schedule", "scheduled_at", HOOK_FOR)
@@ -245,7 +250,7 @@ def matching(where: Conditions, limit: int | None = None, *, for_replay: bool = 
 
     Replays are only looked up if *for_replay*; otherwise ``is_replayed`` is false.
     """
-    is_replayed = exists().where(_IS_REPLAY).correlate(JOB) if for_replay else false()
+    is_replayed = has_replay() if for_replay else false()
     statement = select(JOB.c.id, JOB.c.state, is_replayed.label("is_replayed"), _STARTS_HOOK).where(*where)
     return statement.order_by(JOB.c.id) if limit is None else statement.limit(limit)
 

@@ -131,8 +131,7 @@ def renew_declared() -> Executable:
 
 def page(prefix: str, after: str | None, limit: int, *, payload: bool) -> AnySelect:
     """Select the schedules whose name starts with *prefix*, in the order of their names."""
-    inactive = (_C.paused, "paused"), (~IS_DECLARED, "undeclared"), (_C.last_error.is_not(None), "invalid")
-    status = case(*inactive, else_="active")
+    status = _status()
     rows = select(
         *_DEFINITION,
         *(_as_text("payload") if payload else ()),
@@ -143,6 +142,16 @@ def page(prefix: str, after: str | None, limit: int, *, payload: bool) -> AnySel
     )
     rows = rows.where(_C.name.startswith(prefix, autoescape=True), _C.name > (after or ""))
     return rows.order_by(_C.name).limit(limit)
+
+
+def invalid() -> AnySelect:
+    """Select the schedules that should fire but cannot, in the order of their names: (name, last_error)."""
+    return select(_C.name, _C.last_error).where(_status() == "invalid").order_by(_C.name)
+
+
+def _status() -> ColumnElement[str]:
+    inactive = (_C.paused, "paused"), (~IS_DECLARED, "undeclared"), (_C.last_error.is_not(None), "invalid")
+    return case(*inactive, else_="active")
 
 
 def lateness() -> AnySelect:

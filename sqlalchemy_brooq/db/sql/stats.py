@@ -9,7 +9,8 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import case, cast, func, literal_column, select, true, union_all
+from sqlalchemy import case, cast, false, func, literal_column, null, select, true, union_all
+from sqlalchemy.dialects.postgresql import aggregate_order_by, array_agg
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
 from sqlalchemy.sql.visitors import replacement_traverse
 from sqlalchemy.types import Float
@@ -25,13 +26,17 @@ from sqlalchemy_brooq.db.sql.common import (
     state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
-from sqlalchemy_brooq.db.sql.jobs import distinct_topics, error_type, match_states, match_topics
-from sqlalchemy_brooq.db.sql.workers import served_topics
+from sqlalchemy_brooq.db.sql.jobs import distinct_topics, error_type, has_replay, match_states, match_topics
+from sqlalchemy_brooq.db.sql.workers import served_topics, worker_gone
 from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, PRIORITIES, TERMINAL, JobState
 
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
+MAX_SAMPLE_LENGTH: Final = 200
+_FAILURE_STATES: Final = (JobState.FAILED, JobState.DEAD)
+_FIXED_START: Final = r"^[^ ]*(?: +(?:[^ 0-9@/]+|[^ 0-9@/]*[1-5][0-9][0-9][^ 0-9@/]*)(?= |$))*"
+"""The words of an error before the first path, email address, or number that is not an HTTP status."""
 
 
 def waiting(topics: Collection[str] = ()) -> AnySelect:
@@ -40,6 +45,12 @@ def waiting(topics: Collection[str] = ()) -> AnySelect:
     groups = {"ready": is_ready, "scheduled": ~is_ready & ~blocked(), "blocked": blocked()}
     counts = (func.count().filter(condition).label(name) for name, condition in groups.items())
     return _by_topic(topics, *counts, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
+
+
+def count_failed_scheduled() -> ColumnElement[int]:
+    """Return an extra column for `waiting`: how many of the scheduled jobs are failed."""
+    is_delayed = in_states({JobState.FAILED}), JOB.c.available_at > func.now()
+    return func.count().filter(*is_delayed).label("failed_scheduled")
 
 
 def in_flight(topics: Collection[str] = ()) -> AnySelect:
@@ -51,6 +62,12 @@ def finished(topics: Collection[str], period: timedelta) -> AnySelect:
     """Count jobs that finished within the last *period*: (topic, done, dead, canceled)."""
     counts = _by_topic(topics, *map(_count_state, FINISHED_STATES))
     return counts.where(in_states(TERMINAL), JOB.c.updated_at > func.now() - period)
+
+
+def replayed_last_hour(topics: Collection[str]) -> AnySelect:
+    """Count the jobs that died within the last hour and have been replayed: (topic, replayed_last_hour)."""
+    died = in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - timedelta(hours=1)
+    return _by_topic(topics, func.count().filter(has_replay()).label("replayed_last_hour")).where(*died)
 
 
 def dead(topics: Collection[str] = ()) -> AnySelect:
@@ -89,6 +106,12 @@ def ready_ages() -> AnySelect:
     return select(topics.c.topic, _age(func.least(*by_priority))).where(topics.c.topic.is_not(None))
 
 
+def ready_age(topic: str) -> AnySelect:
+    """Like `ready_ages` for one topic, but without a row if none of its jobs is ready."""
+    ages = ready_ages().subquery()
+    return select(ages).where(ages.c.topic == topic, ages.c.seconds.is_not(None))
+
+
 def backlog_ages() -> AnySelect:
     """Like `ready_ages`, without the paused and held topics, whose jobs are meant to wait."""
     ages = ready_ages().subquery()
@@ -96,8 +119,10 @@ def backlog_ages() -> AnySelect:
 
 
 def paused(topics: Collection[str] = ()) -> AnySelect:
-    """Select the paused topics in order: (topic, paused)."""
-    statement = select(PAUSE.c.topic, true().label("paused"), PAUSE.c.paused_by, PAUSE.c.reason).order_by(PAUSE.c.topic)
+    """Select the paused topics in order: (topic, paused, paused_by, reason, paused_at, as_of)."""
+    times = clamp_timestamp(PAUSE.c.paused_at).label("paused_at"), func.now().label("as_of")
+    statement = select(PAUSE.c.topic, true().label("paused"), *PAUSE.c["paused_by", "reason"], *times)
+    statement = statement.order_by(PAUSE.c.topic)
     return statement.where(PAUSE.c.topic.in_(topics)) if topics else statement
 
 
@@ -122,18 +147,35 @@ def often_requeued(times: int, limit: int) -> AnySelect:
     return jobs.order_by(JOB.c.requeues.desc(), JOB.c.id).limit(limit)
 
 
-def failure_groups(period: timedelta, max_jobs: int, limit: int) -> AnySelect:
-    """Group up to *max_jobs* retrying jobs, and as many that died within *period*, largest group first.
+def failure_groups(
+    topics: Collection[str], period: timedelta, max_jobs: int, limit: int, *, by_message: bool
+) -> AnySelect:
+    """Group up to *max_jobs* failed jobs, and as many that died within *period*, by topic and exception type.
 
-    The columns are (topic, error_type, failed, dead, latest, as_of).
+    The columns are (topic, error_type, failed, dead, replayed, prefix, messages, sample, latest, as_of). The groups
+    with the most jobs that have no replay come first. If *by_message*, a group also has only one ``prefix``.
     """
-    jobs = select(*JOB.c["topic", "state", "updated_at"], error_type().label("error_type")).limit(max_jobs)
-    died = jobs.where(in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - period)
-    job = union_all(jobs.where(in_states({JobState.FAILED})), died.order_by(JOB.c.updated_at.desc())).subquery().c
-    counts = (func.count().filter(job.state == state_literal(state)) for state in (JobState.FAILED, JobState.DEAD))
-    group = job.topic, job.error_type
-    groups = select(*group, *counts, clamp_timestamp(func.max(job.updated_at)), func.now()).where(job.error_type != "")
-    return groups.group_by(*group).order_by(func.count().desc(), *group).limit(limit)
+    line = func.left(func.split_part(JOB.c.last_error, "\n", 1), MAX_SAMPLE_LENGTH).label("line")
+    jobs = select(*JOB.c["topic", "state", "updated_at"], error_type().label("error_type"), line)
+    jobs = jobs.where(*match_topics(topics)).limit(max_jobs)
+    failed = jobs.add_columns(false().label("is_replayed")).where(in_states({JobState.FAILED}))
+    died = jobs.add_columns(has_replay()).where(in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - period)
+    both = union_all(failed, died.order_by(JOB.c.updated_at.desc())).subquery()
+    job = select(both, func.rtrim(func.substring(both.c.line, _FIXED_START), ":").label("prefix")).subquery().c
+    group = [job.topic, job.error_type, job.prefix] if by_message else [job.topic, job.error_type]
+    groups = select(
+        job.topic,
+        job.error_type,
+        *(func.count().filter(job.state == state_literal(state)).label(state) for state in _FAILURE_STATES),
+        func.count().filter(job.is_replayed).label("replayed"),
+        (job.prefix if by_message else null()).label("prefix"),
+        func.count(job.prefix.distinct()).label("messages"),
+        array_agg(aggregate_order_by(job.line, job.is_replayed, job.updated_at.desc()))[1].label("sample"),
+        clamp_timestamp(func.max(job.updated_at)).label("latest"),
+        func.now().label("as_of"),
+    )
+    order = func.count().filter(~job.is_replayed).desc(), func.count().desc(), *group
+    return groups.where(job.error_type != "").group_by(*group).order_by(*order).limit(limit)
 
 
 def sampled(statement: AnySelect, fraction: float) -> Any:
@@ -158,17 +200,23 @@ def throughput(topics: Collection[str], start: datetime, width: timedelta) -> An
     return select(counts.c.topic, counts.c.state, seconds, counts.c.jobs)
 
 
-def lease_holders() -> AnySelect:
-    """Summarize the leases of each worker: (worker, leases, oldest, until, expired, as_of)."""
+def lease_holders(topics: Collection[str] = ()) -> AnySelect:
+    """Summarize the leases of each worker: (worker, leases, oldest, until, expired, is_gone, as_of)."""
     summary = select(
         JOB.c.locked_by.label("worker"),
         func.count().label("leases"),
         clamp_nullable(func.min(JOB.c.claimed_at)).label("oldest"),
         clamp_timestamp(func.min(JOB.c.locked_until)).label("until"),
         func.count().filter(JOB.c.locked_until < func.now()).label("expired"),
+        func.bool_or(worker_gone()).label("is_gone"),
         func.now().label("as_of"),
     )
-    return summary.where(leased()).group_by(JOB.c.locked_by).order_by(JOB.c.locked_by)
+    return summary.where(leased(), *match_topics(topics)).group_by(JOB.c.locked_by).order_by(JOB.c.locked_by)
+
+
+def abandoned_job(topic: str) -> AnySelect:
+    """Select the ID of the job of *topic* whose worker is gone and whose lease expires first."""
+    return select(JOB.c.id).where(worker_gone(), JOB.c.topic == topic).order_by(JOB.c.locked_until).limit(1)
 
 
 def expired_leases(grace: timedelta) -> AnySelect:

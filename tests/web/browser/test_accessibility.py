@@ -46,6 +46,7 @@ MAIN_PAGES: Final = {
     "/": ("dashboard-overview", 820),
     "/jobs?state=dead&state=canceled&clock=ended&within=1d": ("dashboard-jobs", 800),
     f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", 1000),
+    "/topic?name=email.send": ("dashboard-topic", 1100),
 }
 OTHER_PAGES: Final = (
     f"/jobs/{RUNNING_JOB_ID}",
@@ -110,7 +111,9 @@ def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_p
     page.locator("#last-hour-data summary").click()
     expect(page.locator("#last-hour-data")).to_contain_text("No finished jobs.")
 
-    page.get_by_role("link", name="email.send").click()
+    page.click("#topic-2")
+    expect(page.get_by_role("heading", level=1)).to_have_text("email.send")
+    page.click("#topic-jobs")
     expect(page.locator("#results-title")).to_have_text("1 job")
     page.locator("#results .id").first.click()
     page.click("#cancel")
@@ -156,6 +159,9 @@ def test_query_timeouts_are_explained(engine: Engine, serve: Serve, open_page: O
         for selector in ("#summary", "#activity", "#running", "#failures", "#dead"):
             expect(page.locator(selector)).to_contain_text("took longer than 30ms")
         assert find_violations(page) == []
+        page.goto(f"{base_url}/topic?name=t")
+        for selector in ("#obstacles", "#failures", "#durations"):
+            expect(page.locator(selector)).to_contain_text("took longer than 30ms")
         page.goto(f"{base_url}/retention")
         expect(page.locator("#retention")).to_contain_text("took longer than 30ms")
         page.goto(f"{base_url}/jobs")
@@ -202,9 +208,11 @@ def test_keyboard_navigation(engine: Engine, serve: Serve, open_page: OpenPage) 
     expect(page.locator(".skip")).to_be_in_viewport()
     page.keyboard.press("Enter")
     page.keyboard.press("Tab")
-    assert focused_element(page) == "topic-1"
+    assert focused_element(page) == "unserved-1"
     outline = page.evaluate("getComputedStyle(document.activeElement).outlineStyle")
     assert outline == "solid"
+    page.keyboard.press("Enter")
+    page.locator("#topic-jobs").focus()
     page.keyboard.press("Enter")
 
     expect(page.locator("#results-title")).to_have_text("3 jobs")

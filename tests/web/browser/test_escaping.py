@@ -91,13 +91,20 @@ def test_job_data_is_escaped(engine: Engine, serve: Serve, open_page: OpenPage) 
         assert page.locator("main img, main script").count() == 0
         assert page.locator("#payload *:not(.codepoint), #error *:not(.codepoint)").count() == 0
         assert_no_overflow(page)
+    for job in jobs[:2]:
+        page.goto(f"{base_url}/topic?{urlencode({'name': job['topic']})}")
+        assert page.locator("main img, main script, main base").count() == 0
+        assert_no_overflow(page)
     page.goto(f"{base_url}/workers")
     expect(page.locator(".live-workers")).to_contain_text(ATTACKS["image"])
     assert_no_overflow(page)
     page.goto(f"{base_url}/jobs")
     assert_no_overflow(page)
     page.goto(base_url)
-    page.get_by_role("link", name=ATTACKS["script"], exact=True).click()
+    page.locator(".topics").get_by_role("link", name=ATTACKS["script"], exact=True).click()
+    expect(page.get_by_role("heading", level=1)).to_have_text(ATTACKS["script"])
+    assert_no_overflow(page)
+    page.click("#topic-jobs")
     expect(page.locator("#results-title")).to_have_text("1 job")
     expect(page.locator("#filter-topic")).to_have_value(ATTACKS["script"])
     page.click("#cancel-matching")

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.web import Role
-from tests.support.browser import BROWSER_MARKS, OpenPage, Serve, refresh_until
+from tests.support.browser import BROWSER_MARKS, PHONE, OpenPage, Serve, refresh_until
 from tests.support.incident import SMTP_ERROR, failed_attempt, insert_worker, update_job
 from tests.support.rows import insert_jobs
 
@@ -21,7 +21,7 @@ def test_pause_inspect_and_retry(engine: Engine, serve: Serve, open_page: OpenPa
     page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)))
 
     page.get_by_role("button", name="Pause mail").click()
-    expect(page.locator(".topics .tag")).to_have_text("paused")
+    expect(page.locator(".topics .tag")).to_have_text(["paused", "failing"])
     page.get_by_role("link", name="SMTPServerDisconnected").click()
     page.locator("#results .id").click()
     expect(page.locator("#reason")).to_contain_text("waiting for a retry")
@@ -36,7 +36,7 @@ def test_pause_inspect_and_retry(engine: Engine, serve: Serve, open_page: OpenPa
     expect(page.locator("#reason")).to_contain_text("paused")
     page.get_by_role("link", name="Overview").click()
     page.get_by_role("button", name="Resume mail").click()
-    expect(page.locator(".topics .tag")).to_have_text("no worker")
+    expect(page.locator(".topics .tag")).to_have_text(["no worker", "failing"])
     page.get_by_role("link", name="Workers", exact=True).click()
     expect(page.locator("#unserved")).to_contain_text("mail")
     insert_worker(engine, topics=["mail"])
@@ -64,3 +64,24 @@ def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve
     refresh_until(page, "#job", "3 of 4")
     page.click("#cancel")
     expect(page.locator("#attribution-canceled")).to_contain_text("(<b>duplicate</b>)")
+
+
+def test_sort_and_throttle_on_a_phone(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    insert_jobs(engine, "pending", topic="mail")
+    page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)), viewport=PHONE)
+    assert page.evaluate("document.getElementById('failures').offsetTop < document.getElementById('topics').offsetTop")
+
+    page.click("#sort-topic")
+    expect(page.locator("[aria-sort]")).to_have_text("Topic")
+    insert_jobs(engine, "done", topic="archive")
+    refresh_until(page, ".topics", "archive")
+    expect(page.locator(".topics .topic")).to_have_text(["archive", "mail"])
+
+    page.click("#topic-2")
+    page.fill("#limit-rate", "2/s")
+    insert_worker(engine, topics=["mail"])
+    refresh_until(page, "#limits", "no limits")  # the input stays
+    page.click("#limit-save")
+    expect(page.locator("#obstacles")).to_contain_text("rate_limit=2/s")
+    page.click("#limit-clear")
+    expect(page.locator("#limits")).to_contain_text("no limits")

@@ -1,0 +1,105 @@
+"""The limits and holds of one topic, and what keeps its jobs from running.
+
+The fields of the dataclass are public: the HTTP API returns them as JSON.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+from sqlalchemy_brooq.admin.details import Reason
+from sqlalchemy_brooq.admin.holds import TopicHolds
+from sqlalchemy_brooq.admin.jobs import fetch_rows
+from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
+from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.attribution import Attribution
+from sqlalchemy_brooq.config import KEY_LIMITS
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.sql import holds as holds_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql import workers as workers_sql
+from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.util.durations import largest_units
+
+
+@dataclass(frozen=True, slots=True)
+class TopicStatus:
+    """The limits and holds of a topic. `reasons` lists everything that holds its jobs back now."""
+
+    limits: TopicLimits
+    holds: TopicHolds | None
+    reasons: list[Reason]
+
+
+def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, timeout: timedelta) -> TopicStatus:
+    """Return the status of *topic*, which need not have jobs or a worker."""
+    fetch = partial(fetch_rows, transactions, timeout=timeout)
+    (limits,) = topic_limits(transactions, [topic], timeout=timeout)
+    if override := limits.override:
+        masked = redactor.redact_attribution(Attribution(override.by, override.reason), "override")
+        limits = replace(limits, override=replace(override, by=masked.by, reason=masked.reason))
+    holds = next((TopicHolds(*row) for row in fetch(holds_sql.active([topic]))), None)
+    workers = fetch(workers_sql.live(topic))
+    leases = fetch(stats_sql.lease_holders([topic]))
+    reasons = [_explain_pause(row, redactor) for row in fetch(stats_sql.paused([topic]))]
+    if holds:
+        reasons += _explain_holds(holds)
+    is_stopped = any(reason.code in ("paused", "topic_hold") for reason in reasons)
+    if not workers:
+        reasons.append(Reason("no_worker", "no worker serves this topic"))
+    elif not is_stopped and fetch(stats_sql.ready_age(topic)):
+        reasons += _explain_limits(limits.effective, workers, leases)
+    if gone := [holder for holder in leases if holder.is_gone]:
+        job_id = next((row.id for row in fetch(stats_sql.abandoned_job(topic))), None)
+        reasons.append(Reason("worker_gone", _describe_gone(gone, limits.effective), job_id))
+    return TopicStatus(limits, holds, reasons)
+
+
+def _explain_pause(pause: Any, redactor: Redactor) -> Reason:
+    attribution = redactor.redact_attribution(Attribution(pause.paused_by, pause.reason), "pause")
+    return Reason("paused", f"paused {_format_span(pause.paused_at, pause.as_of)} ago {attribution}".rstrip())
+
+
+def _explain_holds(holds: TopicHolds) -> Iterator[Reason]:
+    if holds.topic_until:
+        remaining = _format_span(holds.as_of, holds.topic_until)
+        yield Reason("topic_hold", f"a handler has put the topic on hold for another {remaining}")
+    if holds.keys_until:
+        keys, remaining = pluralize(holds.held_keys, "key"), _format_span(holds.as_of, holds.keys_until)
+        yield Reason("key_hold", f"handlers have put {keys} on hold; the last hold ends in {remaining}")
+
+
+def _explain_limits(limits: dict[str, Any], workers: Sequence[Any], leases: Sequence[Any]) -> Iterator[Reason]:
+    """Yield what holds back the ready jobs of a topic that has *workers*."""
+    by_worker = {holder.worker: holder.leases for holder in leases}
+    processing = sum(by_worker.values())
+    if (limit := limits.get("global_concurrency")) and processing >= limit:
+        yield Reason("global_concurrency", f"held by global_concurrency={limit} ({processing:,} processing)")
+    if (limit := limits.get("local_concurrency")) and all(by_worker.get(each.name, 0) >= limit for each in workers):
+        yield Reason("local_concurrency", f"held by local_concurrency={limit} on every worker")
+    if all(worker.busy >= worker.slots for worker in workers):
+        yield Reason("busy", f"all slots are busy on the {pluralize(len(workers), 'worker')} for this topic")
+    if "rate_limit" in limits:
+        yield Reason("rate_limit", f"ready jobs start no faster than rate_limit={limits['rate_limit']}")
+    for name in KEY_LIMITS:
+        if name in limits:
+            yield Reason(name, f"jobs with the same key wait for each other because of {name}={limits[name]}")
+
+
+def _describe_gone(holders: Sequence[Any], limits: dict[str, Any]) -> str:
+    count = sum(holder.leases for holder in holders)
+    who = f"the worker {holders[0].worker} is" if len(holders) == 1 else f"{len(holders):,} workers are"
+    what = pluralize(count, "job")
+    if limit := limits.get("global_concurrency"):
+        what += f" ({count:,} of {pluralize(limit, 'slot')} of global_concurrency)"
+    until, now = min(holder.until for holder in holders), holders[0].as_of
+    expiry = f"expires in {_format_span(now, until)}" if until > now else "has expired"
+    return f"{who} gone, but still holding {what}; the first lease {expiry}"
+
+
+def _format_span(start: datetime, end: datetime) -> str:
+    return " ".join(largest_units(max(end - start, timedelta(seconds=1))))

@@ -1,0 +1,307 @@
+"""The page of a topic, and the overview's table of topics."""
+
+from __future__ import annotations
+
+import html
+import re
+from datetime import timedelta
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+from sqlalchemy import Engine
+from werkzeug.test import TestResponse
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.admin import durations
+from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.web import Role, auth, create_app
+from tests.support.catalogs import run_sql
+from tests.support.incident import insert_child, insert_worker
+from tests.support.rows import insert_jobs
+from tests.support.web import CSRF_TOKEN, READ_TOKEN, ApiClient, bearer
+
+LATER = "now() + interval '1 h'"
+PAGE = "/topic?name=t"
+MARKUP = "<img src=x>"
+
+
+@pytest.fixture
+def api(engine: Engine) -> ApiClient:
+    return ApiClient(engine, statement_timeout=timedelta(seconds=30))
+
+
+def submit(api: ApiClient, path: str, **fields: str) -> TestResponse:
+    return api.app.test_client().post(path, data=fields, headers=bearer(), follow_redirects=True)
+
+
+def link(page: str, element_id: str) -> str:
+    (url,) = re.findall(f'id="{element_id}"[^>]* href="(.+?)"', page)
+    return html.unescape(url).partition("#")[0]
+
+
+def listed_jobs(api: ApiClient, page: str, element_id: str) -> set[str]:
+    return set(re.findall('id="row-(.+?)"', api.get_page(link(page, element_id))))
+
+
+def plain(page: str) -> str:
+    return " ".join(html.unescape(re.sub("<.+?>", "", page)).split())
+
+
+def topic_headings(page: str) -> list[str]:
+    return list(map(plain, re.findall('<a class="topic" id="topic-.+?</th>', page)))
+
+
+def reasons(api: ApiClient) -> dict[str, str]:
+    return {reason["code"]: reason["text"] for reason in api.get("topic?name=t")["reasons"]}
+
+
+# The page of a topic
+
+
+@pytest.mark.parametrize("name", ["a.b", "..", "/a//b/", f"a&b=c#d {MARKUP}"])
+def test_any_topic_has_a_page(engine: Engine, api: ApiClient, name: str) -> None:
+    insert_jobs(engine, "dead", topic=name, last_error=f"'E: {MARKUP} 1 {MARKUP}'")
+
+    page = api.get_page(link(api.get_page("/"), "topic-1"))
+
+    assert f"<h1>{html.escape(name)}</h1>" in page
+    assert MARKUP not in page
+    assert len(listed_jobs(api, page, "failure-1")) == 1
+    assert ('id="controls"' in page) == (name == "a.b")
+    assert api.get(f"topic?{urlencode({'name': name})}")["counts"]["last_hour"]["dead"] == 1
+
+
+@pytest.mark.parametrize("path", ["/topic", "/topic?name=", "/topic?name=%00", "/api/topic", "/api/durations"])
+def test_topic_is_required(api: ApiClient, path: str) -> None:
+    assert api.app.test_client().get(path, headers=bearer()).status_code == 422
+
+
+def test_durations_are_shown(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    insert_jobs(engine, "done", count=61)
+    monkeypatch.setattr(durations, "MAX_JOBS_READ", 60)
+
+    page = plain(api.get_page(PAGE))
+
+    assert page.count("Run timep50 2mp95 2m") == page.count("Waiting timep50 3mp95 3m") == 2
+    assert "only the latest 1 job per 30 minutes were read" in page
+    assert api.get("durations?topic=t&period=1d&buckets=2")["total"]["run_p95_seconds"] == 120
+
+
+@pytest.mark.parametrize("query", ["get_durations", "get_topic_status", "count_topic", "list_failures"])
+def test_timeout_spares_the_other_panels(api: ApiClient, monkeypatch: pytest.MonkeyPatch, query: str) -> None:
+    def time_out(*_: Any) -> None:
+        raise QueryTimeout("too slow")
+
+    monkeypatch.setattr(f"sqlalchemy_brooq.web.backend.Backend.{query}", time_out)
+
+    page = api.get_page(PAGE)
+
+    assert 1 <= page.count("Too slow.") <= 2
+    assert "Pause topic" in page
+
+
+def test_limits_and_slots_hold_ready_jobs_back(engine: Engine, api: ApiClient) -> None:
+    assert list(reasons(api)) == ["no_worker"]
+    limits = {"global_concurrency": 2, "local_concurrency": 1, "rate_limit": "5/s", "fifo": True}
+    insert_worker(engine, slots=1, limits={"t": limits})
+    assert reasons(api) == {}
+    insert_jobs(engine, "pending")
+    assert list(reasons(api)) == ["rate_limit", "fifo"]
+
+    (abandoned, _) = insert_jobs(engine, "processing", count=2)
+    run_sql(engine, f"UPDATE job SET locked_by = '{MARKUP}' WHERE id = '{abandoned}'")
+
+    assert reasons(api).keys() == {*limits, "busy", "worker_gone"}
+    assert f"{MARKUP} is gone, but still holding 1 job (1 of 2 slots" in reasons(api)["worker_gone"]
+    assert link(api.get_page(PAGE), "obstacle-worker_gone") == f"/jobs/{abandoned}"
+    assert MARKUP not in api.get_page(PAGE) + api.get_page("/")
+    assert {each["worker"]: each["is_gone"] for each in api.get("holders")["holders"]} == {MARKUP: True, "w1": False}
+    assert plain(api.get_page("/parts/running")).count(f"gone {MARKUP}") == 2
+
+
+def test_holds_are_shown(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine)
+    run_sql(engine, f"INSERT INTO brooq_hold VALUES ('t', {LATER})")
+    run_sql(engine, f"INSERT INTO brooq_key VALUES (1, 't', {LATER}, true), (2, 't', {LATER}, true)")
+
+    assert list(reasons(api)) == ["topic_hold", "key_hold"]
+    assert "2 keys" in reasons(api)["key_hold"]
+    assert 'id="resume"' in api.get_page(PAGE)
+
+
+def test_pause_with_a_reason_and_resume(api: ApiClient) -> None:
+    paused = submit(api, "/topics/pause?back=topic", topic="t", reason=MARKUP).text
+
+    assert re.search(rf"Paused \w+ ago by token \({MARKUP}\)", plain(paused))
+    assert MARKUP not in paused + api.get_page("/")
+    assert "Topic resumed" in submit(api, "/topics/resume?back=topic", topic="t").text
+    assert "paused" not in reasons(api)
+
+
+def test_override_and_clear_limits(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine, limits={"t": {"rate_limit": "100/s"}})
+
+    page = submit(api, "/topic/limits?name=t", rate_limit=" 5/s ", global_concurrency="2", reason=MARKUP).text
+
+    limits = api.get("topic?name=t")["limits"]
+    assert limits["effective"] == {"rate_limit": "5/s", "global_concurrency": 2}
+    assert limits["override"]["by"].startswith("token")
+    assert limits["override"]["reason"] == MARKUP
+    assert "rate_limit 100/s override 5/s" in plain(page)
+    assert 'name="rate_limit" value="5/s"' in page
+    assert MARKUP not in page
+    assert "Override cleared" in submit(api, "/topic/limits?name=t", rate_limit="5/s", clear="1").text
+    assert api.get("topic?name=t")["limits"]["override"] is None
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("rate_limit", MARKUP),
+        *(("global_concurrency", value) for value in ("0", "1.5", "9" * 20)),
+        ("reason", "x" * 2000),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_invalid_override_is_shown_again(api: ApiClient, name: str, value: str) -> None:
+    response = submit(api, "/topic/limits?name=t", **{"rate_limit": "1/s", name: value})
+
+    assert response.status_code == 422
+    assert f'value="{html.escape(value)}"' in response.text
+    assert MARKUP not in response.text
+    assert api.get("topic?name=t")["limits"]["override"] is None
+
+
+def test_changes_need_write_access_and_a_csrf_token(engine: Engine, api: ApiClient) -> None:
+    writer, reader = (create_app(engine, anonymous=role).test_client() for role in (Role.WRITE, Role.READ))
+    fields = {"topic": "t", "rate_limit": "1/s"}
+
+    for path in ("/topic/limits?name=t", "/topics/pause?back=topic"):
+        for client, token in ((writer, ""), (writer, "y" * 22), (reader, CSRF_TOKEN)):
+            client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
+            assert client.post(path, data={**fields, "csrf_token": token}).status_code == 403
+    assert (api.get("topic?name=t")["limits"]["override"], list(reasons(api))) == (None, ["no_worker"])
+
+    assert writer.post("/topics/pause", data={**fields, "csrf_token": CSRF_TOKEN}).status_code == 303
+    assert 'method="post"' not in ApiClient(api.app, READ_TOKEN).get_page(PAGE)
+    for path in (PAGE, "/parts/topic?name=t", "/parts/durations?name=t", "/api/topic?name=t", "/api/durations?topic=t"):
+        assert api.app.test_client().get(path).status_code in (302, 401)
+
+
+def test_reasons_can_be_masked(engine: Engine) -> None:
+    with engine.begin() as connection:
+        brooq.pause(connection, "t", reason="hunter2")
+        brooq.set_limits(connection, "t", rate_limit="1/s", reason="hunter2")
+    client = ApiClient(engine, masks=["reason"])
+
+    for path in ("/", PAGE, "/api/topic?name=t"):
+        assert "hunter2" not in client.get_page(path)
+
+
+def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClient) -> None:
+    gateway = insert_jobs(engine, "dead", count=3, last_error="'HTTPError: 502 for order ' || gen_random_uuid()")
+    declined = insert_jobs(engine, "dead", count=2, last_error="'HTTPError: 402 declined'")
+    insert_jobs(engine, "dead", topic="u", last_error="'HTTPError: 402 declined'")
+
+    page = api.get_page(PAGE)
+
+    assert [(group["prefix"], group["dead"]) for group in api.get("failures?topic=t")["failures"]] == [
+        ("HTTPError: 502 for order", 3),
+        ("HTTPError: 402 declined", 2),
+    ]
+    assert listed_jobs(api, page, "failure-1") == set(map(str, gateway))
+    assert listed_jobs(api, page, "failure-2-dead") == set(map(str, declined))
+    assert link(api.get_page("/"), "failure-1-others") == PAGE
+    masked = ApiClient(engine, masks=["last_error"])
+    assert len(listed_jobs(masked, masked.get_page(PAGE), "failure-1")) == 5
+
+
+# The overview
+
+
+def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine, topics=["a-fine", "c-late", "d-held"])
+    insert_jobs(engine, "pending", topic="a-fine", available_at="now()")
+    insert_jobs(engine, "dead", topic="b-failing")
+    for topic in ("c-late", "d-held", "e-paused", "f-unserved"):
+        insert_jobs(engine, "pending", topic=topic)
+    run_sql(engine, f"INSERT INTO brooq_hold VALUES ('d-held', {LATER})")
+    run_sql(engine, "INSERT INTO brooq_pause (topic, paused_by) VALUES ('e-paused', 'ada')")
+
+    headings = [re.sub(r" \d+s$", "", heading) for heading in topic_headings(api.get_page("/"))]
+
+    assert headings == [
+        "f-unserved no worker",
+        "e-paused paused by ada",
+        "d-held held",
+        "c-late late ready for 15m",
+        "b-failing failing 1 dead",
+        "a-fine",
+    ]
+
+
+def test_sort_order_survives_paging_refresh_and_pause(engine: Engine, api: ApiClient) -> None:
+    run_sql(
+        engine,
+        "INSERT INTO job (topic, state) SELECT 't' || n, 'done' FROM generate_series(10, 39) n, generate_series(1, n)",
+    )
+
+    first = api.get_page(link(api.get_page("/"), "sort-done_hour"))
+    second = api.get_page(link(first, "topics-next"))
+
+    assert topic_headings(first) + topic_headings(second) == [f"t{n}" for n in range(39, 9, -1)]
+    refresh = html.unescape(re.findall('hx-get="(/parts/summary.*?)"', second)[0])
+    assert topic_headings(api.get_page(refresh)) == topic_headings(second)
+    pause = html.unescape(re.findall('action="(/topics/pause.*?)"', second)[0])
+    assert topic_headings(submit(api, pause, topic="t39").text) == topic_headings(second)
+    assert topic_headings(api.get_page(link(first, "sort-done_hour")))[0] == "t10"
+    assert topic_headings(api.get_page("/?sort=-troubles"))[0].startswith("t39 paused")
+
+
+def test_counts_link_to_their_jobs(engine: Engine, api: ApiClient) -> None:
+    jobs = {state: insert_jobs(engine, state) for state in ("processing", "done", "dead")}
+    jobs["ready"] = insert_jobs(engine, "pending")
+    jobs["scheduled"] = insert_jobs(engine, "pending", available_at=LATER)
+    jobs["failed"] = insert_jobs(engine, "failed", available_at=LATER)
+    jobs["blocked"] = [insert_child(engine, jobs["ready"][0])]
+    insert_jobs(engine, "done", updated_at="now() - interval '2 h'")
+
+    page = api.get_page("/")
+
+    assert page.count('<span class="tile-value">1</span>') == 6
+    for name, (job_id,) in jobs.items():
+        cell = f"{name}_hour-1" if name in ("done", "dead") else f"{name}-1"
+        assert listed_jobs(api, page, f"tile-{name}") == listed_jobs(api, page, cell) == {str(job_id)}, name
+
+
+def test_replayed_jobs_are_no_trouble(engine: Engine, api: ApiClient) -> None:
+    first, second = insert_jobs(engine, "dead", count=2, last_error="'KeyError: 7'")
+    api.post(f"jobs/{first}/replay")
+    assert "failing 1 dead" in plain(api.get_page("/"))
+    api.post(f"jobs/{second}/replay")
+
+    page = api.get_page("/")
+
+    assert "KeyError: 7 all replayed" in plain(page)
+    assert not re.search("count-dead|tile-danger|failing", page)
+    assert [(group["dead"], group["replayed"]) for group in api.get("failures")["failures"]] == [(2, 2)]
+
+
+def test_invalid_schedule_is_on_the_overview(engine: Engine, api: ApiClient) -> None:
+    run_sql(engine, f"INSERT INTO brooq_schedule (name, topic, cron, last_error) VALUES ('{MARKUP}', 't', 'x', 'bad')")
+
+    page = api.get_page("/")
+
+    assert f"1 invalid schedule cannot enqueue jobs: {MARKUP}" in plain(page)
+    assert MARKUP not in page
+
+
+def test_workers_page_shows_all_topics_with_limits(engine: Engine, api: ApiClient) -> None:
+    topics = [f"t{n}" for n in range(10, 40)]
+    insert_worker(engine, topics=topics, limits={topic: {"fifo": True} for topic in topics[-9:]})
+
+    visible, folded = api.get_page("/workers").split("<details")
+
+    assert (visible.count("fifo=True"), folded.count("fifo=True")) == (9, 0)
+    assert "21 more topics" in folded
