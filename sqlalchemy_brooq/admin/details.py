@@ -224,7 +224,7 @@ def get_details(
         row,
         **{name: _to_attribution(getattr(row, name)) for name in _ATTRIBUTIONS},
         hook=row.hook_state and RelatedJob(row.hook_id, JobState(row.hook_state)),
-        reason=_explain(fetch, row, parents, messages),
+        reason=_explain(fetch, row, parents, messages, redactor),
         scheduled_at=_parse_timestamp(row.scheduled_at),
         headers=load("headers", dict) if payload else {},
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
@@ -270,7 +270,7 @@ def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> 
 # -- why a job is not running
 
 
-def _explain(fetch: _Fetch, job: Any, parents: Relatives, messages: list[Message]) -> Reason | None:
+def _explain(fetch: _Fetch, job: Any, parents: Relatives, messages: list[Message], redactor: Redactor) -> Reason | None:
     """Return why *job*, a row of ``job_details``, is not running, or ``None`` if it is running or finished."""
     if job.state not in CLAIMABLE:
         return None
@@ -281,7 +281,7 @@ def _explain(fetch: _Fetch, job: Any, parents: Relatives, messages: list[Message
             return _explain_blocked(fetch, job, parents)
         if job.receiving is not None and job.available_at > job.as_of:
             return _explain_receiving(job, messages)
-        return _explain_delayed(job) if job.available_at > job.as_of else _explain_ready(fetch, job)
+        return _explain_delayed(job) if job.available_at > job.as_of else _explain_ready(fetch, job, redactor)
     except QueryTimeout as error:
         return Reason("unknown", f"unknown, because {error}")
 
@@ -320,7 +320,7 @@ def _time_until(time: datetime, job: Any) -> str:
     return " ".join(largest_units(time - job.as_of)) or "less than 1s"
 
 
-def _explain_ready(fetch: _Fetch, job: Any) -> Reason:
+def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
     if fetch(stats_sql.paused([job.topic])):
         return Reason("paused", "its topic is paused")
     (waits,) = fetch(holds_sql.waits(job.topic, job.concurrency_key))
@@ -334,7 +334,7 @@ def _explain_ready(fetch: _Fetch, job: Any) -> Reason:
     is_fifo = any(worker.limits.get(job.topic, {}).get("fifo") for worker in workers)
     heads = fetch(fifo_head(job.topic, job.concurrency_key)) if is_fifo else ()
     ahead = next((head.id for head in heads if head.id != job.id), None)
-    override = next(map(to_override, fetch(overrides_sql.overrides([job.topic]))), None)
+    override = next((to_override(row).redacted(redactor) for row in fetch(overrides_sql.overrides([job.topic]))), None)
     # During a deploy, workers can have different limits. Those with a free slot decide.
     free = [worker for worker in workers if worker.busy < worker.slots]
     limits = [_find_limit(worker, job.topic, override, running, ahead) for worker in free or workers]

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
+from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
@@ -43,6 +44,11 @@ class Override:
     def attribution(self) -> Attribution:
         """Who set the override, and why."""
         return Attribution(self.by, self.reason)
+
+    def redacted(self, redactor: Redactor) -> Override:
+        """Return a copy in which `by` and `reason` are masked."""
+        masked = redactor.redact_attribution(self.attribution, "override")
+        return replace(self, by=masked.by, reason=masked.reason)
 
     def __str__(self) -> str:
         """Return text such as ``rate_limit=5/s, set by ada (outage)``. It is not escaped."""

@@ -39,9 +39,7 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
     """Return the status of *topic*, which need not have jobs or a worker."""
     fetch = partial(fetch_rows, transactions, timeout=timeout)
     (limits,) = topic_limits(transactions, [topic], timeout=timeout)
-    if override := limits.override:
-        masked = redactor.redact_attribution(Attribution(override.by, override.reason), "override")
-        limits = replace(limits, override=replace(override, by=masked.by, reason=masked.reason))
+    limits = replace(limits, override=limits.override and limits.override.redacted(redactor))
     holds = next((TopicHolds(*row) for row in fetch(holds_sql.active([topic]))), None)
     workers = fetch(workers_sql.live(topic))
     leases = fetch(stats_sql.lease_holders([topic]))

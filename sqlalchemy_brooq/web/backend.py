@@ -24,7 +24,7 @@ from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
-from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution, user_label, validate_attribution
+from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
@@ -37,6 +37,7 @@ audit_log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web.audit"))
 """Its records are warnings, because an application that has not configured logging drops everything below."""
 
 _T = TypeVar("_T")
+_TopicT = TypeVar("_TopicT", stats.TopicOverview, limits.TopicLimits)
 _Selection: TypeAlias = JobQuery | Sequence[UUID]
 
 MAX_BULK_JOBS: Final = 10_000
@@ -89,12 +90,12 @@ class Backend:
     def list_topics(self) -> list[stats.TopicOverview]:
         """Return the statistics of each topic (cached)."""
         topics = self._cache.get("topics", CACHE_TTL, lambda: self._query(stats.topic_overview))
-        return list(map(self._redactor.redact_fields, topics))
+        return list(map(self._redact_topic, topics))
 
     def count_topic(self, topic: str) -> stats.TopicOverview:
         """Return the statistics of one topic (cached)."""
         (counts,) = self._cache.get(("topic", topic), CACHE_TTL, lambda: self._query(stats.topic_overview, [topic]))
-        return self._redactor.redact_fields(counts)
+        return self._redact_topic(counts)
 
     def get_topic_status(self, topic: str) -> TopicStatus:
         """Return the limits of a topic, and what holds it back."""
@@ -219,7 +220,7 @@ class Backend:
 
     def list_limits(self, topics: Collection[str] = ()) -> list[limits.TopicLimits]:
         """Return the limits of each of *topics*; by default, of all topics that have some."""
-        return self._query(limits.topic_limits, topics)
+        return list(map(self._redact_topic, self._query(limits.topic_limits, topics)))
 
     def set_limits(
         self,
@@ -228,7 +229,7 @@ class Backend:
         *,
         rate_limit: str | None = None,
         global_concurrency: int | None = None,
-        reason: str | None = None,
+        attribution: Attribution = ANONYMOUS,
     ) -> bool:
         """Replace a topic's override, or remove it if no limit is given. Return whether that changed anything."""
         values = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
@@ -236,7 +237,6 @@ class Backend:
         if problems:
             raise InvalidQuery("; ".join(problems))
         subject = f"topics={topic} {describe_limits(given) or '(override removed)'}"
-        attribution = validate_attribution(user_label(user), reason)
         return self._change("limited", subject, user, limits.change_override, topic, values, attribution, self._timeout)
 
     def list_schedules(self, search: ScheduleSearch) -> schedules.SchedulePage:
@@ -301,6 +301,10 @@ class Backend:
             log_progress(always=not logged)
         finally:
             self._cache.clear()
+
+    def _redact_topic(self, topic: _TopicT) -> _TopicT:
+        override = topic.override and topic.override.redacted(self._redactor)
+        return replace(self._redactor.redact_fields(topic), override=override)
 
     def _reject_masked_search(self, query: JobQuery) -> None:
         """Prevent users from guessing a masked value by searching for it, or for an object that contains it."""

@@ -46,6 +46,7 @@ class TopicRow:
         hour, day = counts.last_hour or {}, counts.last_day or {}
         self.topic = counts.topic
         self.paused = counts.paused
+        self.is_overridden = counts.override is not None
         self.is_stopped = bool(counts.paused or counts.held)
         self.unserved = counts.unserved
         self.ready = counts.ready

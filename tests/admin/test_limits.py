@@ -154,7 +154,7 @@ def test_api(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -
     assert change == {"changed": True, "limits": api.get("topics/t/limits")}
     assert api.get("limits") == {"topics": [change["limits"]]}
     assert change["limits"]["effective"] == {"global_concurrency": 3, "rate_limit": "5/s"}
-    assert stored(engine) == [("t", "5/s", None, "token at 127.0.0.1", "429")]
+    assert stored(engine) == [("t", "5/s", None, "token", "429")]
     for body in ({"rate_limit": "fast"}, {"global_concurrency": 0}, {"rate": "5/s"}, {"by": "eve"}):
         api.post("topics/t/limits", body, code=422)
     api.get("topics/Not%20Valid/limits", code=422)

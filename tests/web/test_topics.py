@@ -146,10 +146,10 @@ def test_override_and_clear_limits(engine: Engine, api: ApiClient) -> None:
 
     limits = api.get("topic?name=t")["limits"]
     assert limits["effective"] == {"rate_limit": "5/s", "global_concurrency": 2}
-    assert limits["override"]["by"].startswith("token")
-    assert limits["override"]["reason"] == MARKUP
+    assert (limits["override"]["by"], limits["override"]["reason"]) == ("token", MARKUP)
     assert "rate_limit 100/s override 5/s" in plain(page)
     assert 'name="rate_limit" value="5/s"' in page
+    assert topic_headings(api.get_page("/")) == ["t override"]
     assert MARKUP not in page
     assert "Override cleared" in submit(api, "/topic/limits?name=t", rate_limit="5/s", clear="1").text
     assert api.get("topic?name=t")["limits"]["override"] is None
@@ -190,13 +190,16 @@ def test_changes_need_write_access_and_a_csrf_token(engine: Engine, api: ApiClie
 
 
 def test_reasons_can_be_masked(engine: Engine) -> None:
+    insert_worker(engine)
+    (job_id,) = insert_jobs(engine, "pending")
     with engine.begin() as connection:
-        brooq.pause(connection, "t", reason="hunter2")
+        brooq.pause(connection, "u", reason="hunter2")
         brooq.set_limits(connection, "t", rate_limit="1/s", reason="hunter2")
-    client = ApiClient(engine, masks=["reason"])
+    unmasked, masked = ApiClient(engine), ApiClient(engine, masks=["reason"])
+    topics = PAGE, "/topic?name=u", "/api/topic?name=t", "/api/topic?name=u"
 
-    for path in ("/", PAGE, "/api/topic?name=t"):
-        assert "hunter2" not in client.get_page(path)
+    for path in ("/", *topics, "/api/topics", "/api/limits", f"/jobs/{job_id}"):
+        assert ["hunter2" in client.get_page(path) for client in (unmasked, masked)] == [True, False], path
 
 
 def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClient) -> None:

@@ -10,10 +10,10 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from sqlalchemy import case, cast, false, func, literal_column, null, select, true, union_all
-from sqlalchemy.dialects.postgresql import aggregate_order_by, array_agg
+from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
 from sqlalchemy.sql.visitors import replacement_traverse
-from sqlalchemy.types import Float
+from sqlalchemy.types import Float, Text
 
 from sqlalchemy_brooq.db.sql.common import (
     AnySelect,
@@ -163,6 +163,7 @@ def failure_groups(
     both = union_all(failed, died.order_by(JOB.c.updated_at.desc())).subquery()
     job = select(both, func.rtrim(func.substring(both.c.line, _FIXED_START), ":").label("prefix")).subquery().c
     group = [job.topic, job.error_type, job.prefix] if by_message else [job.topic, job.error_type]
+    lines = func.array_agg(aggregate_order_by(job.line, job.is_replayed, job.updated_at.desc()), type_=ARRAY(Text))
     groups = select(
         job.topic,
         job.error_type,
@@ -170,7 +171,7 @@ def failure_groups(
         func.count().filter(job.is_replayed).label("replayed"),
         (job.prefix if by_message else null()).label("prefix"),
         func.count(job.prefix.distinct()).label("messages"),
-        array_agg(aggregate_order_by(job.line, job.is_replayed, job.updated_at.desc()))[1].label("sample"),
+        lines[1].label("sample"),
         clamp_timestamp(func.max(job.updated_at)).label("latest"),
         func.now().label("as_of"),
     )
