@@ -46,6 +46,8 @@ QUERIES: Final = {
     "new": JobQuery(created_since=HOUR),
     "one-hour range": JobQuery(created_since=HOUR * 20, created_until=HOUR * 19),
     "older": JobQuery(created_until=HOUR * 12),
+    "changed recently": JobQuery(since=HOUR),
+    "error text": JobQuery(error="502"),
     "finished recently": JobQuery(ended_since=HOUR),
     "finished long ago": JobQuery(ended_since=DAY * 11, ended_until=DAY * 10),
 }
