@@ -41,7 +41,9 @@ def ready_ids(url: URL) -> set[UUID]:
 # Filters
 
 
-@pytest.mark.parametrize("interface", ["command", "api", "dashboard"])
+@pytest.mark.parametrize(
+    "interface", ["command", *(pytest.param(name, marks=pytest.mark.slow) for name in ("api", "dashboard"))]
+)
 def test_replay_only_the_gateway_errors(engine: Engine, database_url: URL, api: ApiClient, interface: str) -> None:
     gateway = insert_jobs(engine, "dead", count=480, last_error=GATEWAY)
     insert_jobs(engine, "dead", count=120, last_error=DECLINED)

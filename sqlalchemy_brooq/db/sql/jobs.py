@@ -148,7 +148,8 @@ def match_payload(path: Sequence[str], value: str) -> ColumnElement[bool]:
 
 def match_error(text: str) -> ColumnElement[bool]:
     """Match jobs whose ``last_error`` contains *text*. Unlike in LIKE, no character is special."""
-    return func.strpos(JOB.c.last_error, text) > 0
+    # With only "> 0", the planner expects a third of all jobs to match, and reads the whole table in order of ID.
+    return and_(JOB.c.last_error.is_not(None), func.sign(func.strpos(JOB.c.last_error, text)) == 1)
 
 
 def error_type() -> ColumnElement[str]:
