@@ -337,7 +337,7 @@ def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
     override = next((to_override(row).redacted(redactor) for row in fetch(overrides_sql.overrides([job.topic]))), None)
     # During a deploy, workers can have different limits. Those with a free slot decide.
     free = [worker for worker in workers if worker.busy < worker.slots]
-    limits = [_find_limit(worker, job.topic, override, running, ahead) for worker in free or workers]
+    limits = [_find_limit(worker, job.topic, override, running, ahead, waits) for worker in free or workers]
     if limits[0] is not None and all(limits):
         return limits[0]
     if not free:
@@ -360,7 +360,7 @@ def _find_limit(
     for name, count in counts.items():
         if name in limits and count >= limits[name]:
             return Reason(name, f"held by {name}={limits[name]} ({count:,} running){_describe_origin(name, override)}")
-    for name in RATE_LIMITS:
+    for name in ("key_rate_limit", *RATE_LIMITS) if waits.key_token else RATE_LIMITS:
         if name in limits and worker.busy < worker.slots:
             return Reason(name, f"held by {name}={limits[name]}{_describe_origin(name, override)}")
     return None

@@ -15,7 +15,7 @@ from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, invoke_json
 from tests.support.incident import failed_attempt, insert_child, insert_steps, insert_worker, update_job
 from tests.support.queues import MakeQueue, add_jobs
-from tests.support.rows import insert_jobs
+from tests.support.rows import hold_keys, insert_jobs
 from tests.support.waiting import eventually, job_row
 from tests.support.web import ApiClient
 
@@ -71,6 +71,27 @@ def test_reason_names_the_limit(engine: Engine, api: ApiClient) -> None:
 
     insert_worker(engine, "w2", limits={"t": {"local_concurrency": 1}})
     assert reason(api, job_id)["code"] == "ready"
+
+
+def test_reason_names_holds_and_the_rate_of_a_key(engine: Engine, api: ApiClient) -> None:
+    (job_id,) = insert_jobs(engine, "pending", concurrency_key="'a'")
+    (unkeyed,) = insert_jobs(engine, "pending")
+    insert_worker(engine, limits={"t": {"rate_limit": "9/s", "key_rate_limit": "1/h"}})
+    run_sql(engine, f"INSERT INTO brooq_key VALUES (hashtextextended('a', 0), 't', {LATER}, false)")
+    assert reason(api, job_id)["text"] == "held by key_rate_limit=1/h"
+    assert reason(api, unkeyed)["code"] == "rate_limit"
+
+    hold_keys(engine, "NULL", duration="150 min")
+    assert reason(api, unkeyed)["text"].startswith("its key is on hold for 2h")
+    assert reason(api, job_id)["code"] == "key_rate_limit"
+    run_sql(engine, f"INSERT INTO brooq_hold VALUES ('t', {LATER})")
+    assert reason(api, job_id)["code"] == "topic_hold"
+    assert "skipped topics on hold: t" in invoke("check", url=engine.url).out
+
+    assert api.post("topics/t/resume")["changed"]
+    assert [reason(api, each)["code"] for each in (job_id, unkeyed)] == ["key_rate_limit", "rate_limit"]
+    hold_keys(engine, "'a'")
+    assert invoke("resume", "t", url=engine.url).out == "resumed t\n"
 
 
 def test_fifo_names_the_job_ahead(engine: Engine, api: ApiClient) -> None:

@@ -19,6 +19,7 @@ from tests.support.waiting import eventually
 
 PROCESSES, SLOTS = 4, 8
 RATE: Final = 100
+KEY_RATE: Final = 10
 
 
 def plain_queue(worker: RunWorker, progress: Progress, **limits: Any) -> brooq.Queue:
@@ -47,6 +48,10 @@ def keyed_queue(worker: RunWorker, progress: Progress) -> brooq.Queue:
     return plain_queue(worker, progress, key_concurrency=1)
 
 
+def key_rate_queue(worker: RunWorker, progress: Progress) -> brooq.Queue:
+    return plain_queue(worker, progress, key_rate_limit=f"{KEY_RATE}/s")
+
+
 def throttled_queue(worker: RunWorker, progress: Progress) -> brooq.Queue:
     return plain_queue(worker, progress, rate_limit=f"{RATE}/s")
 
@@ -58,10 +63,14 @@ def _rate(
     *,
     key: str = "NULL",
     saturated: int = 0,
+    held: int = 0,
     processes: int = 1,
     **options: Any,
 ) -> float:
-    """Return the jobs started per second after a warm-up. *saturated* more jobs wait behind one that never ends."""
+    """Return the jobs started per second after a warm-up.
+
+    *saturated* more jobs wait behind one that never ends, and *held* more keys are on hold, with three jobs each.
+    """
     count = trial.scaled(jobs)
     insert = (
         "INSERT INTO job (topic, payload, concurrency_key) SELECT '{}', to_jsonb(n), {} FROM generate_series(0, {}) n"
@@ -71,6 +80,11 @@ def _rate(
             database.execute(insert.format(TOPIC, "'hot'", trial.scaled(saturated)))
             lease = "locked_by = 'other', claimed_at = now(), locked_until = now() + interval '1 day'"
             database.execute(f"UPDATE job SET state = 'processing', {lease} WHERE payload = '0'")
+        if held:
+            keys = trial.scaled(held)
+            database.execute(insert.format(TOPIC, f"'held-' || mod(n, {keys})", 3 * keys - 1))
+            hold = "hashtextextended(concurrency_key, 0), topic, now() + interval '1 day', true"
+            database.execute(f"INSERT INTO brooq_key SELECT DISTINCT {hold} FROM job")
         database.execute(insert.format(TOPIC, key, count - 1))
         database.vacuum_and_checkpoint()
         task = RunWorker(database.url, progress.path, count, **options)
@@ -103,3 +117,13 @@ def keys(trial: FeatureTrial) -> Iterator[Figure]:
     yield Figure("100 keys: jobs/s", base)
     yield Figure("beside a saturated key with 200,000 jobs ÷ alone", beside_saturated / base, at_least=0.7)
     yield Figure("50,000 keys ÷ 100 keys", keyed(key="n") / base, at_least=0.7)
+
+
+@scenario
+def holds(trial: FeatureTrial) -> Iterator[Figure]:
+    keyed = partial(_rate, trial, keyed_queue, 50_000, key="mod(n, 100)", slots=32)
+    yield Figure("100 keys: beside 10,000 held ones ÷ alone", trial.ratio(partial(keyed, held=10_000), keyed), 0.7)
+    throttled = partial(_rate, trial, key_rate_queue, 5_000, key="mod(n, 20)", processes=PROCESSES)
+    rate = throttled()
+    yield Figure("20 keys: achieved rate ÷ key_rate_limit", rate / (20 * KEY_RATE), at_least=0.85, at_most=1.05)
+    yield Figure("  beside 10,000 held ones ÷ alone", throttled(held=10_000) / rate, at_least=0.7)
