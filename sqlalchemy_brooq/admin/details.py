@@ -337,7 +337,8 @@ def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
     override = next((to_override(row).redacted(redactor) for row in fetch(overrides_sql.overrides([job.topic]))), None)
     # During a deploy, workers can have different limits. Those with a free slot decide.
     free = [worker for worker in workers if worker.busy < worker.slots]
-    limits = [_find_limit(worker, job.topic, override, running, ahead, waits) for worker in free or workers]
+    is_key_spent = waits.key_token is not None
+    limits = [_find_limit(worker, job.topic, override, running, ahead, is_key_spent) for worker in free or workers]
     if limits[0] is not None and all(limits):
         return limits[0]
     if not free:
@@ -346,7 +347,7 @@ def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
 
 
 def _find_limit(
-    worker: Any, topic: str, override: Override | None, running: Sequence[Any], ahead: UUID | None
+    worker: Any, topic: str, override: Override | None, running: Sequence[Any], ahead: UUID | None, is_key_spent: bool
 ) -> Reason | None:
     """Return the limit that keeps *worker* from claiming the job. *ahead* precedes the job in the order of its key."""
     limits = apply_override(worker.limits.get(topic, {}), override.limits if override else {})
@@ -360,7 +361,8 @@ def _find_limit(
     for name, count in counts.items():
         if name in limits and count >= limits[name]:
             return Reason(name, f"held by {name}={limits[name]} ({count:,} running){_describe_origin(name, override)}")
-    for name in ("key_rate_limit", *RATE_LIMITS) if waits.key_token else RATE_LIMITS:
+    rates = ("key_rate_limit",) if is_key_spent and "key_rate_limit" in limits else RATE_LIMITS
+    for name in rates:
         if name in limits and worker.busy < worker.slots:
             return Reason(name, f"held by {name}={limits[name]}{_describe_origin(name, override)}")
     return None

@@ -1,4 +1,4 @@
-"""Rate limits per key and holds are obeyed by eight worker processes, through ``kill -9`` and behind PgBouncer."""
+"""Rate limits per key and holds are obeyed by eight worker processes, also through ``kill -9``."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ from multiprocessing.process import BaseProcess
 from typing import Any, Final
 
 import pytest
-from sqlalchemy import URL, text
+from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
 from tests.chaos.pool import PROCESS_CONTEXT
-from tests.chaos.test_limits import connect, database  # noqa: F401 - a fixture
 from tests.chaos.worker import exit_with_parent
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import SHORT_LEASE, add_jobs, count_by_state, count_rows, fast_config
@@ -49,11 +48,11 @@ SELECT DISTINCT claim.* FROM claim_log claim JOIN seen_hold seen USING (topic)
 WHERE (hold = 'topic' OR claim.key IS NOT DISTINCT FROM seen.key) AND at > seen_at AND at < until"""
 
 
-def run_worker(url: URL, wakeup: str, started: Any) -> None:
+def run_worker(url: URL, started: Any) -> None:
     exit_with_parent()
     logging.disable(logging.CRITICAL)
-    config = fast_config(lease=SHORT_LEASE, wakeup=wakeup, poll_interval="500ms", reaper_period="2s", prefetch="auto")
-    queue = brooq.Queue(connect(url), config)
+    config = fast_config(lease=SHORT_LEASE, poll_interval="500ms", reaper_period="2s", prefetch="auto")
+    queue = brooq.Queue(create_engine(url), config)
 
     def handle(claim: brooq.Claim) -> None:
         time.sleep(random.uniform(0, 0.04))
@@ -65,16 +64,20 @@ def run_worker(url: URL, wakeup: str, started: Any) -> None:
     queue.run(ready=started.release)
 
 
-def test_key_rates_and_holds_survive_kills(database: tuple[URL, str], request: pytest.FixtureRequest) -> None:  # noqa: F811
-    engine = connect(database[0])
-    request.addfinalizer(engine.dispose)
+def observe(engine: Engine) -> dict[str, int]:
+    with engine.begin() as connection:
+        connection.execute(text(OBSERVE))
+    return count_by_state(engine)
+
+
+def test_key_rates_and_holds_survive_kills(engine: Engine, database_url: URL, request: pytest.FixtureRequest) -> None:
     with engine.begin() as connection:
         connection.execute(text(LEASE_LOG_DDL + CLAIM_LOG_DDL))
     workers: dict[int | None, BaseProcess] = {}
     started, numbers = PROCESS_CONTEXT.Semaphore(0), itertools.count(1)
 
     def start_worker() -> None:
-        worker = PROCESS_CONTEXT.Process(target=run_worker, args=[*database, started])
+        worker = PROCESS_CONTEXT.Process(target=run_worker, args=[database_url, started])
         worker.start()
         workers[worker.pid] = worker
         request.addfinalizer(worker.join)
@@ -88,14 +91,9 @@ def test_key_rates_and_holds_survive_kills(database: tuple[URL, str], request: p
             jobs += keyed, brooq.Job("plain", {"hold": topic_hold})
         add_jobs(engine, *jobs)
 
-    def observe() -> dict[str, int]:
-        with engine.begin() as connection:
-            connection.execute(text(OBSERVE))
-        return count_by_state(engine)
-
     def kill_busy_worker() -> bool:
         """Lock a running job first, so that its worker certainly dies with the lease."""
-        observe()
+        observe(engine)
         holder = "split_part(locked_by, ':', 2)::int"
         query = f"SELECT {holder} FROM job WHERE state = 'processing' AND {holder} = ANY(:pids)"
         with engine.begin() as connection:
@@ -112,10 +110,10 @@ def test_key_rates_and_holds_survive_kills(database: tuple[URL, str], request: p
         eventually(lambda: started.acquire(block=False))
     for turn in range(1, KILLS + 1):
         enqueue(30)
-        eventually(lambda: observe().get("done", 0) >= 40 * turn)  # noqa: B023
+        eventually(lambda: observe(engine).get("done", 0) >= 40 * turn)  # noqa: B023
         eventually(kill_busy_worker)
         start_worker()
-    eventually(lambda: observe().keys() == {"done"})
+    eventually(lambda: observe(engine).keys() == {"done"})
 
     for key in KEYS:
         assert LeaseLog(engine, "keyed").of_key(key).burst(RATE) < 1.11  # a claim is charged up to 10 ms early

@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job, testing
 from sqlalchemy_brooq.admin.checks import Level
+from sqlalchemy_brooq.admin.holds import active_holds
 from sqlalchemy_brooq.db.errors import is_row_rejected
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
@@ -28,7 +29,7 @@ from tests.support.catalogs import run_sql
 from tests.support.checks import findings_for, single_problem
 from tests.support.commands import invoke
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows, create_probe_table
-from tests.support.rows import STATE_COLUMNS, insert_jobs
+from tests.support.rows import STATE_COLUMNS, hold_keys, insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 from tests.support.web import ApiClient
 
@@ -290,6 +291,27 @@ def test_pause_and_test_helpers(queue: brooq.Queue, session: Session) -> None:
     assert not testing.drain(session, queue)
     assert brooq.resume(session, "t")
     assert len(testing.drain(session, queue)) == 1
+
+
+def test_key_rates_and_holds(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    def handle(claim: Claim) -> None:
+        if claim.payload and claim.available_at <= claim.created_at:
+            raise brooq.Snooze("20ms", hold=claim.payload)
+
+    queue.register("t", handle, key_rate_limit="100/s")
+    held, *_ = insert_jobs(engine, "pending", count=150, concurrency_key="generate_series::text")
+    hold_keys(engine, "n::text", count=150)
+    add_jobs(
+        engine, *(Job("t", hold, concurrency_key=key) for hold in ("key", "topic") for key in ("a", None) * REPEATS)
+    )
+    with queue:
+        eventually(lambda: count_by_state(engine) == {"done": 4 * REPEATS, "pending": 150})
+        assert ApiClient(engine).get(f"jobs/{held}")["reason"]["code"] == "key_hold"
+        eventually(lambda: (count_rows(engine, "brooq_key"), count_rows(engine, "brooq_hold")) == (150, 0))
+
+    testing.advance(session, "1m")
+    assert active_holds(session.connection())["t"].held_keys == 150
+    assert brooq.resume(session, "t")
 
 
 def test_overrides(queue: brooq.Queue, session: Session) -> None:
