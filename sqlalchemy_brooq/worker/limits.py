@@ -373,7 +373,7 @@ class KeyRotation:
 
     def search_gaps(self, execute: Callable[..., Rows]) -> None:
         """Find the ranges of keys that selections can jump over, if many keys are blocked and it is time to."""
-        if self.gaps.search(execute, self.bucket and self.bucket.interval):
+        if self.gaps.search(execute, self._interval):
             self._has_changed = True
 
     def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
@@ -446,9 +446,13 @@ class KeyRotation:
             **self.gaps.parameters(),
             "max_keys": self.max_keys,
             "max_groups": want + len(ranges),  # each may end without a job
-            "key_burst": self.bucket and min(int(self.bucket.burst), want),
-            "key_interval": self.bucket and self.bucket.interval,
+            "key_burst": min(int(self.bucket.burst), want) if self.bucket else None,
+            "key_interval": self._interval,
         }
+
+    @property
+    def _interval(self) -> float | None:
+        return self.bucket.interval if self.bucket else None
 
     def _continue_when_free(self, free_at: float) -> None:
         self._next_free_at = min(self._next_free_at, free_at)

@@ -84,7 +84,7 @@ def test_key_rates_and_holds_survive_kills(engine: Engine, database_url: URL, re
         request.addfinalizer(worker.kill)
 
     def enqueue(count: int) -> None:
-        jobs = []
+        jobs: list[brooq.Job] = []
         for n in itertools.islice(numbers, count):
             topic_hold = None if n % 37 else "topic"
             keyed = brooq.Job("keyed", {"hold": topic_hold if n % 7 else "key"}, concurrency_key=KEYS[n % 4])

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Any, Final
 
 from sqlalchemy import Table, any_, bindparam, delete, exists, false, func, null, select, true, tuple_
-from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.dialects.postgresql import Insert, insert
 from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, literal_column
 from sqlalchemy.types import BigInteger, Double, Integer, Text
 
@@ -157,5 +157,5 @@ def active(topics: Collection[str] | None = None) -> AnySelect:
     return statement if topics is None else statement.where(hold.c.topic.in_(topics))
 
 
-def _insert(table: Table, rows: AnySelect) -> Any:
+def _insert(table: Table, rows: AnySelect) -> Insert:
     return insert(table).from_select(list(table.c), materialized(rows)).on_conflict_do_nothing()

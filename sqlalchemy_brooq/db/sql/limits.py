@@ -75,7 +75,7 @@ _WANT: Final = bindparam("want", type_=Integer())
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
 _KEY: Final = hash_key(JOB.c.concurrency_key)
 """Keys are visited in hash order, so that ever-growing keys such as ``order-123`` cannot starve the first ones."""
-_MIN_KEY: Final = literal_column(f"'{-(2**63)}'::bigint")
+_MIN_KEY: Final = literal_column(f"'{-(2**63)}'::bigint", BigInteger())
 _IS_BLOCKED: Final = and_(
     KEY.c.topic == _TOPIC, KEY.c.is_hold.in_([false(), true()]), KEY.c.free_at > func.now() + _SOON, applies_to_key()
 )
