@@ -6,6 +6,7 @@ The dataclasses are also part of the JSON of ``brooq-worker show`` and of the HT
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -32,7 +33,7 @@ from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTI
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.overrides import apply_override
-from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, JobState
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
@@ -41,6 +42,7 @@ MAX_LISTED: Final = 20
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
 _ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
+_SLEEP: Final = re.compile(r'\{"sleep": ([0-9]{1,10}\.[0-9]+)\}')
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
 
@@ -104,6 +106,12 @@ class Step:
     created_at: datetime
     result: Any
 
+    @property
+    def sleep(self) -> timedelta | None:
+        """The duration of a sleep; ``None`` for another step, or if its result is not shown."""
+        match = _SLEEP.fullmatch(self.result.text) if self.result else None
+        return timedelta(seconds=float(match[1])) if match else None
+
 
 @dataclass(frozen=True, slots=True)
 class Message:
@@ -124,15 +132,30 @@ class Relative:
     topic: str | None
     state: str
     required: bool
+    is_blocked: bool = False
+
+    @property
+    def label(self) -> str:
+        """The state, or ``blocked``."""
+        return BLOCKED if self.is_blocked else self.state
 
 
 @dataclass(frozen=True, slots=True)
 class Relatives:
-    """Parents or children: a short list, unsuccessful ones first, and counts, which are lower bounds if `has_more`."""
+    """Parents or children: a short list, unsuccessful ones first, and counts, which are lower bounds if `has_more`.
+
+    `blocked` is how many of the pending ones wait for their own parents.
+    """
 
     jobs: list[Relative]
     states: dict[str, int]
     has_more: bool
+    blocked: int = 0
+
+    def describe_counts(self) -> str:
+        """Return the counts, such as ``2 pending, 5 done, 1 blocked``."""
+        counts = Counter(self.states) - Counter(pending=self.blocked) + Counter({BLOCKED: self.blocked})
+        return ", ".join(f"{count:,} {label}" for label, count in counts.items())
 
 
 @dataclass(kw_only=True)
@@ -264,7 +287,8 @@ def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> 
         limit, rows = MAX_LISTED, fetch(select_up_to(MAX_LISTED + 1))
     counted = sorted(rows[:limit], key=lambda row: (_LIST_ORDER.index(row.state), row.id))
     states = dict(Counter(row.state for row in counted))
-    return Relatives([Relative(*row) for row in counted[:MAX_LISTED]], states, len(rows) > limit)
+    blocked = sum(row.is_blocked for row in counted)
+    return Relatives([Relative(*row) for row in counted[:MAX_LISTED]], states, len(rows) > limit, blocked)
 
 
 # -- why a job is not running
@@ -290,7 +314,8 @@ def _explain_blocked(fetch: _Fetch, job: Any, parents: Relatives) -> Reason:
     # waits_for may not be among the listed parents, and is outdated until a worker has looked at the job.
     for parent in (*fetch(jobs_sql.parents(job.id, 1, job.waits_for)), *parents.jobs):
         if parent.state in _UNFINISHED:
-            return Reason("blocked", f"blocked by its parent {parent.topic} ({parent.state})", parent.id)
+            label = BLOCKED if parent.is_blocked else parent.state
+            return Reason("blocked", f"blocked by its parent {parent.topic} ({label})", parent.id)
     return Reason("blocked", "blocked until a worker has checked its parents")
 
 

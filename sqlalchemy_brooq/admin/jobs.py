@@ -16,24 +16,26 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Self
 from uuid import UUID
 
-from sqlalchemy import Executable
+from sqlalchemy import Executable, false, or_
 from sqlalchemy.exc import DataError, OperationalError
 
-from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, format_iso
+from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, Redactor, format_iso
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import search as search_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, TimeBound, Waiting
 from sqlalchemy_brooq.errors import BrooqError
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState, Lease
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import format_duration
 
 PAGE_SIZE: Final = 1_000
 """Jobs that `iter_jobs` reads per transaction."""
 DEFAULT_PERIOD: Final = timedelta(days=1)
+MAX_SEARCH_LENGTH: Final = 1_000
 MAX_PATHS: Final = 16
 MAX_PATH_DEPTH: Final = 32
 
@@ -75,8 +77,17 @@ class JobQuery:
     since: TimeBound | None = None
     until: TimeBound | None = None
     """With `since`, the range of ``updated_at``: the last change of a job in any state."""
+    search: str | None = None
+    """A full or short ID, a key, a value anywhere in the payload, or a part of ``last_error`` in any case."""
+    redactor: Redactor = field(default_factory=Redactor, repr=False, compare=False)
+    """`search` skips what this hides."""
+    any_time: bool = False
+    """Search finished jobs of any age, instead of the `DEFAULT_PERIOD`."""
 
     def __post_init__(self) -> None:
+        _validate_strings(self.search or "")
+        if self.search is not None and not 0 < len(self.search) <= MAX_SEARCH_LENGTH:
+            raise InvalidQuery(f"the search text must have 1 to {MAX_SEARCH_LENGTH:,} characters")
         _validate_strings(*self.topics, self.key or "", self.error_type or "", self.error or "")
         if self.error == "":
             raise InvalidQuery("the error text must not be empty")
@@ -96,6 +107,11 @@ class JobQuery:
     def has_end_range(self) -> bool:
         """Whether the query filters by finish time, which excludes unfinished jobs."""
         return self.ended_since is not None or self.ended_until is not None
+
+    @property
+    def is_expensive(self) -> bool:
+        """Whether the query may have to read the whole table, or every payload of its period."""
+        return self.search is not None or self.any_time
 
     @property
     def possible_states(self) -> frozenset[JobState]:
@@ -123,12 +139,30 @@ class JobQuery:
             return None
         if self.since is not None or self.until is not None:
             return self.since
-        if self.key is not None or self == JobQuery():
+        if self.any_time or self.key is not None or self == JobQuery():
             return None
         return _default_start(self.ended_until) if self.created_since is None else self.created_since
 
     def conditions(self, *, bounded: bool = False, now: datetime | None = None) -> Conditions:
         """Return the SQL conditions, limited to `period` if *bounded*. Ages count back from *now* if it is given."""
+        filters = self._filters(bounded=bounded, now=now)
+        if self.search is None:
+            return filters
+        columns = [name for name in search_sql.TEXT_COLUMNS if not self.redactor.covers([name])]
+        matches = [search_sql.match_column(name, self.search) for name in columns]
+        if not self.redactor.covers(["payload"]):
+            matches.append(search_sql.match_value(self.search, self.redactor.names))
+        alternatives = [[*filters, or_(false(), *matches)]]
+        # IDs, and the keys that have an index, are also found before the default period.
+        if self.key is None:
+            filters = self._filters(bounded=False, now=now)
+            if {"idempotency_key", "unique_key"}.issubset(columns):
+                alternatives.append([*filters, *jobs_sql.match_topics(self.topics, self.search)])
+        if (has_id := search_sql.match_id(self.search)) is not None:
+            alternatives.append([*filters, has_id])
+        return [search_sql.match_any(alternatives)]
+
+    def _filters(self, *, bounded: bool, now: datetime | None) -> Conditions:
         ended = jobs_sql.match_range("updated_at", self.period if bounded else self.ended_since, self.ended_until, now)
         return [
             *jobs_sql.match_topics(self.topics, self.key),
@@ -202,6 +236,11 @@ class JobView:
     def private(self) -> dict[str, str | RawJson | None]:
         """The requested fields out of ``key``, ``error``, ``payload`` and ``result``."""
         return {name: value for name, key in PRIVATE_FIELDS.items() if (value := getattr(self, key)) is not OMITTED}
+
+    @property
+    def label(self) -> str:
+        """The state, or ``blocked``."""
+        return BLOCKED if self.is_blocked else self.state.value
 
     @property
     def lease(self) -> Lease | None:
@@ -338,6 +377,14 @@ def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, timeout
     """Return the sorted IDs of up to *limit* + 1 matching jobs within `JobQuery.period`."""
     statement = jobs_sql.matching(query.conditions(bounded=True), limit + 1)
     return sorted(row.id for row in fetch_rows(transactions, statement, timeout))
+
+
+def find_by_id(transactions: Transactions, text: str, *, limit: int, timeout: timedelta) -> list[JobView]:
+    """Return up to *limit* jobs of any age whose full or short ID is *text*, newest first."""
+    if (has_id := search_sql.match_id(text)) is None:
+        return []
+    statement = jobs_sql.page([search_sql.match_any([[has_id]])], (), limit, by_end=False, after=())
+    return [JobView.from_row(row) for row in fetch_rows(transactions, statement, timeout)]
 
 
 def list_running(transactions: Transactions, *, limit: int, timeout: timedelta) -> list[JobView]:

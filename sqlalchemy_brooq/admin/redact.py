@@ -66,6 +66,11 @@ class Redactor:
     def __bool__(self) -> bool:
         return bool(self._masks)
 
+    @property
+    def names(self) -> frozenset[str]:
+        """The last name of each mask, casefolded. A hidden value is always in a field with one of these names."""
+        return frozenset(mask[-1] for mask in self._masks)
+
     def covers(self, path: Sequence[str]) -> bool:
         """Return whether *path* may lead to or into a hidden value. A number may be a key or an array index."""
         return any(_passes_through(path, mask) for mask in self._masks)

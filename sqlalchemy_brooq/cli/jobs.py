@@ -7,12 +7,12 @@ import json
 import select
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import chain, islice
 from textwrap import indent
-from typing import Any, Final
+from typing import Any, Final, get_args
 from uuid import UUID
 
 import click
@@ -20,7 +20,7 @@ import click
 from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.admin.bulk import Action, BulkResult, IdList, Selection
 from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, Relatives, get_details
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, iter_jobs
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, find_by_id, iter_jobs
 from sqlalchemy_brooq.admin.redact import Redactor, to_json
 from sqlalchemy_brooq.admin.stats import LiveWorker, TopicStats, known_topics, live_workers, topic_stats
 from sqlalchemy_brooq.attribution import Attribution
@@ -37,20 +37,21 @@ from sqlalchemy_brooq.cli.options import (
     reason_option,
 )
 from sqlalchemy_brooq.db.connection import Transactions
-from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Waiting
+from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.producer.api import enqueue
-from sqlalchemy_brooq.states import BLOCKED, CANCELABLE, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr, suggest
 
-_JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>")
+_JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>", "")  # the last is "replayed" or "worker gone"
 _STATS_COLUMNS: Final = (
     "TOPIC",
     "READY>",
     "SCHEDULED>",
     "BLOCKED>",
-    "IN FLIGHT>",
+    "PROCESSING>",
     "FAILED>",
     "DEAD>",
     "OLDEST>",
@@ -60,6 +61,7 @@ _STATS_COLUMNS: Final = (
 _WORKER_COLUMNS: Final = ("WORKER", "VERSION", "BUSY>", "SLOTS>", "UP>", "SEEN>", "TOPICS")
 _PAST_TENSE: Final = {"cancel": "canceled", "replay": "replayed", "retry": "retried"}
 _PROGRESS_WIDTH: Final = 20
+_MAX_AMBIGUOUS: Final = 20
 _WIDTH_SAMPLE_SIZE: Final = 200
 """Number of jobs that determine the column widths. The rest are streamed."""
 _TOPIC_LOOKUP_TIMEOUT: Final = timedelta(seconds=2)
@@ -75,6 +77,26 @@ def _parse_id(text: str) -> UUID:
         return UUID(text.strip())  # psql pads its output
     except ValueError:
         raise ValueError(f"a job ID must be a UUID, got {short_repr(text)}") from None
+
+
+def _parse_full_or_short_id(text: str) -> str:
+    if match_id(text.strip()) is None:
+        raise ValueError(f"a job ID must be a UUID or its last {SHORT_ID_LENGTH} characters, got {short_repr(text)}")
+    return text.strip()
+
+
+def _resolve_id(transactions: Transactions, text: str) -> UUID:
+    """Return the job ID for which *text* stands, or raise `CommandError` unless there is exactly one."""
+    if len(text) > SHORT_ID_LENGTH:
+        return UUID(text)
+    jobs = find_by_id(transactions, text, limit=_MAX_AMBIGUOUS, timeout=timedelta(0))
+    if not jobs:
+        raise CommandError(f"no job has an ID that ends in {text}")
+    if len(jobs) > 1:
+        with redirect_stdout(sys.stderr):
+            output.print_table(_JOB_COLUMNS, list(map(_job_row, jobs)), shrink="TOPIC")
+        raise CommandError(f"the short ID {text} is ambiguous: pass the full ID of one of these jobs")
+    return jobs[0].id
 
 
 def _parse_condition(text: str) -> tuple[str, str]:
@@ -151,6 +173,8 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
 
 @click.command("jobs", short_help="List jobs.")
 @_filter_options
+@click.option("--waiting", type=click.Choice(get_args(Waiting)), help="Only waiting jobs of this kind.")
+@click.option("--search", metavar="TEXT", help="Only jobs with this ID, short ID, key, payload value or error text.")
 @limit_option(default=20, help="Jobs per page.")
 @click.option("--after", type=_job_id, help="Continue after this job, the last one of the previous page.")
 @click.option(
@@ -172,7 +196,7 @@ def jobs_command(
     """List jobs, newest first.
 
     ATT is the number of attempts. WHEN is how long the job has been ready, running or finished; with a +, it is the
-    time until the job is ready.
+    time until the job is ready. A job is marked if it was replayed, or if its worker is gone or shutting down.
 
     Payloads, results, keys and errors may contain private data, and are hidden unless selected with --with. Long values
     are truncated in a terminal, but not in a pipe or a file. For a payload or result above 10 kB, use "show".
@@ -212,8 +236,10 @@ def _print_jobs(jobs: Iterator[JobView], limit: int) -> None:
 def _job_row(job: JobView) -> list[str]:
     age = _time_in_state(job)
     sign = "+" if age < timedelta(0) else ""
-    state = BLOCKED if job.is_blocked else job.state.value
-    return [str(job.id), job.topic, state, str(job.attempts), sign + output.format_age(abs(age))]
+    mark = "worker gone" if job.is_worker_gone else ""
+    if job.replayed_by:
+        mark = "replayed"
+    return [str(job.id), job.topic, job.label, str(job.attempts), sign + output.format_age(abs(age)), mark]
 
 
 def _time_in_state(job: JobView) -> timedelta:
@@ -224,16 +250,18 @@ def _time_in_state(job: JobView) -> timedelta:
 
 
 @click.command("show", short_help="Show one job.")
-@click.argument("job_id", metavar="ID", type=_job_id)
+@click.argument("id_text", metavar="ID", type=Parsed("id", _parse_full_or_short_id))
 @click.option("--no-payload", is_flag=True, help="Hide the payload, the headers and all results.")
 @json_option
 @database_options
-def show_command(job_id: UUID, no_payload: bool, as_json: bool, url: str | None, schema: str | None) -> None:
+def show_command(id_text: str, no_payload: bool, as_json: bool, url: str | None, schema: str | None) -> None:
     """Show a job: why it is not running, its progress, failed attempts, payload, result, steps and related jobs.
 
-    Exits with code 1 if the job does not exist.
+    ID is a job's ID, or the short ID that the dashboard shows: its last 8 characters. Exits with code 1 if the job does
+    not exist, or if several jobs have that short ID, which are then listed.
     """
     with connect(url, schema) as transactions:
+        job_id = _resolve_id(transactions, id_text)
         details = get_details(
             transactions, job_id, Redactor(), payload=not no_payload, pretty=not as_json, timeout=timedelta(0)
         )
@@ -263,6 +291,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "waited": job.waited,
         "ran": job.ran,
         "worker": job.lease and job.lease.worker,
+        "warning": "its worker is gone, or is shutting down" if job.is_worker_gone else None,
         "lease until": _describe_lease(job),
         "chained by": job.chained_by,
         "replays": job.replays,
@@ -305,7 +334,10 @@ def _step_lines(job: JobDetails) -> Iterator[str]:
     if job.step_count > len(job.steps):
         yield f"the latest {len(job.steps)} of {job.step_count:,}"
     for step in job.steps:
-        yield f"{output.format_value(step.created_at)}  {step.name}  {step.result.text if step.result else ''}"
+        detail = step.result.text if step.result else ""
+        if step.sleep is not None:
+            detail = f"(sleep of {output.format_value(step.sleep)})"
+        yield f"{output.format_value(step.created_at)}  {step.name}  {detail}"
 
 
 def _message_lines(job: JobDetails) -> Iterator[str]:
@@ -318,10 +350,9 @@ def _message_lines(job: JobDetails) -> Iterator[str]:
 
 def _relative_lines(relatives: Relatives) -> Iterator[str]:
     if relatives.has_more or sum(relatives.states.values()) > len(relatives.jobs):
-        counts = ", ".join(f"{count:,} {state}" for state, count in relatives.states.items())
-        yield f"{'at least ' if relatives.has_more else ''}{counts}, including:"
+        yield f"{'at least ' if relatives.has_more else ''}{relatives.describe_counts()}, including:"
     for job in relatives.jobs:
-        yield f"{job.id}  {job.state:10}  {job.topic or ''}{'' if job.required else ' (any outcome)'}"
+        yield f"{job.id}  {job.label:10}  {job.topic or ''}{'' if job.required else ' (any outcome)'}"
 
 
 def _describe_age(job: JobView) -> str:

@@ -20,6 +20,7 @@ from sqlalchemy_brooq.cli.options import (
     apply_settings,
     database_engine,
     database_options,
+    duration_option,
     ensure_bound,
     load_dotenv,
     load_queue,
@@ -32,6 +33,7 @@ from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry.server import format_address
+from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:8091"
@@ -50,6 +52,13 @@ _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
     # The application needs these headers to distinguish proxied requests from local ones.
     "clear_untrusted_proxy_headers": False,
 }
+
+
+def _parse_link(text: str) -> tuple[str, str]:
+    label, equals, url = text.partition("=")
+    if not equals or "://" in label:
+        raise ValueError(f"expected LABEL=URL, such as Logs=https://logs.example/?q={{id}}, got {short_repr(text)}")
+    return label, url
 
 
 @click.command("web", short_help="Serve the dashboard and the HTTP API.")
@@ -77,7 +86,15 @@ _WAITRESS_OPTIONS: Final[dict[str, Any]] = {
     multiple=True,
     help="Hide a field of payloads, results, headers and steps, by name or by a path such as card.number. Repeatable.",
 )
-@click.option("--title", default="Jobs", show_default=True, help="Page title.")
+@click.option(
+    "--job-link",
+    "job_links",
+    multiple=True,
+    type=Parsed("label=url", _parse_link),
+    help="Add a link to each job's page. The URL may contain {id} and {topic}. Repeatable.",
+)
+@duration_option("--statement-timeout", default="1s", help="Time limit for a query; ten times this for a search.")
+@click.option("--title", default="Queue", show_default=True, help="Page title.")
 @click.option("--prefix", metavar="PATH", default="", help="URL prefix behind a proxy, such as /jobs.")
 @click.option(
     "--trust-proxy",
@@ -119,7 +136,7 @@ def web_command(
     # check_access has enforced the minimum length, unless the server is only reachable locally.
     tokens = {"token": config.api_token, "read_token": app_options["read_token"]}
     app_options.update({name: token and LoopbackToken(token) for name, token in tokens.items()})
-    app_options.update(anonymous=anonymous and Role(anonymous))
+    app_options.update(anonymous=anonymous and Role(anonymous), job_links=dict(app_options["job_links"]))
     with ExitStack() as stack:
         if queue is not None and url is None:
             ensure_bound(queue)

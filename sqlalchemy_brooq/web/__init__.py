@@ -6,9 +6,9 @@ extra.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from sqlalchemy import Engine
@@ -37,6 +37,7 @@ from sqlalchemy_brooq.web import api, views
 from sqlalchemy_brooq.web.auth import Auth, Authorize, Grant, Role
 from sqlalchemy_brooq.web.backend import Backend, audit_log
 from sqlalchemy_brooq.web.errors import handle_error
+from sqlalchemy_brooq.web.links import JobLinks
 
 __all__ = ["Authorize", "Grant", "Role", "create_app"]
 
@@ -52,7 +53,8 @@ def create_app(
     anonymous: Role | None = None,
     read_only: bool = False,
     masks: Iterable[str] = (),
-    title: str = "Jobs",
+    job_links: Mapping[str, str] | None = None,
+    title: str = "Queue",
     schema: str | None = None,
     statement_timeout: DurationLike = "1s",
 ) -> Flask:
@@ -71,25 +73,30 @@ def create_app(
         read_only: Disable all changes for all users.
         masks: Names or dotted paths of fields to hide in payloads, results, headers, steps, messages, progress and
             errors.
+        job_links: Links on each job's page by label, such as ``{"Logs": "https://logs.example/?q={id}"}``. ``{id}``
+            and ``{topic}`` are replaced by the job's values, percent-encoded.
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         statement_timeout: The timeout of each SQL statement: a ``timedelta``, or a string such as ``"500ms"``. Values
-            whose query times out are shown as unknown.
+            whose query times out are shown as unknown. A search for text, or of any time, may take ten times as long.
 
     Raises:
-        ConfigError: A token is too short, both tokens are equal, or a mask or *statement_timeout* is invalid.
+        ConfigError: A token is too short, both tokens are equal, or a mask, a link or *statement_timeout* is
+            invalid.
     """
     audit_log.disabled = False  # by default, dictConfig() disables the loggers that exist when it is called
     app = Flask("sqlalchemy_brooq.web")
     app.config["MAX_CONTENT_LENGTH"] = app.config["MAX_FORM_MEMORY_SIZE"] = MAX_BODY_BYTES
-    app.jinja_env.globals["title"] = title
+    app.jinja_env.globals.update(title=title, job_links=JobLinks({} if job_links is None else job_links))
     auth = Auth(authorize=authorize, anonymous=anonymous, read_only=read_only)
     redactor = Redactor(validate_masks(masks))
+    app.jinja_env.globals["has_masks"] = bool(redactor)
     try:
         timeout = parse_bounded_duration(statement_timeout)
     except ValueError as error:
         raise ConfigError([f"statement_timeout: {error}"]) from None
     queue = source if isinstance(source, Queue) else None
+    app.extensions["brooq.max_attempts"] = partial(_get_max_attempts, queue)
 
     @lru_cache(maxsize=1)
     def configure(engine: Engine | AsyncEngine | None, config: Config | None) -> None:
@@ -130,6 +137,12 @@ def _get_ttls(config: Config | None) -> dict[JobState, timedelta] | None:
     if config is None:
         return None
     return {state: getattr(config, f"retention_ttl_{state}") for state in FINISHED_STATES}
+
+
+def _get_max_attempts(queue: Queue | None, topic: str) -> int | None:
+    """Return the ``max_attempts`` of a topic's handler. The database does not store it."""
+    handler = queue_state(queue).registry.handlers.get(topic) if queue else None
+    return handler.options.max_attempts if handler else None
 
 
 def _get_engine(source: Engine | AsyncEngine | Queue) -> Engine:

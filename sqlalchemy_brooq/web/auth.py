@@ -126,6 +126,7 @@ class Auth:
         app.before_request(self._check_request)
         app.after_request(_secure_response)
         app.jinja_env.globals.update(csrf_token=_csrf_token, can_write=_can_write, has_session=self._has_session)
+        app.jinja_env.globals.update(has_name=self._has_name)
 
     def log_in(self, secret: str, response: Response) -> bool:
         """Return whether *secret* is a valid token, and if so set the session cookie on *response*.
@@ -152,6 +153,10 @@ class Auth:
 
     def _has_session(self) -> bool:
         return any(token.cookie_name in _cookies() for token in self._tokens)
+
+    def _has_name(self) -> bool:
+        """Return whether the current user is known by name. A token does not say who uses it."""
+        return all(g.grant.user != token.grant.user for token in self._tokens)
 
     def _check_request(self) -> Response | None:
         if not self._tokens and self._authorize is None and self._anonymous is None:

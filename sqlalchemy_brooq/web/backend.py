@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, cast
 from uuid import UUID
 
@@ -22,7 +23,7 @@ from sqlalchemy_brooq.admin import bulk, durations, jobs, limits, schedules, sta
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
-from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
 from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
@@ -45,6 +46,8 @@ MAX_DISPLAYED_BYTES: Final = 100_000
 """The size limit of the payload and of the result on a job's page."""
 CLIENT_TIMEOUT_MARGIN: Final = timedelta(seconds=10)
 """How far a transaction may exceed the statement timeout before its connection is aborted."""
+SEARCH_TIMEOUT_FACTOR: Final = 10
+"""How much longer than the statement timeout an expensive search may take. Unlike the rest, it is not refreshed."""
 CACHE_TTL: Final = timedelta(seconds=1)
 MAX_CHART_CACHE_TTL: Final = timedelta(seconds=10)
 MAX_CACHE_ENTRIES: Final = 200
@@ -145,9 +148,17 @@ class Backend:
         self, query: JobQuery, after: str | None, limit: int, include: Collection[str] = ("key", "error")
     ) -> jobs.JobPage:
         """Return the page of jobs that follows the cursor *after*."""
-        self._reject_masked_search(query)
-        page: jobs.JobPage = self._query(jobs.get_page, query, after=after, limit=limit, private=include)
+        page: jobs.JobPage = self._search(jobs.get_page, query, after=after, limit=limit, private=include)
         return replace(page, jobs=list(map(self._redactor.redact_fields, page.jobs)))
+
+    def resolve_id(self, text: str) -> UUID | None:
+        """Return the ID of the job whose full or short ID is *text*, if there is exactly one."""
+        found = self._query(jobs.find_by_id, text, limit=2)
+        return found[0].id if len(found) == 1 else None
+
+    def list_topic_names(self) -> list[str]:
+        """Return the topics that have a live worker or a waiting job (cached)."""
+        return self._cache.get("names", MAX_CHART_CACHE_TTL, lambda: sorted(self._query(stats.known_topics)))
 
     def get_job(self, job_id: UUID, *, for_page: bool = False) -> JobDetails:
         """Return a job or raise `JobNotFound`. If *for_page*, the payload and result are indented and size-limited."""
@@ -156,8 +167,7 @@ class Backend:
 
     def count_jobs(self, query: JobQuery) -> jobs.MatchCounts:
         """Count matching jobs, stopping at `MAX_BULK_JOBS` + 1."""
-        self._reject_masked_search(query)
-        return self._query(jobs.count_jobs, query, limit=MAX_BULK_JOBS)
+        return self._search(jobs.count_jobs, query, limit=MAX_BULK_JOBS)
 
     def count_hooks(self, ids: Sequence[UUID]) -> int:
         """Count the hooks that canceling these jobs would start."""
@@ -266,8 +276,7 @@ class Backend:
             if len(selection) > MAX_BULK_JOBS:
                 raise InvalidQuery(f"ids: At most {MAX_BULK_JOBS:,} IDs are allowed, got {len(selection):,}")
             return sorted(set(selection))
-        self._reject_masked_search(selection)
-        ids = self._query(jobs.find_ids, selection, limit=MAX_BULK_JOBS)
+        ids = self._search(jobs.find_ids, selection, limit=MAX_BULK_JOBS)
         if len(ids) > MAX_BULK_JOBS:
             raise TooManyJobsError(f"More than {MAX_BULK_JOBS:,} jobs match. Nothing was changed; narrow the filter.")
         if expected is not None and len(ids) > expected:
@@ -318,19 +327,28 @@ class Backend:
             if self._redactor and value.startswith(("{", "[")):
                 raise InvalidQuery(f"payload.{path:.80}: Objects and arrays cannot be searched when masks are set")
 
+    def _search(self, function: Callable[..., _T], query: JobQuery, **kwargs: object) -> _T:
+        """Call *function* with a *query* that cannot match on masked values."""
+        self._reject_masked_search(query)
+        query = replace(query, redactor=self._redactor)
+        timeout = self._timeout * (SEARCH_TIMEOUT_FACTOR if query.is_expensive else 1)
+        with _translate_errors():
+            return function(partial(self._transaction, timeout), query, timeout=timeout, **kwargs)
+
     def _query(self, function: Callable[..., _T], *args: object, **kwargs: object) -> _T:
         with _translate_errors():
             return function(self._transaction, *args, timeout=self._timeout, **kwargs)
 
     @contextmanager
-    def _transaction(self) -> Iterator[Connection]:
-        with limit_connect(), short_transaction(self.engine, self._client_timeout) as connection:
+    def _transaction(self, timeout: timedelta | None = None) -> Iterator[Connection]:
+        guard = partial(self._client_timeout, timeout or self._timeout)
+        with limit_connect(), short_transaction(self.engine, guard) as connection:
             yield connection
 
     @contextmanager
-    def _client_timeout(self, connection: Connection) -> Iterator[None]:
+    def _client_timeout(self, timeout: timedelta, connection: Connection) -> Iterator[None]:
         """Abort *connection* if the block takes too long. A frozen server does not enforce its statement timeout."""
-        seconds = (self._timeout + CLIENT_TIMEOUT_MARGIN).total_seconds()
+        seconds = (timeout + CLIENT_TIMEOUT_MARGIN).total_seconds()
         with closing(SocketHandle(connection.connection.driver_connection)) as handle:
             timer = threading.Timer(seconds, handle.abort)
             timer.name, timer.daemon = "brooq-web-timeout", True
@@ -421,6 +439,8 @@ def _describe_selection(selection: _Selection) -> str:
         "topics": ",".join(map(_escape_for_log, selection.topics)),
         "states": ",".join(state for state in JobState if state in selection.states),
         "payload": ",".join(_escape_for_log(path) for path, _ in selection.payload),
+        "search": selection.search and HIDDEN,
+        "redactor": None,
     }
     return " ".join(f"{name}={_escape_for_log(str(value))}" for name, value in conditions.items() if value)
 

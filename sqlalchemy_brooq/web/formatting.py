@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
@@ -10,7 +11,9 @@ from uuid import UUID
 
 from markupsafe import Markup, escape
 
-from sqlalchemy_brooq.admin.redact import format_iso
+from sqlalchemy_brooq.admin.redact import RawJson, format_iso
+from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
+from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
@@ -19,6 +22,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 FILTERS: Final[dict[str, Callable[..., Any]]] = {"iso": format_iso, "pluralize": pluralize}
 
 _NO_VALUE: Final = "\N{EN DASH}"
+_INDENTATION: Final = re.compile(r"\n *")
 _MIN_FRACTION: Final = 0.001
 # Control, format (including bidirectional overrides), surrogate, private use, unassigned, line and paragraph separator.
 _INVISIBLE_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
@@ -122,7 +126,7 @@ def format_time(value: datetime, timespec: str = "minutes") -> str:
 @_filter
 def shorten_id(job_id: UUID | str) -> str:
     """Return the random end of a job ID. The start is a timestamp, which many jobs share."""
-    return str(job_id)[-8:]
+    return str(job_id)[-SHORT_ID_LENGTH:]
 
 
 @_filter
@@ -139,6 +143,15 @@ def first_line(value: str, max_length: int = 160) -> str:
     """Return the first line of *value*, with an ellipsis if anything was cut."""
     line = value.strip().partition("\n")[0][:max_length]
     return line if line == value.strip() else line.rstrip() + "…"
+
+
+@_filter
+def preview(payload: RawJson) -> str:
+    """Return the start of a payload that is already masked, without the braces of an object."""
+    if payload.text == TOO_LARGE:
+        return "(too large to preview)"
+    text = payload.text[1:-1] if payload.text.startswith("{") else payload.text
+    return first_line(_INDENTATION.sub(" ", text))
 
 
 @_filter

@@ -17,6 +17,7 @@ from sqlalchemy_brooq.admin.limits import Override
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.web.schemas import JobSearch, validate
 
+ANY_TIME: Final = "all"
 MAX_CURSORS: Final = 12
 """How many pages back the "Previous" link works."""
 _CLOCK_PREFIXES: Final = {"changed": "", "created": "created_", "ended": "ended_"}
@@ -25,6 +26,7 @@ _CLOCK_PREFIXES: Final = {"changed": "", "created": "created_", "ended": "ended_
 class SearchForm(BaseModel):
     """The search fields as entered, so that invalid input can be displayed again. `to_query` validates them."""
 
+    q: str = ""
     topic: str = ""
     waiting: str = ""
     key: str = ""
@@ -35,6 +37,7 @@ class SearchForm(BaseModel):
     clock: str = ""
     """What `within`, `since` and `until` apply to: ``changed`` (the default), ``created`` or ``ended``."""
     within: str = ""
+    """A duration, or `ANY_TIME`."""
     since: str = ""
     until: str = ""
     states: list[str] = Field([], alias="state")
@@ -53,6 +56,15 @@ class SearchForm(BaseModel):
     def params(self) -> dict[str, Any]:
         """The query parameters that repeat this search."""
         return self.model_dump(include=set(SearchForm.model_fields), by_alias=True, exclude_defaults=True)
+
+    @property
+    def age(self) -> str:
+        """`within`, if it is a duration."""
+        return "" if self.within == ANY_TIME else self.within
+
+    def params_within(self, within: str) -> dict[str, Any]:
+        """Return the query parameters of this search for another period."""
+        return {name: value for name, value in self.params.items() if name != "since"} | {"within": within}
 
     @property
     def cancelable_states(self) -> frozenset[JobState]:
@@ -79,9 +91,11 @@ class SearchForm(BaseModel):
             raise InvalidQuery("clock: Input should be 'changed', 'created' or 'ended'")
         if bool(self.path) != bool(self.value):
             raise InvalidQuery("Enter both a payload path and a payload value.")
-        if self.within and self.since:
+        if self.age and self.since:
             raise InvalidQuery("Enter either a period or a start time, not both.")
         search = {
+            "q": self.q,
+            "any_time": self.within == ANY_TIME,
             "topic": [self.topic] if self.topic else [],
             "state": self.states,
             "waiting": self.waiting,
@@ -89,7 +103,7 @@ class SearchForm(BaseModel):
             "error": self.error,
             "error_type": self.error_type,
             "payload": {self.path: self.value} if self.path else {},
-            f"{prefix}since": self.within or _assume_utc(self.since),
+            f"{prefix}since": self.age or _assume_utc(self.since),
             f"{prefix}until": _assume_utc(self.until),
         }
         return validate(JobSearch, {name: value for name, value in search.items() if value}).to_query()

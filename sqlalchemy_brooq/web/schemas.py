@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Final, Literal, Self, TypeAlias, TypeVar
 from uuid import UUID
@@ -176,9 +176,15 @@ class JobSearch(_FinishedJobFilter):
 
     topics: list[_Name] = Field([], alias="topic", description="Only jobs with one of these topics.")
     states: list[JobState] = Field([], alias="state", description="Only jobs in one of these states.")
+    q: _Name | None = Field(None, description="Only jobs with this ID, short ID, key, payload value or error text.")
+    any_time: bool = Field(default=False, description="Search finished jobs of any age, not only of the last day.")
     include: list[Literal["key", "error", "payload", "result"]] = Field([], description="Additional fields to return.")
     limit: int = Field(50, ge=1, le=500, description="The page size.")
     after: _Name | None = Field(None, description="The `next` cursor of the previous page.")
+
+    def to_query(self) -> JobQuery:
+        """Return the query, or raise `InvalidQuery`."""
+        return replace(super().to_query(), search=self.q, any_time=self.any_time)
 
 
 class CancelFilter(_JobFilter):

@@ -42,11 +42,11 @@ class Segment:
     width: int = 0
 
 
-def iter_events(job: JobView) -> Iterator[Event]:
+def iter_events(job: JobView, max_attempts: int | None = None) -> Iterator[Event]:
     """Yield the events of *job* in chronological order."""
     yield Event("Enqueued", job.created_at)
     if job.claimed_at is not None:
-        yield from _attempt_events(job)
+        yield from _attempt_events(job, max_attempts)
     elif job.state not in CLAIMABLE and job.created_at < job.available_at <= job.updated_at:
         yield Event("Ready", job.available_at)
 
@@ -55,10 +55,20 @@ def iter_events(job: JobView) -> Iterator[Event]:
     elif job.is_blocked:
         yield Event("Blocked", detail="waiting for its parents", is_upcoming=True)
     elif job.state in CLAIMABLE:
-        title = "Scheduled" if job.claimed_at is None else "Next attempt"
+        title = "Scheduled" if job.claimed_at is None else "Continues"
+        if job.state is JobState.FAILED:
+            title = "Next attempt"
         yield Event(title, job.available_at, f"in {format_duration(job.available_at - job.as_of)}", is_upcoming=True)
     elif job.state in TERMINAL:
         yield Event(job.state.capitalize(), job.updated_at, _describe_runtime(job), icon=job.state)
+
+
+def describe_attempts(job: JobView, max_attempts: int | None) -> str:
+    """Return the number of attempts so far, as in ``2 of 5`` if *max_attempts* is known."""
+    # Expired leases do not count towards max_attempts. It may also have been lowered since the job ran.
+    if max_attempts is None or job.attempts > max_attempts + job.requeues:
+        return str(job.attempts)
+    return f"{job.attempts} of {max_attempts + job.requeues}"
 
 
 def build_segments(job: JobView) -> list[Segment]:
@@ -74,7 +84,7 @@ def build_segments(job: JobView) -> list[Segment]:
     return segments
 
 
-def _attempt_events(job: JobView) -> Iterator[Event]:
+def _attempt_events(job: JobView, max_attempts: int | None) -> Iterator[Event]:
     if job.attempts > 1:
         yield Event(pluralize(job.attempts - 1, "earlier attempt"), icon="failed")
     if job.requeues:
@@ -82,13 +92,14 @@ def _attempt_events(job: JobView) -> Iterator[Event]:
         yield Event(title, detail="counted separately from failures", icon="failed", is_error=True)
     if job.state not in CLAIMABLE and job.waited is not None:
         yield Event("Ready", job.available_at, f"waited {format_duration(job.waited)} for a worker")
-    yield Event(
-        f"Attempt {max(job.attempts, 1)} started", job.claimed_at, f"on {job.lease.worker}" if job.lease else ""
-    )
+    title = f"Attempt {describe_attempts(job, max_attempts)} started"
+    if job.state is JobState.PENDING or not job.attempts:
+        title = "Last started"  # an attempt that ends in a sleep, a wait or a snooze is not counted
+    yield Event(title, job.claimed_at, f"on {job.lease.worker}" if job.lease else "")
     if job.state is JobState.FAILED:
         yield Event("Attempt failed", job.updated_at, _describe_runtime(job), icon=job.state)
     if job.state in HELD:
-        yield Event("Running", detail=f"for {format_duration(job.ran)}", icon=job.state)
+        yield Event("Processing", detail=f"for {format_duration(job.ran)}", icon=job.state)
         if job.lease is not None:
             yield _lease_event(job.lease.until, job.as_of)
 
@@ -118,6 +129,6 @@ def _split_lifetime(job: JobView) -> Iterator[Segment]:
     else:
         yield Segment("scheduled", "before latest attempt", job.claimed_at - job.created_at)
     if job.ran is not None:
-        yield Segment("running", "running", job.ran)
+        yield Segment("running", "processing", job.ran)
     if job.state in CLAIMABLE:
         yield Segment("waiting", "since latest attempt", end - job.claimed_at - (job.ran or timedelta(0)))

@@ -12,17 +12,17 @@ from http import HTTPStatus
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, g, redirect, render_template, request, url_for
+from flask import Blueprint, current_app, g, redirect, render_template, request, url_for
 from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import stats
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, MatchCounts, QueryTimeout
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, MatchCounts, QueryTimeout
 from sqlalchemy_brooq.admin.topics import TopicStatus
 from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
-from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
+from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, timeline
@@ -145,13 +145,15 @@ def workers() -> str:
 
 @views.get("/jobs")
 def jobs() -> ResponseReturnValue:
-    """Search for jobs. A search for just a job ID redirects to that job."""
+    """Search for jobs. A search for just the full or short ID of one job redirects to it."""
     form = SearchForm.parse(request.args)
-    if form.params.keys() == {"key"} and (job_id := formatting.parse_uuid(form.key)):
-        with suppress(JobNotFound):  # the UUID may be an idempotency key
-            return redirect(url_for(".job", job_id=current_backend().get_job(job_id, for_page=True).id))
+    if form.params.keys() in ({"q"}, {"key"}):
+        with suppress(QueryTimeout):
+            if job_id := current_backend().resolve_id(form.q or form.key):
+                return redirect(url_for(".job", job_id=job_id))
     try:
-        return render_template("jobs.html", **_results_context())
+        context = _results_context()
+        return render_template("jobs.html", topic_names=_catch_timeout(current_backend().list_topic_names), **context)
     except InvalidQuery as error:
         return render_template("jobs.html", form=form, error=str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
 
@@ -183,6 +185,13 @@ def job(job_id: UUID) -> str:
     return render_template("job.html", message=_MESSAGES.get(request.args.get("note", "")), **_job_context(job_id))
 
 
+@views.get("/jobs/<uuid:job_id>/cancel")
+def confirm_cancel(job_id: UUID) -> str:
+    """Ask before canceling a job."""
+    require_write()
+    return render_template("job_confirm.html", action="cancel", job=current_backend().get_job(job_id, for_page=True))
+
+
 @views.post("/jobs/<uuid:job_id>/cancel")
 def cancel(job_id: UUID) -> ResponseReturnValue:
     """Cancel a job."""
@@ -199,7 +208,11 @@ def run_now(job_id: UUID) -> ResponseReturnValue:
 
 @views.post("/jobs/<uuid:job_id>/replay")
 def replay(job_id: UUID) -> ResponseReturnValue:
-    """Replay a job and redirect to the new one."""
+    """Replay a job and redirect to the new one. If the job has succeeded, ask first."""
+    if not request.form.get("confirmed"):
+        details = current_backend().get_job(job_id, for_page=True)
+        if details.state is JobState.DONE and not details.replayed_by:
+            return render_template("job_confirm.html", action="replay", job=details)
     changes = current_backend().apply_to_job("replay", job_id, current_user(), _read_attribution())
     if new_job := changes.replays.get(str(job_id)):
         return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
@@ -210,6 +223,14 @@ def replay(job_id: UUID) -> ResponseReturnValue:
 def schedules() -> str:
     """List the schedules."""
     return render_template("schedules.html", **_schedules_context())
+
+
+@views.get("/schedules/run")
+def confirm_run() -> str:
+    """Ask before enqueuing a job of a schedule."""
+    require_write()
+    form = validate(ScheduleForm, {"name": request.args.get("name", ""), "action": "run"})
+    return render_template("schedule_confirm.html", name=form.name, params=_schedule_params())
 
 
 @views.post("/schedules")
@@ -321,14 +342,28 @@ def _dead_context() -> dict[str, Any]:
 def _results_context() -> dict[str, Any]:
     form = SearchForm.parse(request.args)
     pagination, query = Pagination.parse(request.args), form.to_query()
-    page = _catch_timeout(current_backend().list_jobs, query, pagination.cursor, PAGE_SIZE)
-    return {"form": form, "pagination": pagination, "page": page, "by_end": query.by_end}
+    page = _catch_timeout(current_backend().list_jobs, query, pagination.cursor, PAGE_SIZE, ("key", "error", "payload"))
+    has_pages = isinstance(page, JobPage) and (page.next or pagination.cursor)
+    return {
+        "form": form,
+        "query": query,
+        "pagination": pagination,
+        "page": page,
+        "matches": _catch_timeout(current_backend().count_jobs, query) if has_pages else None,
+        "is_live": not query.is_expensive,
+    }
 
 
 @_live_section("job", "/jobs/<uuid:job_id>/part")
 def _job_context(job_id: UUID) -> dict[str, Any]:
     details = current_backend().get_job(job_id, for_page=True)
-    return {"job": details, "events": timeline.iter_events(details), "segments": timeline.build_segments(details)}
+    max_attempts = current_app.extensions["brooq.max_attempts"](details.topic)
+    return {
+        "job": details,
+        "attempts": timeline.describe_attempts(details, max_attempts),
+        "events": timeline.iter_events(details, max_attempts),
+        "segments": timeline.build_segments(details),
+    }
 
 
 @_live_section("schedules", "/schedules/part")

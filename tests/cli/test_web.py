@@ -57,12 +57,14 @@ class Dashboard(RunningWorker):
 def test_serves_with_token_until_sigterm(engine: Engine, tmp_path: Path) -> None:
     (job_id,) = insert_jobs(engine, "pending", payload='\'{"card": {"number": 1}}\'')
     (tmp_path / "token").write_text(f"{READ_TOKEN}\n")
-    options = ("--mask", "card.number", "--read-token-file", "token")
+    options: tuple[str, ...] = ("--mask", "card.number", "--read-token-file", "token", "--statement-timeout", "30s")
+    options += ("--job-link", "Logs=https://logs.example/?q={id}")
     variables: Any = {"DATABASE_URL": render_url(engine.url), "QUEUE_API_TOKEN": TOKEN}
     with Dashboard(*options, cwd=tmp_path, **variables) as dashboard:
         assert dashboard.request("/api/jobs")[0] == 401
         code, headers, body = dashboard.request(f"/api/jobs/{job_id}", **bearer(READ_TOKEN))
         assert (code, '"number": "\\u2022' in body) == (200, True)
+        assert f"https://logs.example/?q={job_id}" in dashboard.request(f"/jobs/{job_id}", **bearer())[2]
         assert "waitress" not in str(headers).lower()
         assert dashboard.request(f"/api/jobs/{job_id}/cancel", "POST", **bearer(READ_TOKEN))[0] == 403
         assert dashboard.request(f"/api/jobs/{job_id}/cancel", "POST", **bearer())[0] == 200

@@ -44,11 +44,11 @@ CASES: list[tuple[JobView, list[str]]] = [
     (make_job(JobState.CANCELED), ["Enqueued", "Canceled"]),
     (
         make_job(JobState.PROCESSING, attempts=1, claimed_at=NOON + seconds(5), lease=Lease("w", NOON + seconds(65))),
-        ["Enqueued", "Ready", "Attempt 1 started", "Running", "Lease expires"],
+        ["Enqueued", "Ready", "Attempt 1 started", "Processing", "Lease expires"],
     ),
     (
         make_job(JobState.PROCESSING, attempts=1, claimed_at=NOON + seconds(5), lease=Lease("w", NOON + seconds(55))),
-        ["Enqueued", "Ready", "Attempt 1 started", "Running", "Lease expired"],
+        ["Enqueued", "Ready", "Attempt 1 started", "Processing", "Lease expired"],
     ),
     (
         make_job(JobState.FAILED, attempts=2, claimed_at=NOON + seconds(5), updated_at=NOON + seconds(6)),
@@ -56,7 +56,7 @@ CASES: list[tuple[JobView, list[str]]] = [
     ),
     (
         make_job(JobState.PENDING, attempts=1, requeues=1, claimed_at=NOON, available_at=NOON + seconds(50)),
-        ["Enqueued", "1 expired lease", "Attempt 1 started", "Ready"],
+        ["Enqueued", "1 expired lease", "Last started", "Ready"],
     ),
     (
         make_job(

@@ -208,7 +208,7 @@ def latest_messages(job_id: UUID, limit: int) -> AnySelect:
 
 
 def parents(job_id: UUID, limit: int, parent_id: UUID | None = None) -> AnySelect:
-    """Select any *limit* parents of a job, or only *parent_id*: (id, topic, state, required)."""
+    """Select any *limit* parents of a job, or only *parent_id*: (id, topic, state, required, is_blocked)."""
     statement = _relatives(DEPENDENCY.c.parent_id).where(DEPENDENCY.c.job_id == job_id).limit(limit)
     return statement if parent_id is None else statement.where(DEPENDENCY.c.parent_id == parent_id)
 
@@ -370,6 +370,7 @@ def _json_text(column: ColumnElement[Any], max_bytes: int | None) -> ColumnEleme
 
 def _relatives(job_id: ColumnElement[UUID]) -> AnySelect:
     # The LIMIT forces one index lookup per dependency, instead of a join that could scan all jobs.
-    job = select(JOB.c.topic, JOB.c.state).where(JOB.c.id == job_id).limit(1).lateral()
+    job = select(JOB.c.topic, JOB.c.state, blocked().label("is_blocked")).where(JOB.c.id == job_id).limit(1).lateral()
     state = func.coalesce(job.c.state, "deleted", type_=Text).label("state")
-    return select(job_id.label("id"), job.c.topic, state, DEPENDENCY.c.required).outerjoin_from(DEPENDENCY, job, true())
+    columns = job.c.topic, state, DEPENDENCY.c.required, job.c.is_blocked.is_(true()).label("is_blocked")
+    return select(job_id.label("id"), *columns).outerjoin_from(DEPENDENCY, job, true())

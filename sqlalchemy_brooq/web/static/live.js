@@ -118,7 +118,6 @@
   function selectAll(event) {
     if (event.target.id !== "select-all") return;
     for (const box of document.querySelectorAll("input[name=id]")) box.checked = event.target.checked;
-    renderStatus();
   }
 
   /* The checkbox needs JavaScript, so the server renders it hidden. */
@@ -138,6 +137,8 @@
 
   const errorPanel = document.querySelector("[data-retry]");
   if (errorPanel) reloadWhenAvailable(errorPanel);
+  document.body.addEventListener("change", selectAll);
+  showSelectAll();
   if (!statusBar || !window.htmx || !window.Idiomorph) return;
 
   /* Preserve expanded sections, checkboxes and typed reasons across refreshes. */
@@ -150,9 +151,7 @@
     );
 
   addListeners();
-  document.body.addEventListener("change", selectAll);
   document.body.addEventListener("htmx:afterSwap", showSelectAll);
-  showSelectAll();
   document.getElementById("live-updated").textContent = statusBar.dataset.rendered;
   statusBar.hidden = false;
   renderStatus();

@@ -117,6 +117,7 @@ def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_p
     expect(page.locator("#results-title")).to_have_text("1 job")
     page.locator("#results .id").first.click()
     page.click("#cancel")
+    page.click("#confirm")
     expect(page.locator(".job-head .state")).to_have_text("canceled")
     page.click("#replay")
     expect(page.locator(".flash")).to_contain_text("Job replayed")

@@ -73,8 +73,10 @@ def test_forged_forms_are_rejected(engine: Engine, serve: Serve, open_page: Open
         job_id = brooq.enqueue(connection, brooq.Job("t")).id
     base_url = serve()
     page = open_page(f"{base_url}/jobs/{job_id}")
-    page.evaluate("document.querySelectorAll('[name=csrf_token]').forEach((field) => { field.value = 'x'.repeat(22) })")
     page.click("#cancel")
+    expect(page.locator("#confirm")).to_be_visible()
+    page.evaluate("document.querySelectorAll('[name=csrf_token]').forEach((field) => { field.value = 'x'.repeat(22) })")
+    page.click("#confirm")
     expect(page.get_by_role("heading", level=1)).to_have_text("Forbidden")
 
     other = page.context.new_page()
@@ -134,6 +136,7 @@ def test_forms_work_over_plain_http(engine: Engine, serve: Serve, open_page: Ope
     page.click("#sign-in")
     page.locator("#results .id").first.click()
     page.click("#cancel")
+    page.click("#confirm")
     expect(page.locator(".flash")).to_contain_text("Job canceled.")
     page.click("#sign-out")
     expect(page.locator("#token")).to_be_visible()

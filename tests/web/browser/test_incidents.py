@@ -58,12 +58,18 @@ def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve
     page.click("#back")
     page.locator("#results .id").click()
 
-    page.fill("#cancel-reason", "<b>duplicate</b>")
-    page.locator("#cancel-reason").blur()
-    update_job(engine, job_id, progress={"done": 3, "total": 4, "message": None})
-    refresh_until(page, "#job", "3 of 4")
     page.click("#cancel")
+    page.fill("#cancel-reason", "<b>duplicate</b>")
+    page.click("#confirm")
     expect(page.locator("#attribution-canceled")).to_contain_text("(<b>duplicate</b>)")
+
+    page.fill("#replay-reason", "not a duplicate")
+    page.locator("#replay-reason").blur()
+    update_job(engine, job_id, progress={"done": 3, "total": 4, "message": None})
+    page.evaluate("htmx.trigger('#job', 'brooq:refresh')")
+    expect(page.locator("#job")).to_contain_text("3 of 4")
+    page.click("#replay")
+    expect(page.locator("#attribution-enqueued")).to_contain_text("(not a duplicate)")
 
 
 def test_sort_and_throttle_on_a_phone(engine: Engine, serve: Serve, open_page: OpenPage) -> None:

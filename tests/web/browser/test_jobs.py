@@ -92,7 +92,7 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     page = open_page(f"{serve()}/jobs")
     expect(page.locator("#results-title")).to_have_text("3 jobs")
 
-    page.fill("#filter-key", "order 7")
+    page.fill("#filter-q", "order 7")
     page.click("#filter-submit")
     expect(page.locator("#results-title")).to_have_text("1 job")
     page.click("#filter-clear")
@@ -112,7 +112,11 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     expect(page.locator("#cancel-matching")).to_have_count(0)
 
     job_id = listed_ids(page)[0]
-    page.fill("#filter-key", job_id)
-    page.select_option("#filter-within", "")
-    page.click("#filter-submit")
+    page.fill("#search", "42")
+    page.press("#search", "Enter")
+    expect(page.locator(".preview")).to_have_text('"customer": {"id": 42}')
+    page.check("#select-all")
+    expect(page.locator("[name=id]")).to_be_checked()
+    page.fill("#search", job_id[-8:])
+    page.press("#search", "Enter")
     expect(page.locator(".full-id")).to_have_text(job_id)

@@ -155,6 +155,7 @@ def test_cancel_interrupts_running_handler(
     page = open_page(f"{serve()}/jobs/{job_id}")
 
     page.click("#cancel")
+    page.click("#confirm")
 
     expect(state_badge(page)).to_have_text("canceled")
     expect(page.get_by_role("status").filter(has_text="its handler is notified")).to_be_visible()

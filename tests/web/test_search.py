@@ -1,0 +1,200 @@
+"""The search box, and what the list of jobs shows."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from typing import Any
+from urllib.parse import quote
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Engine
+
+from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.web.backend import Backend
+from tests.support.incident import insert_child, insert_worker
+from tests.support.queues import count_by_state
+from tests.support.rows import insert_jobs
+from tests.support.web import ApiClient, bearer
+
+OLD = {"updated_at": "now() - interval '400 days'", "created_at": "now() - interval '400 days'"}
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+def insert(engine: Engine, payload: Any = None, state: str = "dead", **columns: str) -> str:
+    document = json.dumps(payload or {}).replace(":", r"\:")
+    return str(insert_jobs(engine, state, payload=f"'{document}'", **columns)[0])
+
+
+def search(client: ApiClient, text: str, more: str = "") -> set[str]:
+    return set(client.list_ids(f"q={quote(text)}{more}"))
+
+
+def listed(page: str) -> set[str]:
+    return set(re.findall(r'id="row-([^"]+)"', page))
+
+
+@pytest.mark.parametrize("masks", [[], ["password"]])
+def test_finds_values_keys_and_errors(engine: Engine, masks: list[str]) -> None:
+    expected = {
+        insert(engine, {"order": 4711}),
+        insert(engine, {"a": [1, {"b": [[{"c": "4711"}]]}]}),
+        insert(engine, [4711], "pending"),
+        insert(engine, last_error="'KeyError: order 4711 is unknown'"),
+        *(insert(engine, **{f"{kind}_key": "'4711'"}) for kind in ("idempotency", "unique", "concurrency", "debounce")),
+    }
+    other = insert(engine, {"4711": 47110, "text": 'a "b" \\ é'}, last_error="'HTTPError: 100% busy'")
+    client = ApiClient(engine, masks=masks)
+
+    assert search(client, "4711", "&limit=3") == expected
+    for text in ('a "b" \\ é', "httperror: 100%"):
+        assert search(client, text) == {other}
+    for text in ("H_TP", "HTTP%busy", '" || true || "', "9" * 1000):
+        assert search(client, text) == set()
+
+
+def test_says_which_period_it_searched_and_widens_it(engine: Engine) -> None:
+    new, old = insert(engine, {"order": 4711}), insert(engine, {"order": 4711}, **OLD)
+    client = ApiClient(engine)
+
+    page = client.get_page("/jobs?q=4711")
+    assert listed(page) == {new}
+    assert "only searched in the last day" in page
+    assert 'href="/jobs?q=4711&amp;within=all"' in page
+    assert "Searched jobs last changed in the last 30 days" in client.get_page("/jobs?q=4711&within=30d")
+
+    for query in ("q=4711", "state=dead"):
+        page = client.get_page(f"/jobs?{query}&within=all")
+        assert listed(page) == {new, old}
+        assert "jobs of any age" in page
+        assert "hx-get" not in page
+    assert client.get("jobs?q=4711")["ended_since"] == "1d"
+    assert search(client, "4711", "&any_time=true") == {new, old}
+
+
+def test_ids_and_idempotency_keys_are_found_at_any_age(engine: Engine) -> None:
+    first = insert(engine, id="'00000000-0000-7000-8000-00007c3551b1'", idempotency_key="'k'", **OLD)
+    client = ApiClient(engine)
+
+    for text in (first, "7c3551b1", " 7C3551B1 "):
+        response = client.app.test_client().get("/jobs", query_string={"q": text}, headers=bearer())
+        assert response.location == f"/jobs/{first}"
+    assert search(client, first) == search(client, "k") == search(client, "7c3551b1", "&key=k") == {first}
+
+    second = insert(engine, id="'00000001-0000-7000-8000-00007c3551b1'", **OLD)
+    assert listed(client.get_page("/jobs?q=7c3551b1")) == search(client, "7c3551b1") == {first, second}
+    assert search(client, "7c3551b1", "&topic=other") == set()
+
+
+@pytest.mark.parametrize(
+    ("mask", "payload", "columns"),
+    [
+        ("password", {"a": [{"PassWord": "hunter2"}]}, {}),
+        ("password", {"paßword": {"old": ["hunter2"]}}, {}),
+        ("straße", {"Straße": "hunter2"}, {}),
+        ("ключ", {"КЛЮЧ": "hunter2"}, {}),
+        ("pin (new)+", {"pin (new)+": "hunter2"}, {}),
+        ("card.number", {"card": [{"number": "hunter2"}]}, {}),
+        ("card.number", {"card.number": "hunter2"}, {}),
+        ("payload", ["hunter2"], {}),
+        ("errors", None, {"last_error": "'ValueError: hunter2'"}),
+        ("idempotency_key", None, {"idempotency_key": "'hunter2'"}),
+        ("unique_key", None, {"unique_key": "'hunter2'"}),
+        ("concurrency_key", None, {"concurrency_key": "'hunter2'"}),
+    ],
+)
+def test_masked_value_cannot_be_guessed(engine: Engine, mask: str, payload: Any, columns: dict[str, str]) -> None:
+    job_id = insert(engine, payload, "pending", **columns)
+    client = ApiClient(engine, masks=[mask])
+    confirmation = "action=cancel&everything=1&q=hunter2"
+
+    assert search(ApiClient(engine), "hunter2") == {job_id}
+    assert search(client, "hunter2") == set()
+    assert "hunter2" not in client.get_page("/jobs")
+    assert "Nothing to cancel" in client.get_page(f"/jobs/bulk?{confirmation}")
+    fields = {"action": "cancel", "everything": "1", "q": "hunter2", "expected": "1"}
+    assert "0 jobs canceled" in client.app.test_client().post("/jobs/bulk", data=fields, headers=bearer()).text
+
+
+def test_bulk_action_applies_to_the_matches(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    for columns in ({}, OLD):
+        insert(engine, {"to": "ada"}, **columns)
+        insert(engine, {"to": "bob"}, **columns)
+    client = ApiClient(engine)
+
+    assert "Replay 1 job?" in client.get_page("/jobs/bulk?action=replay&everything=1&q=ada")
+    link = re.findall(r'id="replay-matching" href="([^"]+)"', client.get_page("/jobs?q=ada&within=all"))[0]
+    page = client.get_page(link.replace("&amp;", "&"))
+    fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)">', page))
+    with caplog.at_level(logging.WARNING):
+        client.app.test_client().post("/jobs/bulk", data=fields, headers=bearer())
+
+    assert count_by_state(engine) == {"dead": 4, "pending": 2}
+    assert len(search(client, "ada", "&state=pending")) == 2
+    assert "replayed 2" in caplog.text
+    assert "ada" not in caplog.text
+
+
+def test_timeout_suggests_a_narrower_search(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_out(*_: object) -> None:
+        raise QueryTimeout("the query took longer than 1s and was canceled")
+
+    for name in ("list_jobs", "resolve_id", "list_topic_names"):
+        monkeypatch.setattr(Backend, name, time_out)
+
+    page = ApiClient(engine).get_page("/jobs?q=7c3551b1")
+
+    assert "The search took too long" in page
+    assert 'href="/jobs?q=7c3551b1&amp;within=1h"' in page
+    assert "Searched" not in page
+
+
+def test_preview_is_masked_escaped_and_short(engine: Engine) -> None:
+    insert(engine, {"a": MARKUP, "pin": "hunter2" * 100, "text": "x" * 1000})
+    insert(engine, {"pin": "hunter2" * 10_000})
+    client = ApiClient(engine, masks=["pin"])
+
+    page = client.get_page("/jobs")
+
+    assert "&lt;img src=x" in page
+    assert "•••" in page
+    assert "too large to preview" in page
+    assert not any(text in page for text in ("hunter2", MARKUP, "x" * 200))
+    for path in ("/jobs?", "/jobs/bulk?action=replay&everything=1&"):
+        assert MARKUP not in client.get_page(f"{path}q={quote(MARKUP)}")
+
+
+def test_list_marks_replayed_jobs_and_missing_workers(engine: Engine) -> None:
+    dead, running = insert(engine), insert(engine, state="processing")
+    client = ApiClient(engine)
+    replay = client.post(f"jobs/{dead}/replay")["replays"][dead]["id"]
+
+    jobs = {job["id"]: job for job in client.get("jobs")["jobs"]}
+    assert jobs[dead]["replayed_by"] == {"id": replay, "state": "pending"}
+    assert [job_id for job_id, job in jobs.items() if job["is_worker_gone"]] == [running]
+    page = client.get_page("/jobs")
+    assert (page.count("replayed: pending"), page.count("worker gone")) == (1, 1)
+    assert "Its worker is gone" in client.get_page(f"/jobs/{running}")
+
+    insert_worker(engine)
+    page = client.get_page("/jobs")
+    assert "worker gone" not in page
+    assert "Its worker is gone" not in client.get_page(f"/jobs/{running}")
+
+
+def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    ready = insert(engine, state="pending")
+    scheduled = insert(engine, state="failed", available_at="now() + interval '1 h'")
+    blocked = str(insert_child(engine, UUID(ready)))
+    insert(engine)
+    client = ApiClient(engine)
+
+    for waiting, job_id in {"ready": ready, "scheduled": scheduled, "blocked": blocked}.items():
+        assert listed(client.get_page(f"/jobs?waiting={waiting}")) == {job_id}
+    assert "only pending and failed" in client.get_error("jobs?waiting=ready&state=dead")
+    monkeypatch.setattr("sqlalchemy_brooq.web.views.PAGE_SIZE", 2)
+    page = client.get_page("/jobs")
+    assert '<span id="total">4 jobs</span>' in page
+    assert '<option value="t">' in page
