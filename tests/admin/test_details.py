@@ -129,7 +129,7 @@ def test_many_parents_are_summarized(engine: Engine, api: ApiClient, monkeypatch
     assert "25 dead, 1 processing, 1 deleted, 30 done" in shown
     assert f'id="waits-for" href="/jobs/{blocker}"' in api.get_page(f"/jobs/{child}")
     assert api.get(f"jobs/{blocker}")["children"]["jobs"] == [
-        {"id": str(child), "topic": "t", "state": "pending", "required": True}
+        {"id": str(child), "topic": "t", "state": "pending", "required": True, "is_blocked": True}
     ]
     monkeypatch.setattr(details, "MAX_COUNTED", 40)
     parents = api.get(f"jobs/{child}")["parents"]

@@ -266,7 +266,7 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
 
     lines = invoke("stats", url=database_url).out.splitlines()
     assert [line.split() for line in lines] == [
-        ["TOPIC", "READY", "SCHEDULED", "BLOCKED", "IN", "FLIGHT", "FAILED", "DEAD", "OLDEST", "DONE/H"],
+        ["TOPIC", "READY", "SCHEDULED", "BLOCKED", "PROCESSING", "FAILED", "DEAD", "OLDEST", "DONE/H"],
         ["t", "3", "1", "0", "0", "1", "0", "15m", "0", "no", "worker"],
         ["u", "0", "0", "0", "1", "0", "1", "-", "2"],
     ]
