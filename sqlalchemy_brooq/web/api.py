@@ -171,7 +171,7 @@ def replay_jobs(body: schemas.ReplayRequest) -> schemas.Changes | schemas.DryRun
 
 @api.operation("POST", "/jobs/retry")
 def retry_jobs(body: schemas.RetryRequest) -> schemas.Changes | schemas.DryRun:
-    """Make scheduled or retrying jobs ready now."""
+    """Make scheduled or failed jobs ready now."""
     return _apply_to_many("retry", body)
 
 
@@ -189,7 +189,7 @@ def replay_job(job_id: UUID, body: schemas.ReasonRequest = _NO_REASON) -> schema
 
 @api.operation("POST", "/jobs/{id}/run")
 def run_job(job_id: UUID) -> JobDetails:
-    """Make a scheduled or retrying job ready now."""
+    """Make a scheduled or failed job ready now."""
     _apply_to_one("retry", job_id)
     return show_job(job_id)
 

@@ -201,7 +201,7 @@ def cancel(job_id: UUID) -> ResponseReturnValue:
 
 @views.post("/jobs/<uuid:job_id>/run")
 def run_now(job_id: UUID) -> ResponseReturnValue:
-    """Make a scheduled or retrying job ready."""
+    """Make a scheduled or failed job ready."""
     changes = current_backend().apply_to_job("retry", job_id, current_user())
     return _redirect_to_job(job_id, skip_reason("retry", changes) or "expedited")
 
