@@ -186,10 +186,13 @@ def job(job_id: UUID) -> str:
 
 
 @views.get("/jobs/<uuid:job_id>/cancel")
-def confirm_cancel(job_id: UUID) -> str:
+def confirm_cancel(job_id: UUID) -> ResponseReturnValue:
     """Ask before canceling a job."""
     require_write()
-    return render_template("job_confirm.html", action="cancel", job=current_backend().get_job(job_id, for_page=True))
+    details = current_backend().get_job(job_id, for_page=True)
+    if details.state in TERMINAL:
+        return _redirect_to_job(job_id, "finished")
+    return render_template("job_confirm.html", action="cancel", job=details)
 
 
 @views.post("/jobs/<uuid:job_id>/cancel")
