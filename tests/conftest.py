@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.commands import environment
 from tests.support.databases import Admin, fresh_database
+from tests.support.engines import make_engine
 from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 
@@ -95,7 +96,7 @@ def empty_engine(empty_database_url: URL) -> Engine:
 @pytest.fixture
 def engine(database_url: URL) -> Iterator[Engine]:
     """An engine for the migrated database."""
-    engine = create_engine(database_url)
+    engine = make_engine(database_url)
     yield engine
     engine.dispose()
 

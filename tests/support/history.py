@@ -10,9 +10,10 @@ import psycopg
 import pytest
 from psycopg import sql
 from pytest_postgresql.executors import NoopExecutor
-from sqlalchemy import URL, Engine, create_engine
+from sqlalchemy import URL, Engine
 
 from tests.support.databases import Admin, clone, fresh_database
+from tests.support.engines import make_engine
 from tests.support.postgres import conninfo, shared_database_name
 
 HISTORY_SIZE: Final = 1_000_000
@@ -78,7 +79,7 @@ def _fill(url: URL) -> None:
 def history_of_module(admin: Admin, server_url: URL, history_template: str) -> Iterator[Engine]:
     """A clone shared by the read-only tests of a module."""
     with fresh_database(admin, server_url, template=history_template) as url:
-        engine = create_engine(url)
+        engine = make_engine(url)
         yield engine
         engine.dispose()
 
@@ -93,6 +94,6 @@ def history_url(admin: Admin, server_url: URL, history_template: str) -> Iterato
 @pytest.fixture
 def history_engine(history_url: URL) -> Iterator[Engine]:
     """An engine on a clone for one test."""
-    engine = create_engine(history_url)
+    engine = make_engine(history_url)
     yield engine
     engine.dispose()

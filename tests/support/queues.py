@@ -11,11 +11,12 @@ from uuid import UUID
 import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, text
-from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import Transactions, short_transaction
+from tests.support.engines import make_async_engine
 
 FAST_SETTINGS: dict[str, Any] = {
     "workers": 4,
@@ -58,7 +59,7 @@ def make_queue(request: pytest.FixtureRequest) -> Iterator[MakeQueue]:
     ) -> brooq.Queue:
         if use_async and isinstance(engine, Engine):
             # Lazy: it connects to nothing unless a handler uses it.
-            engine = create_async_engine(engine.url)
+            engine = make_async_engine(engine.url)
         queue = brooq.Queue(
             engine, fast_config(**settings), metrics_registry=registry or CollectorRegistry(), **(options or {})
         )

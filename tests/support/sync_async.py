@@ -12,12 +12,13 @@ from uuid import UUID
 import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.samples import Sample
-from sqlalchemy import URL, Engine, create_engine, text
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy import URL, Engine, text
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
 import sqlalchemy_brooq as brooq
+from tests.support.engines import make_async_engine, make_engine
 from tests.support.queues import fast_config
 from tests.support.tasks import register_function
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -67,9 +68,9 @@ class QueueHarness:
         self._loop = LoopThread() if kind == "async" else None
         self.queue_engine: Engine | AsyncEngine
         if self._loop:
-            self.queue_engine = create_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
+            self.queue_engine = make_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
         else:
-            self.queue_engine = create_engine(url, **options)
+            self.queue_engine = make_engine(url, **options)
         self.queue = brooq.Queue(
             self.queue_engine, fast_config(**settings), metrics_registry=self.registry, **queue_options
         )
