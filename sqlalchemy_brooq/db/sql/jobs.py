@@ -154,7 +154,8 @@ def match_error(text: str) -> ColumnElement[bool]:
 
 def error_type() -> ColumnElement[str]:
     """Return the start of ``last_error``, which is the name of the exception's class."""
-    return func.btrim(func.substring(JOB.c.last_error, "^[^:\n]{1,100}"))
+    first_line = func.split_part(func.left(JOB.c.last_error, 100), "\n", 1)
+    return func.btrim(func.split_part(first_line, ":", 1))
 
 
 def has_replay() -> ColumnElement[bool]:

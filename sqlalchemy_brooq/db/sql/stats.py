@@ -35,8 +35,11 @@ FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
 MAX_SAMPLE_LENGTH: Final = 200
 _FAILURE_STATES: Final = (JobState.FAILED, JobState.DEAD)
-_FIXED_START: Final = r"^[^ ]*(?: +(?:[^ 0-9@/]+|[^ 0-9@/]*[1-5][0-9][0-9][^ 0-9@/]*)(?= |$))*"
-"""The words of an error before the first path, email address, or number that is not an HTTP status."""
+_FIXED_START: Final = "^[^ ]* (?:[^ 0-9@/]*(?:[1-5][0-9][0-9][^ 0-9@/]*)? )*"
+"""The words of an error before the first path, email address, or number that is not an HTTP status.
+
+Each word must end with a space, because a lookahead would be several times slower.
+"""
 
 
 def waiting(topics: Collection[str] = ()) -> AnySelect:
@@ -161,7 +164,8 @@ def failure_groups(
     failed = jobs.add_columns(false().label("is_replayed")).where(in_states({JobState.FAILED}))
     died = jobs.add_columns(has_replay()).where(in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - period)
     both = union_all(failed, died.order_by(JOB.c.updated_at.desc())).subquery()
-    job = select(both, func.rtrim(func.substring(both.c.line, _FIXED_START), ":").label("prefix")).subquery().c
+    prefix = func.rtrim(func.substring(func.concat(both.c.line, " "), _FIXED_START), ": ").label("prefix")
+    job = select(both, prefix).subquery().c
     group = [job.topic, job.error_type, job.prefix] if by_message else [job.topic, job.error_type]
     lines = func.array_agg(aggregate_order_by(job.line, job.is_replayed, job.updated_at.desc()), type_=ARRAY(Text))
     groups = select(
