@@ -72,6 +72,15 @@ def test_any_topic_has_a_page(engine: Engine, api: ApiClient, name: str) -> None
     assert api.get(f"topic?{urlencode({'name': name})}")["counts"]["last_hour"]["dead"] == 1
 
 
+def test_topic_names_link_to_the_page(engine: Engine, api: ApiClient) -> None:
+    (parent,) = insert_jobs(engine, "pending")
+    child = insert_child(engine, parent, topic="u")
+    insert_worker(engine)
+
+    for path in ("/jobs", f"/jobs/{parent}", f"/jobs/{child}", "/workers"):
+        assert f'href="{PAGE}"' in api.get_page(path), path
+
+
 @pytest.mark.parametrize("path", ["/topic", "/topic?name=", "/topic?name=%00", "/api/topic", "/api/durations"])
 def test_topic_is_required(api: ApiClient, path: str) -> None:
     assert api.app.test_client().get(path, headers=bearer()).status_code == 422
