@@ -164,7 +164,8 @@ def test_ended_rows_are_deleted_without_retention(engine: Engine, start: Start) 
 def test_burst_and_backlog_age_ignore_held_jobs(engine: Engine, fifo: list[str]) -> None:
     def is_ready() -> bool:
         with engine.connect() as connection:
-            return bool(connection.execute(jobs_left(), {"topics": ["t"], "fifo_topics": fifo}).one().ready)
+            parameters = {"topics": ["t"], "fifo_topics": fifo, "rejected_hooks": []}
+            return bool(connection.execute(jobs_left(), parameters).one().ready)
 
     add_jobs(engine, job("a"), job(None))
     hold_keys(engine, "'a'")
