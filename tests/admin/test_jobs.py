@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import Connection, Engine, text
 
 from sqlalchemy_brooq.admin import jobs
-from sqlalchemy_brooq.admin.details import JobDetails, RelatedJob, get_details
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
+from sqlalchemy_brooq.admin.details import JobDetails, get_details
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, RelatedJob
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, to_json
 from sqlalchemy_brooq.admin.stats import topic_stats
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql

@@ -23,7 +23,7 @@ OLD = {"updated_at": "now() - interval '400 days'", "created_at": "now() - inter
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
-def insert(engine: Engine, payload: Any = None, state: str = "dead", **columns: str) -> str:
+def insert(engine: Engine, payload: Any = None, state: str = "dead", **columns: Any) -> str:
     document = json.dumps(payload or {}).replace(":", r"\:")
     return str(insert_jobs(engine, state, payload=f"'{document}'", **columns)[0])
 
