@@ -189,8 +189,7 @@ class JobView:
     """A snapshot of a job. The key, error, payload and result are only present on request; masked values are •••.
 
     `is_ready` means that a worker may claim the job now, and `is_blocked` that it waits for its parents.
-    `is_worker_gone` means that it is processing, but its worker is not among the live ones. That is also the case
-    while a worker shuts down.
+    `is_worker_gone` means that it is processing, but its worker was killed or cannot reach the database.
     """
 
     id: UUID

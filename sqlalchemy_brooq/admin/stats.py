@@ -136,7 +136,7 @@ class LeaseHolder:
     """The earliest expiry of its leases."""
     expired: int
     is_gone: bool
-    """Whether it is not among the live workers: it was killed, is shutting down or cannot reach the database."""
+    """Whether it is neither live nor stopping: it was killed or cannot reach the database."""
     as_of: datetime
     """The time of the query, on the database clock."""
 

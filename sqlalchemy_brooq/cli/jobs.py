@@ -196,7 +196,7 @@ def jobs_command(
     """List jobs, newest first.
 
     ATT is the number of attempts. WHEN is how long the job has been ready, running or finished; with a +, it is the
-    time until the job is ready. A job is marked if it was replayed, or if its worker is gone or shutting down.
+    time until the job is ready. A job is marked if it was replayed, or if its worker is gone.
 
     Payloads, results, keys and errors may contain private data, and are hidden unless selected with --with. Long values
     are truncated in a terminal, but not in a pipe or a file. For a payload or result above 10 kB, use "show".
@@ -291,7 +291,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "waited": job.waited,
         "ran": job.ran,
         "worker": job.lease and job.lease.worker,
-        "warning": "its worker is gone, or is shutting down" if job.is_worker_gone else None,
+        "warning": "its worker is gone" if job.is_worker_gone else None,
         "lease until": _describe_lease(job),
         "chained by": job.chained_by,
         "replays": job.replays,

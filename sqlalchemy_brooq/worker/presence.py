@@ -46,8 +46,14 @@ class Presence(Service):
         self.period = ttl.total_seconds() / RENEWALS_PER_TTL
         self._connection = connection
         self._statement = workers_sql.register(row, ttl)
+        self._register_stopping = workers_sql.register({**row, **workers_sql.STOPPING}, ttl)
         self._unregister = workers_sql.unregister(worker)
-        self._warned = False
+        self._warned = self._is_stopping = False
+
+    def mark_stopping(self) -> None:
+        """Leave the live workers, but keep the row, so that the jobs that still run do not look abandoned."""
+        self._statement, self._is_stopping = self._register_stopping, True
+        self.wake()
 
     def withdraw(self) -> None:
         """Delete the row in the background, and then exit. If that fails, the row expires."""
@@ -62,7 +68,7 @@ class Presence(Service):
                 connection.execute(statement)
             self._warned = False
         except SQLAlchemyError as error:  # no fast retries, because each error closes the shared connection
-            if not self._warned and self._statement is not self._unregister:
+            if not self._warned and not self._is_stopping:
                 log.warning("%s could not update the list of workers: %s", str(self), format_error(error))
             self._warned = True
         if statement is self._unregister:

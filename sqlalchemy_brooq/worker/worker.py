@@ -196,7 +196,7 @@ class Worker:
         try:
             self._executor.stop_admitting()
             self._dispatchers.stop_claiming()
-            self._presence.withdraw()
+            self._presence.mark_stopping()
             self._executor.requeue_waiting()
             if self._autostop.time_to_kill() is not None:
                 self._executor.prepare_for_kill()
@@ -207,6 +207,7 @@ class Worker:
             self._abandon()
             abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
             unwritten = self._flush()
+            self._presence.withdraw()
             self._presence.join(WITHDRAW_TIMEOUT)
             self._close(ABANDONED_JOIN_TIMEOUT if abandoned else INTERRUPT_TIMEOUT)
         report = StopReport(abandoned, unwritten)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -48,6 +50,29 @@ def test_worker_is_listed_until_it_stops(
     assert worker["name"] in api.get_page("/workers")
     queue.stop()
     assert count_rows(engine, "brooq_worker") == 0
+
+
+def test_job_of_stopping_worker_does_not_look_abandoned(engine: Engine, make_queue: MakeQueue) -> None:
+    started, finish = threading.Event(), threading.Event()
+    queue = make_queue(engine, shutdown_grace="60s")
+
+    @queue.task(topic="t")
+    def slow() -> None:
+        started.set()
+        finish.wait(60)
+
+    insert_jobs(engine, "pending")
+    queue.start()
+    eventually(lambda: started.is_set() and invoke_json(engine.url, "workers"))
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(queue.stop)
+        eventually(lambda: not invoke_json(engine.url, "workers"))
+        listing = invoke("jobs", url=engine.url).out
+        finish.set()
+
+    assert "processing" in listing
+    assert "gone" not in listing
 
 
 def test_nothing_depends_on_the_list(

@@ -13,15 +13,19 @@ from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy_brooq.db.sql.common import AnySelect, leased
 from sqlalchemy_brooq.models import JOB, WORKERS
 
-_IS_LIVE: Final = WORKERS.c.expires_at > func.now()
+STOPPING: Final[Mapping[str, Any]] = {"topics": [], "limits": {}, "slots": 0}
+"""The values of a worker that claims no more jobs, but may still be running some."""
+
+_IS_PRESENT: Final = WORKERS.c.expires_at > func.now()
+_IS_LIVE: Final = and_(_IS_PRESENT, WORKERS.c.slots > 0)
 
 
 def register(worker: Mapping[str, Any], ttl: timedelta) -> Executable:
     """List *worker*, given as column values, for the next *ttl*. Also deletes the rows that killed workers left."""
-    others = select(WORKERS.c.name).where(~_IS_LIVE, WORKERS.c.name != worker["name"]).with_for_update(skip_locked=True)
-    purge = delete(WORKERS).where(WORKERS.c.name.in_(others)).cte("purge")
+    others = select(WORKERS.c.name).where(~_IS_PRESENT, WORKERS.c.name != worker["name"])
+    purge = delete(WORKERS).where(WORKERS.c.name.in_(others.with_for_update(skip_locked=True))).cte("purge")
     statement = insert(WORKERS).values(**worker, expires_at=func.now() + ttl).add_cte(purge)
-    renewed = {name: statement.excluded[name] for name in ("seen_at", "expires_at")}
+    renewed = {name: statement.excluded[name] for name in ("seen_at", "expires_at", *STOPPING)}
     return statement.on_conflict_do_update(index_elements=[WORKERS.c.name], set_=renewed)
 
 
@@ -46,11 +50,8 @@ def declared_limits() -> AnySelect:
 
 
 def worker_gone() -> ColumnElement[bool]:
-    """Match running jobs whose worker is not listed.
-
-    This proves nothing: a worker also leaves the list when it begins to stop, or if it cannot write its row.
-    """
-    return and_(leased(), ~exists().where(WORKERS.c.name == JOB.c.locked_by, _IS_LIVE).correlate(JOB))
+    """Match running jobs whose worker is neither live nor stopping. It may only be unable to write its row."""
+    return and_(leased(), ~exists().where(WORKERS.c.name == JOB.c.locked_by, _IS_PRESENT).correlate(JOB))
 
 
 def served_topics() -> AnySelect:
