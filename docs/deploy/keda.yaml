@@ -52,6 +52,7 @@ spec:
                   ORDER BY available_at LIMIT 200
               ) AS ready
               WHERE topic NOT IN (SELECT topic FROM brooq_pause)
+                  AND topic NOT IN (SELECT topic FROM brooq_hold WHERE held_until > now())
           )
           SELECT count(*) FROM (
               SELECT FROM demand

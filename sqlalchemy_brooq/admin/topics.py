@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy_brooq.admin.details import Reason
-from sqlalchemy_brooq.admin.holds import TopicHolds
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.redact import Redactor
@@ -24,6 +23,19 @@ from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
+
+
+@dataclass(frozen=True, slots=True)
+class TopicHolds:
+    """The holds on a topic and its keys that have not ended at `as_of`, a time on the database's clock."""
+
+    topic: str
+    topic_until: datetime | None
+    """When the hold on the whole topic ends; ``None`` if there is none."""
+    held_keys: int
+    keys_until: datetime | None
+    """When the last hold on a key ends; ``None`` if no key is held."""
+    as_of: datetime
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,10 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from sqlalchemy_brooq.admin.bulk import BulkResult
 from sqlalchemy_brooq.admin.details import Reason
-from sqlalchemy_brooq.admin.holds import TopicHolds
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
+from sqlalchemy_brooq.admin.topics import TopicHolds
 from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH
 from sqlalchemy_brooq.config import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Waiting

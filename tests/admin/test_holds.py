@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from sqlalchemy import Engine, text
 
-from sqlalchemy_brooq.admin.holds import TopicHolds, active_holds
+from sqlalchemy_brooq.db.sql.holds import active
 
 HOUR = timedelta(hours=1)
 
@@ -22,8 +22,8 @@ def test_active_holds_omits_ended_holds_and_rate_limits(engine: Engine) -> None:
         connection.execute(text(holds))
         now = connection.scalar(text("SELECT now()"))
 
-        assert active_holds(connection) == {
-            "a": TopicHolds("a", now + 2 * HOUR, 0, None, now),
-            "b": TopicHolds("b", None, 2, now + 3 * HOUR, now),
-        }
-        assert list(active_holds(connection, ["b", "other"])) == ["b"]
+        assert list(map(tuple, connection.execute(active()))) == [
+            ("a", now + 2 * HOUR, 0, None, now),
+            ("b", None, 2, now + 3 * HOUR, now),
+        ]
+        assert list(connection.scalars(active(["b", "other"]))) == ["b"]

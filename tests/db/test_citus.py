@@ -20,8 +20,8 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job, testing
 from sqlalchemy_brooq.admin.checks import Level
-from sqlalchemy_brooq.admin.holds import active_holds
 from sqlalchemy_brooq.db.errors import is_row_rejected
+from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
 from sqlalchemy_brooq.migrations.runner import database_url
@@ -310,7 +310,7 @@ def test_key_rates_and_holds(engine: Engine, queue: brooq.Queue, session: Sessio
         eventually(lambda: (count_rows(engine, "brooq_key"), count_rows(engine, "brooq_hold")) == (150, 0))
 
     testing.advance(session, "1m")
-    assert active_holds(session.connection())["t"].held_keys == 150
+    assert session.execute(holds_sql.active(["t"])).one().held_keys == 150
     assert brooq.resume(session, "t")
 
 

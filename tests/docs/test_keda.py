@@ -52,7 +52,9 @@ def test_query_counts_ready_and_running_jobs(engine: Engine) -> None:
         insert_jobs(engine, state, topic="mail.send")
         insert_jobs(engine, state, topic="paused")
     insert_jobs(engine, "failed", topic="mail.send", available_at=TOMORROW)
+    insert_jobs(engine, "pending", topic="held")
     with Session(engine) as session, session.begin():
+        session.execute(text(f"INSERT INTO brooq_hold VALUES ('held', {TOMORROW}), ('report', now())"))
         brooq.pause(session, "paused")
         session.add_all(brooq.Job("report", priority=priority) for priority in PRIORITIES)
         session.add(brooq.Job("blocked", depends_on=[brooq.Job("delayed", delay="1h")]))
