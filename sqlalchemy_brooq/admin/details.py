@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
-from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS
+from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS, SLEEP_PATTERN
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.overrides import apply_override
@@ -42,7 +42,6 @@ MAX_LISTED: Final = 20
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
 _ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
-_SLEEP: Final = re.compile(r'\{"sleep": ([0-9]{1,10}\.[0-9]+)\}')
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
 
@@ -109,7 +108,7 @@ class Step:
     @property
     def sleep(self) -> timedelta | None:
         """The duration of a sleep; ``None`` for another step, or if its result is not shown."""
-        match = _SLEEP.fullmatch(self.result.text) if self.result else None
+        match = re.match(SLEEP_PATTERN, self.result.text) if self.result else None
         return timedelta(seconds=float(match[1])) if match else None
 
 
@@ -346,8 +345,9 @@ def _time_until(time: datetime, job: Any) -> str:
 
 
 def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
-    if fetch(stats_sql.paused([job.topic])):
-        return Reason("paused", "its topic is paused")
+    for pause in fetch(stats_sql.paused([job.topic])):
+        attribution = redactor.redact_attribution(Attribution(pause.paused_by, pause.reason), "pause")
+        return Reason("paused", f"its topic is paused {attribution}".rstrip())
     (waits,) = fetch(holds_sql.waits(job.topic, job.concurrency_key))
     for scope, until in (("topic", waits.topic_hold), ("key", waits.key_hold)):
         if until is not None:

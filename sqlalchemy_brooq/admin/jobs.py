@@ -97,9 +97,7 @@ class JobQuery:
                 raise InvalidQuery("a payload path must be names separated by dots, such as customer.id")
             if len(self.payload) > MAX_PATHS or path.count(".") >= MAX_PATH_DEPTH:
                 raise InvalidQuery(f"a payload filter can have at most {MAX_PATHS} paths of {MAX_PATH_DEPTH} names")
-        if self.waiting and not self.possible_states:
-            raise InvalidQuery(f"only pending and failed jobs can be {self.waiting}")
-        if not self.possible_states:
+        if self.has_end_range and self.states and not self.states & TERMINAL:
             states = ", ".join(sorted(self.states))
             raise InvalidQuery(f"ended_since and ended_until only apply to finished jobs, got state {states}")
 

@@ -43,8 +43,8 @@ ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
 _LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "override", "unserved"})
-_WAITING: Final = ("ready", "scheduled", "blocked", "failed")
 """The fields that are not counts. They take a few index lookups per topic, and cannot be estimated."""
+_WAITING: Final = ("ready", "scheduled", "blocked", "failed")
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
 """Statements with one row per topic, by the names of the fields that they select."""

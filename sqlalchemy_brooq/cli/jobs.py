@@ -157,6 +157,8 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
         selected = (selected or TERMINAL) & TERMINAL
         if not selected:
             raise UsageError(f"--ended-within applies only to finished jobs, got --state {states[0]}")
+    if filters.get("waiting") and selected and not selected & CLAIMABLE:
+        raise UsageError(f"only pending and failed jobs can be {filters['waiting']}")
     older_than, newer_than = filters["created_until"], filters["created_since"]
     if older_than is not None and newer_than is not None and older_than >= newer_than:
         raise UsageError("--older-than must be less than --newer-than")

@@ -183,6 +183,18 @@ def test_dashboard_uses_the_signed_in_user(engine: Engine, database_url: URL) ->
     assert 'value="duplicate order"' in again.text
 
 
+def test_pause_is_explained_in_full_where_it_shows(engine: Engine, session: Session, database_url: URL) -> None:
+    (job_id,) = insert_jobs(engine, "pending")
+    reason = "the gateway is down until tomorrow morning"
+    brooq.pause(session, "t", by="ada", reason=reason)
+    session.commit()
+
+    assert f"its topic is paused by ada ({reason})" in invoke("show", str(job_id), url=database_url).out
+    for path in ("/", f"/jobs/{job_id}"):
+        assert reason in ApiClient(engine).get_page(path)
+        assert "gateway" not in ApiClient(engine, masks=["reason"]).get_page(path)
+
+
 def test_escaping_and_masks(engine: Engine, session: Session, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     attack = {"by": "<i>\x1b[2J", "reason": "<script>s3cret\nstate"}

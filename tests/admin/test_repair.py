@@ -136,6 +136,7 @@ def test_masked_errors_cannot_be_searched(engine: Engine, mask: str) -> None:
         ("jobs --until 2h", "--until: expected a timestamp"),
         ("jobs --until 0001-01-01T00:00+14:00", "--until: expected a timestamp"),
         ("jobs --since 2026-12-01T09:00Z --until 2026-12-01T10:00+01:00", "--since must be before --until"),
+        ("jobs --waiting ready --state dead", "only pending and failed jobs can be ready"),
         ("retry", "pass either job IDs or filters"),
         ("retry --state dead", "only pending and failed jobs can be retried: use replay"),
         ("retry --ended-within 1h", "only pending and failed jobs can be retried"),
@@ -212,6 +213,7 @@ def test_retry_ends_no_sleep_or_wait(
     drain(session, queue)
     session.commit()
     insert_steps(engine, snoozed, {"over": {"sleep": 0.0}, "text": {"sleep": "long"}, "flag": {"sleep": True}, "n": 1})
+    insert_steps(engine, snoozed, {"int": {"sleep": 28800}, "more": {"sleep": 7.5, "a": 1}, "later": {"sleep": 1e6}})
     suspended = sleeping, receiving, insert_child(engine, snoozed)
     before = [job_row(engine, job_id) for job_id in suspended]
 

@@ -47,9 +47,6 @@ def routes(app: Flask) -> set[tuple[str, str]]:
 def may_be_rejected(case: Any) -> bool:
     """Return whether a request can match the schema but have a made-up cursor or contradictory filters."""
     query = case.query or {}
-    body = case.body if isinstance(case.body, dict) else {}
-    if "'waiting':" in str([query, body.get("filter")]):  # it excludes the states of running and finished jobs
-        return True
     return "after" in query or ("state" in query and bool({"ended_since", "ended_until"} & query.keys()))
 
 

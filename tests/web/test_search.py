@@ -193,8 +193,13 @@ def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.Monk
 
     for waiting, job_id in {"ready": ready, "scheduled": scheduled, "blocked": blocked}.items():
         assert listed(client.get_page(f"/jobs?waiting={waiting}")) == {job_id}
-    assert "only pending and failed" in client.get_error("jobs?waiting=ready&state=dead")
+    assert client.list_ids("waiting=ready&state=done&state=dead") == []
+    assert client.list_ids("waiting=ready&ended_since=1d") == []
+    insert(engine, state="processing")
+    for action, state in {"cancel": "processing", "replay": "dead"}.items():
+        body = {"filter": {"waiting": "ready", "states": [state]}, "expected": 0}
+        assert client.post(f"jobs/{action}", body)["changed"] == 0
     monkeypatch.setattr("sqlalchemy_brooq.web.views.PAGE_SIZE", 2)
     page = client.get_page("/jobs")
-    assert '<span id="total">4 jobs</span>' in page
+    assert '<span id="total">5 jobs</span>' in page
     assert '<option value="t">' in page

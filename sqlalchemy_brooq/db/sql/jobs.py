@@ -11,7 +11,7 @@ from uuid import UUID
 from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
-from sqlalchemy.types import Interval, Text
+from sqlalchemy.types import Double, Interval, Text
 
 from sqlalchemy_brooq.db.sql.batches import IS_CURSOR, with_copied_cursors
 from sqlalchemy_brooq.db.sql.common import (
@@ -27,7 +27,6 @@ from sqlalchemy_brooq.db.sql.common import (
     holds_unique_key,
     in_array,
     in_states,
-    is_json,
     job_column,
     json_object,
     leased,
@@ -73,6 +72,8 @@ MAX_LISTED_BYTES: Final = 10_000
 """The size limit of each payload or result in a list."""
 TOO_LARGE: Final = '"(too large to show here)"'
 """The JSON that replaces a value above a size limit. Truncated JSON could not be masked."""
+SLEEP_PATTERN: Final = r'^\{"sleep": ([0-9]{1,10}\.[0-9]+)\}$'
+"""Matches the value of a step that is a sleep, in Python and in SQL. The group is the duration in seconds."""
 
 IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(None)
 """Matches jobs that cannot be replayed, because their payload was removed."""
@@ -117,6 +118,8 @@ def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
 
 def match_states(states: frozenset[JobState], if_finished: Conditions) -> Conditions:
     """Match jobs in *states*. Finished jobs must also meet *if_finished*."""
+    if not states:
+        return [false()]
     if states == frozenset(JobState) and not if_finished:
         return []
     # One alternative per partial index, so that the planner can combine the indexes.
@@ -271,11 +274,11 @@ def count_hooks(ids: Collection[UUID]) -> AnySelect:
 
 
 def is_sleeping() -> ColumnElement[bool]:
-    """Match jobs that are suspended in `Claim.sleep`, which stores its duration as a step."""
-    seconds = STEP.c.value["sleep"]
-    elapsed = func.to_jsonb(to_seconds(func.now()) - to_seconds(STEP.c.created_at))
-    # Compared as JSON, because a cast would fail on the result of another step.
-    sleeps = select(STEP.c.name).where(STEP.c.job_id == JOB.c.id, is_json(seconds, "number"), seconds > elapsed)
+    """Match jobs that are suspended in `Claim.sleep`: they have an unfinished sleep, and are not due before it ends."""
+    seconds = cast(func.substring(cast(STEP.c.value, Text), SLEEP_PATTERN), Double)
+    ends_at = to_seconds(STEP.c.created_at) + seconds
+    latest_end = to_seconds(JOB.c.available_at) + 1  # allows for rounding
+    sleeps = select(STEP.c.name).where(STEP.c.job_id == JOB.c.id, ends_at.between(to_seconds(func.now()), latest_end))
     first = sleeps.limit(literal_column("1")).correlate(JOB).scalar_subquery()
     return and_(in_states([JobState.PENDING]), first.is_not(None))
 
