@@ -10,7 +10,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState
 from sqlalchemy_brooq.worker.attempt import Attempt
 
 Key = tuple[UUID, datetime]
@@ -32,6 +32,10 @@ class ChangeKind(Enum):
     END = auto()
     """An outcome, a cancellation or a release."""
     REAP = auto()
+    WAKE = auto()
+    """The end of a waiting job's delay."""
+    HOOK = auto()
+    """The assignment of a failed job's hook."""
 
 
 @dataclass(frozen=True)
@@ -67,11 +71,13 @@ class Change:
         if self.new is None:
             return ChangeKind.DELETE
         if self.old.state == self.new.state:
-            return ChangeKind.RENEWAL
+            if self.new.state in TERMINAL:
+                return ChangeKind.HOOK
+            return ChangeKind.WAKE if self.new.state in CLAIMABLE else ChangeKind.RENEWAL
         if self.event is Event.CLAIMED:
             return ChangeKind.CLAIM
         poisoned = self.event is Event.DEAD and self.new.last_error.startswith("lease expired")
-        return ChangeKind.REAP if poisoned or self.new.requeues != self.old.requeues else ChangeKind.END
+        return ChangeKind.REAP if poisoned or self.new.requeues > self.old.requeues else ChangeKind.END
 
     def changed(self) -> set[str]:
         return {name for name in self.new._fields if getattr(self.old, name) != getattr(self.new, name)}

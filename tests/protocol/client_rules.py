@@ -75,10 +75,13 @@ class ClientRules(Invariants):
     @rule(operation=st.sampled_from(Operation), finished=st.booleans(), pick=PICK, commit=COMMIT)
     def operate(self, operation: Operation, finished: bool, pick: int, commit: bool) -> None:
         for row in self.pick([pick], TERMINAL if finished else frozenset(JobState) - TERMINAL):
-            with Session(self.harness.engine) as session:
-                expected = self.apply_operation(operation, session, row)
-                session.commit() if commit else session.rollback()
-            self.expect(**expected if commit else {})
+            self.apply(operation, row, commit=commit)
+
+    def apply(self, operation: Operation, row: Row, *, commit: bool) -> None:
+        with Session(self.harness.engine) as session:
+            expected = self.apply_operation(operation, session, row)
+            session.commit() if commit else session.rollback()
+        self.expect(**expected if commit else {})
 
     def apply_operation(self, operation: Operation, session: Session, row: Row) -> dict[str, Any]:
         """Apply *operation* to a job, and return the arguments for `expect`."""

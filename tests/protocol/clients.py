@@ -50,7 +50,13 @@ class Blocker(Enum):
 
 
 def enqueue_jobs(entry_point: EntryPoint, session: Session, specs: Sequence[Spec]) -> list[brooq.Enqueued]:
+    if entry_point is EntryPoint.SQL:
+        return [insert_with_sql(session, spec) for spec in specs]
     jobs = [brooq.Job(topic, {"n": 1}, idempotency_key=k, priority=p, delay=d) for topic, k, p, d in specs]
+    return enqueue_objects(entry_point, session, jobs)
+
+
+def enqueue_objects(entry_point: EntryPoint, session: Session, jobs: Sequence[brooq.Job]) -> list[brooq.Enqueued]:
     match entry_point:
         case EntryPoint.ADD:
             session.add_all(jobs)
@@ -60,10 +66,8 @@ def enqueue_jobs(entry_point: EntryPoint, session: Session, specs: Sequence[Spec
             return [brooq.enqueue(session, job) for job in jobs]
         case EntryPoint.ENQUEUE_MANY:
             return brooq.enqueue_many(session, jobs)
-        case EntryPoint.CONNECTION:
-            return brooq.enqueue_many(session.connection(), jobs)
-        case EntryPoint.SQL:
-            return [insert_with_sql(session, spec) for spec in specs]
+    assert entry_point is EntryPoint.CONNECTION
+    return brooq.enqueue_many(session.connection(), jobs)
 
 
 def insert_with_sql(session: Session, spec: Spec) -> brooq.Enqueued:

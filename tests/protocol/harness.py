@@ -28,6 +28,8 @@ from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWo
 
 CHANGE_LOG_DDL: Final = """
 CREATE TABLE probe (job_id uuid, claimed_at timestamptz);
+CREATE TABLE item AS SELECT generate_series(1, 5) AS id;
+CREATE TABLE visit (job_id uuid, item int);
 CREATE TABLE change (
     n bigint GENERATED ALWAYS AS IDENTITY, at timestamptz DEFAULT now(),
     statement_at timestamptz DEFAULT statement_timestamp(), old job, new job
@@ -54,6 +56,7 @@ class OpenTransaction:
     reaps: frozenset[UUID] = frozenset()
     holder: SteppedWorker | None = None
     """The worker that lost the response to this transaction's statement, if any."""
+    on_commit: Callable[[], object] = lambda: None
 
     def end(self, *, commit: bool) -> None:
         with self.connection:
@@ -61,6 +64,7 @@ class OpenTransaction:
             assert transaction is not None
             if commit:
                 transaction.commit()
+                self.on_commit()
             else:
                 transaction.rollback()
 
@@ -118,7 +122,9 @@ class Harness:
     def clear(self) -> None:
         while self.open:
             self.open.pop().end(commit=False)
-        self._observer.execute("TRUNCATE job, change, probe; DELETE FROM brooq_pause")
+        self._observer.execute("TRUNCATE job, change, probe")
+        tables = "brooq_pause", "brooq_message", "visit"  # for small tables, this is faster than TRUNCATE
+        self._observer.execute("".join(f"DELETE FROM {table};" for table in tables).encode())
         self.started = time.monotonic()
 
     def close(self) -> None:
@@ -141,6 +147,9 @@ class Harness:
         probes = self._observer.execute("SELECT * FROM probe").fetchall()
         ((now,),) = self._observer.execute("SELECT now()")
         return Snapshot(now, rows, locked, probes), changes
+
+    def query(self, statement: str) -> list[Any]:
+        return self._observer.execute(statement.encode()).fetchall()
 
     def edit(self, statement: str, *parameters: Any) -> None:
         """Modify jobs without logging the change, to simulate the passing of time."""

@@ -20,12 +20,14 @@ from tests.protocol.harness import Harness
 from tests.protocol.workers import LEASE, MAX_REQUEUES, SteppedWorker
 
 MUTABLE_COLUMNS: Final[Mapping[Event, frozenset[str]]] = {
-    Event.CLAIMED: frozenset({"attempts", "claimed_at", "locked_by", "locked_until"}),
-    Event.DONE: frozenset({"result", "payload", "meta"}),
+    Event.CLAIMED: frozenset({"attempts", "claimed_at", "locked_by", "locked_until", "receiving"}),
+    Event.DONE: frozenset({"result", "payload", "meta", "progress"}),
     Event.FAILED: frozenset({"attempts", "available_at", "locked_by", "locked_until", "last_error", "errors"}),
     Event.DEAD: frozenset({"last_error", "errors"}),
     Event.CANCELED: frozenset({"last_error"}),
-    Event.REQUEUED: frozenset({"attempts", "requeues", "available_at", "locked_by", "locked_until", "progress"}),
+    Event.REQUEUED: frozenset(
+        {"attempts", "requeues", "available_at", "locked_by", "locked_until", "progress", "receiving"}
+    ),
 }
 """The columns that each event may change, in addition to ``state`` and ``updated_at``."""
 
@@ -47,7 +49,16 @@ def check_change(change: Change) -> None:
         assert (new.state, new.attempts, new.requeues) == (JobState.PENDING, 0, 0)
         assert not any((new.claimed_at, new.locked_by, new.locked_until, new.last_error, new.result))
         return
+    if change.kind is ChangeKind.HOOK:
+        assert (change.changed(), old.hook_id) == ({"hook_id"}, None)
+        assert old.on_failure
+        assert old.state != JobState.DONE
+        return
     assert new.updated_at in (change.at, change.statement_at)
+    if change.kind is ChangeKind.WAKE:
+        assert change.changed() <= {"available_at", "receiving", "updated_at"}
+        assert change.at <= new.available_at <= change.statement_at < old.available_at
+        return
     if change.kind is ChangeKind.RENEWAL:
         assert change.changed() <= {"locked_until", "updated_at"}
         assert old.state == JobState.PROCESSING
@@ -76,9 +87,14 @@ def check_outcome(change: Change, outcome: Outcome) -> None:
     """A change writes exactly *outcome*."""
     old, new = change.old, change.new
     assert new.state == outcome.state
-    assert new.attempts == max(old.attempts - outcome.refund, 0)
-    assert new.requeues == old.requeues
-    assert new.available_at == (old.available_at if outcome.delay is None else change.at + outcome.delay)
+    if outcome.next_batch:
+        assert (new.attempts, new.requeues, new.available_at) == (0, 0, change.statement_at)
+    else:
+        assert new.attempts == max(old.attempts - outcome.refund, 0)
+        assert new.requeues == old.requeues
+        assert new.available_at == (old.available_at if outcome.delay is None else change.at + outcome.delay)
+    if old.state == JobState.PROCESSING:
+        assert tuple(new.receiving or ()) == outcome.receiving
     assert new.progress == (outcome.progress._asdict() if outcome.progress else old.progress)
     flags = {"payload_cleared": outcome.clear_payload, "result_dropped": outcome.result_dropped}
     added = {name: True for name, is_set in flags.items() if is_set}
@@ -185,7 +201,7 @@ class Invariants(RuleBasedStateMachine):
         changes = self.observe()
         assert {change.id for change in changes[ChangeKind.END]} == set(ends or {})
         assert {change.id for change in changes[ChangeKind.REAP]} == set(reaps)
-        for kind in (ChangeKind.INSERT, ChangeKind.DELETE, ChangeKind.RENEWAL):
+        for kind in (ChangeKind.INSERT, ChangeKind.DELETE, ChangeKind.RENEWAL, ChangeKind.WAKE, ChangeKind.HOOK):
             assert {change.id for change in changes[kind]} == set(others.get(kind.name.lower(), ()))
         self.record(changes, lambda change: (ends or {})[change.id], claimer)
         return changes
@@ -210,6 +226,8 @@ class Invariants(RuleBasedStateMachine):
             assert written is not None
             check_outcome(change, written)
             self.counters[change.id].refunds += written.refund
+            if written.next_batch:
+                del self.counters[change.id]
             self.record_end(change)
 
     def record_end(self, change: Change) -> None:

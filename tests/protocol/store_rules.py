@@ -201,7 +201,10 @@ class StoreRules(ClientRules):
         rows = self.snapshot.rows.values()
         due = {row.id for row in rows if row.state in TERMINAL and row.updated_at < self.snapshot.now - RETENTION}
         assert self.workers[index].run_service("retention")
-        self.expect(delete=due - self.snapshot.locked)
+        self.check_deleted(due - self.snapshot.locked)
+
+    def check_deleted(self, due: set[UUID]) -> None:
+        self.expect(delete=due)
 
 
 def expected_status(claim: Claim, before: Snapshot, after: Snapshot, worker_name: str) -> ClaimStatus:

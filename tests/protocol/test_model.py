@@ -23,6 +23,7 @@ from sqlalchemy_brooq.worker import store
 from tests.protocol.harness import Harness
 from tests.protocol.limit_rules import LimitsModel
 from tests.protocol.worker_rules import QueueModel
+from tests.protocol.workflow_rules import WorkflowModel
 
 EXAMPLES: Final = os.environ.get("BROOQ_MODEL_EXAMPLES")
 SETTINGS: Final = settings(
@@ -64,6 +65,12 @@ def test_guarantees_hold_in_long_run(harness: Harness) -> None:
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_limits_hold(harness: Harness) -> None:
     run_model(harness, LimitsModel, max_examples=int(EXAMPLES or 12))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
+def test_workflows_hold(harness: Harness) -> None:
+    run_model(harness, WorkflowModel, max_examples=int(EXAMPLES or 10))
 
 
 def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -127,9 +127,7 @@ class QueueModel(StoreRules):
     def observe_worker(self, worker: SteppedWorker, known: Collection[Key]) -> dict[ChangeKind, list[Change]]:
         """Check and return a worker's changes, which may only be claims, outcomes and releases."""
         changes = self.observe()
-        assert not any(
-            changes[kind] for kind in (ChangeKind.INSERT, ChangeKind.DELETE, ChangeKind.RENEWAL, ChangeKind.REAP)
-        )
+        assert {kind for kind in ChangeKind if changes[kind]} <= {ChangeKind.CLAIM, ChangeKind.END}
         self.record(changes, worker.outcome, worker.name)
         tracked = worker.known()
         worker.dropped |= {change.key for change in changes[ChangeKind.CLAIM]} - tracked.keys()

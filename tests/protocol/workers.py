@@ -21,6 +21,7 @@ from sqlalchemy_brooq.worker.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.service import SHARED
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.worker import Worker
 from tests.protocol.changes import Change, Key, key_of
@@ -141,6 +142,7 @@ class SteppedWorker:
         self.action = Action.RETURN
         #: The idempotency key of the second chained job.
         self.chained_key: str | None = None
+        self._script: Callable[..., object] | None = None
         self._harness = harness
         database = Database(harness.engine, harness.session)
         handlers = {topic: self._handler(topic, **options.get(topic, {})) for topic in topics}
@@ -167,6 +169,12 @@ class SteppedWorker:
         assert isinstance(dispatcher, FaultyConnection)
         assert isinstance(heartbeat, FaultyConnection)
         return dispatcher, heartbeat
+
+    @property
+    def shared_connection(self) -> FaultyConnection:
+        connection = self.real._connections.get(SHARED)
+        assert isinstance(connection, FaultyConnection)
+        return connection
 
     def known(self) -> dict[Key, Attempt]:
         """Return the attempts whose leases the worker believes it holds."""
@@ -211,6 +219,12 @@ class SteppedWorker:
         if action is Action.UNSTORABLE and attempt.outcome == Outcome(Event.DONE):
             attempt.outcome = Outcome(Event.DONE, result=UNSTORABLE)
 
+    def run_script(self, attempt: Attempt, script: Callable[..., object]) -> None:
+        """Call *script* as the handler of *attempt*."""
+        self._script = script
+        self.executor.step(attempt)
+        self._script = None
+
     def outcome(self, change: Change) -> Outcome | None:
         """Return the outcome that this worker may write in *change*: the handler's, or else a release."""
         if change.old.locked_by != self.name:
@@ -244,6 +258,9 @@ class SteppedWorker:
         return Handler(topic, self._handle, options.resolve(CONFIG), is_async=False)
 
     def _handle(self, claim: Claim, session: Session | None = None) -> None:
+        if self._script is not None:
+            self._script(claim, session)
+            return
         key = (claim.id, claim.claimed_at)
         if session is not None:
             self._probe(key, session)
