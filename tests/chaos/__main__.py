@@ -37,6 +37,7 @@ def format_report(report: Report) -> Iterator[str]:
     workers = len(WORKER_KINDS)
     yield f"load        {audit.jobs} jobs and {audit.follow_ups} follow-ups in {report.duration:.0f} s"
     yield f"            {workers} workers x {SLOTS} slots, {LEASE_SECONDS:g} s lease, {plan.seconds:g} s per job"
+    yield from (f"            {count} {name}" for name, count in audit.feature_events.items())
     yield f"faults      {faults.kills} workers killed, {faults.kills_while_busy} of them while running jobs"
     yield f"            {faults.freezes} workers frozen, {faults.freezes_past_lease} of them until their leases expired"
     yield f"            {faults.revoked} leases revoked from live workers"

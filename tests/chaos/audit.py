@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from operator import gt
 from typing import Any, Final
@@ -9,7 +10,8 @@ from typing import Any, Final
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
-from tests.chaos.graphs import GRAPH_TOPIC, count_violations
+from tests.chaos.graphs import GRAPH_TOPIC, GRAPH_VIOLATIONS
+from tests.chaos.workflows import WORKFLOW_EVENTS, WORKFLOW_TOPICS, WORKFLOW_VIOLATIONS
 from tests.chaos.workload import (
     CHAINING_TOPICS,
     CHANGED_TOPIC,
@@ -18,6 +20,7 @@ from tests.chaos.workload import (
     GLOBAL_CONCURRENCY,
     KEY_CONCURRENCY,
     POISON_TOPIC,
+    SLOTS,
     TRANSACTIONAL_TOPICS,
 )
 from tests.support.lease_log import LeaseLog
@@ -50,6 +53,12 @@ SELECT count(*) FROM transition WHERE old = 'processing' AND new = 'pending' AND
 DONE_TWICE: Final = (
     "SELECT count(*) FROM (SELECT FROM transition WHERE new = 'done' GROUP BY job_id HAVING count(*) > 1) AS twice"
 )
+UNFINISHED: Final = """
+SELECT count(*) FROM job
+WHERE state IN ('pending', 'processing', 'failed') OR (state <> 'done' AND on_failure IS NOT NULL AND hook_id IS NULL)
+"""
+PREFETCHING_CLAIMS: Final = f"(SELECT FROM lease_log WHERE change > 0 GROUP BY at HAVING count(*) > {SLOTS}) AS claims"
+FEATURE_TOPICS: Final = WORKFLOW_TOPICS
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +66,7 @@ class Audit:
     """Counts from the database after a run. External effects are at-least-once, transactional ones exactly-once."""
 
     jobs: int
-    """Jobs from the producer, excluding follow-ups, graphs and the troublesome ones."""
+    """Jobs from the producer, excluding follow-ups, graphs, those for single features and the troublesome ones."""
     follow_ups: int
     not_done: int
     lost_external: int
@@ -86,6 +95,9 @@ class Audit:
     released_children: int
     canceled_children: int
     graph_violations: dict[str, int]
+    feature_violations: dict[str, int]
+    feature_events: dict[str, int]
+    """How often each feature was used. None of these may be zero."""
 
     @property
     def lost(self) -> int:
@@ -112,12 +124,12 @@ class Auditor:
         return Audit(
             jobs=self._scalar(
                 "SELECT count(*) FROM job WHERE topic <> ALL(:other)",
-                other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC, POISON_TOPIC, CHANGED_TOPIC],
+                other=[FOLLOW_UP_TOPIC, GRAPH_TOPIC, POISON_TOPIC, CHANGED_TOPIC, *FEATURE_TOPICS],
             ),
             follow_ups=self._scalar("SELECT count(*) FROM job WHERE topic = :follow", follow=FOLLOW_UP_TOPIC),
             not_done=self._scalar(
                 "SELECT count(*) FROM job WHERE state <> 'done' AND topic <> ALL(:other)",
-                other=[GRAPH_TOPIC, POISON_TOPIC],
+                other=[GRAPH_TOPIC, POISON_TOPIC, *FEATURE_TOPICS],
             ),
             lost_external=external.count(0),
             repeated_external=sum(count > 1 for count in external),
@@ -139,11 +151,13 @@ class Auditor:
             rejected_payloads=self.rejected_payloads(),
             released_children=self._scalar("SELECT count(*) FROM verdict WHERE released"),
             canceled_children=self._scalar("SELECT count(*) FROM verdict WHERE NOT released"),
-            graph_violations=count_violations(self._engine),
+            graph_violations=self._count(GRAPH_VIOLATIONS),
+            feature_violations=self._count(WORKFLOW_VIOLATIONS),
+            feature_events=self._count(WORKFLOW_EVENTS | {"claims that prefetched": PREFETCHING_CLAIMS}),
         )
 
     def unfinished(self) -> int:
-        return self._scalar("SELECT count(*) FROM job WHERE state IN ('pending', 'processing', 'failed')")
+        return self._scalar(UNFINISHED)
 
     def is_poison_dead(self) -> bool:
         return bool(self._scalar("SELECT state = 'dead' FROM job WHERE topic = :topic", topic=POISON_TOPIC))
@@ -152,7 +166,9 @@ class Auditor:
         return min(self._column(FAILURES_PER_JOB, topic=CHANGED_TOPIC))
 
     def done(self) -> int:
-        return self._scalar("SELECT count(*) FROM job WHERE state = 'done'")
+        return self._scalar(
+            "SELECT count(*) FROM job WHERE state = 'done' AND topic <> ALL(:other)", other=list(FEATURE_TOPICS)
+        )
 
     def held_by(self, *workers: str) -> int:
         return self._scalar(
@@ -161,6 +177,9 @@ class Auditor:
 
     def processing(self) -> int:
         return self._scalar("SELECT count(*) FROM job WHERE state = 'processing'")
+
+    def _count(self, queries: Mapping[str, str]) -> dict[str, int]:
+        return {name: self._scalar(f"SELECT count(*) FROM {rows}") for name, rows in queries.items()}
 
     def _scalar(self, query: str, **parameters: Any) -> int:
         (value,) = self._column(query, **parameters)

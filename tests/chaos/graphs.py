@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 
 GRAPH_TOPIC: Final = "graph"
+HOOK_TOPIC: Final = "cleanup"
 GRAPH_SIZE: Final = 5
 FAILURE_RATE: Final = 0.1
 ROLLBACK_RATE: Final = 0.2
@@ -31,18 +32,20 @@ CREATE TRIGGER log_verdict BEFORE UPDATE OF available_at, last_error ON job FOR 
     WHEN (NEW.topic = '{GRAPH_TOPIC}' AND OLD.state <> 'processing') EXECUTE FUNCTION log_verdict();
 """
 """Logs each release or cancellation by a resolver, with the state of the parents at that time."""
-_VIOLATIONS: Final = {
+GRAPH_VIOLATIONS: Final = {
     "jobs resolved before their parents ended": "verdict WHERE early",
     "jobs wrongly released or canceled": "verdict WHERE released = parent_failed",
     "jobs resolved twice": "(SELECT FROM verdict GROUP BY job_id HAVING count(*) > 1) AS twice",
     "jobs started without a release": (
-        "job WHERE claimed_at IS NOT NULL AND (payload -> 'parents')::int > 0"
+        f"job WHERE topic = '{GRAPH_TOPIC}' AND claimed_at IS NOT NULL AND (payload -> 'parents')::int > 0"
         " AND id NOT IN (SELECT job_id FROM verdict WHERE released)"
     ),
     "jobs with missing or extra parents": (
-        "job WHERE (payload -> 'parents')::int <> (SELECT count(*) FROM brooq_dependency WHERE job_id = id)"
+        f"job WHERE topic = '{GRAPH_TOPIC}'"
+        " AND (payload -> 'parents')::int <> (SELECT count(*) FROM brooq_dependency WHERE job_id = id)"
     ),
 }
+"""Rows that must not exist. A stranded job is not among them, because it keeps the run from finishing."""
 _RECENT_JOBS: Final = text("SELECT id FROM job ORDER BY id DESC LIMIT 10")
 _CANCEL_ONE: Final = text(f"""
 UPDATE job SET state = 'canceled' WHERE state IN ('pending', 'processing') AND id = (
@@ -59,7 +62,8 @@ def add_graph(engine: Engine) -> None:
             parents = list(set(random.choices(candidates, range(1, len(candidates) + 1), k=random.randint(0, 4))))
             payload = {"parents": len(parents), "fails": random.random() < FAILURE_RATE}
             split = random.randint(0, len(parents))
-            candidates.append(brooq.Job(GRAPH_TOPIC, payload, depends_on=parents[:split], after=parents[split:]))
+            required, others = parents[:split], parents[split:]
+            candidates.append(brooq.Job(GRAPH_TOPIC, payload, depends_on=required, after=others, on_failure=HOOK_TOPIC))
         session.add_all(random.sample(candidates[-GRAPH_SIZE:], GRAPH_SIZE - 1))
         session.flush()
         if random.random() < ROLLBACK_RATE:
@@ -73,9 +77,3 @@ def run_node(claim: brooq.Claim) -> None:
     claim.wait(random.uniform(0, 0.05))
     if claim.payload["fails"]:
         raise brooq.FailJob
-
-
-def count_violations(engine: Engine) -> dict[str, int]:
-    """Return counts that must be zero. A stranded job is not among them, because it keeps the run from finishing."""
-    with engine.connect() as connection:
-        return {name: connection.scalar(text(f"SELECT count(*) FROM {rows}")) for name, rows in _VIOLATIONS.items()}

@@ -10,6 +10,7 @@ from sqlalchemy import Engine
 import sqlalchemy_brooq as brooq
 from tests.chaos.audit import Auditor
 from tests.chaos.graphs import add_graph
+from tests.chaos.workflows import add_workflows
 from tests.chaos.workload import jobs, troublesome_jobs
 from tests.support.host import OUTAGE_ERRORS, managed_session
 
@@ -59,4 +60,5 @@ class Producer:
         with managed_session(self._engine) as session:
             session.add_all(jobs(self.enqueued, last))
         add_graph(self._engine)
+        add_workflows(self._engine, self.enqueued // BATCH_SIZE)
         self.enqueued = last

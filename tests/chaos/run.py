@@ -15,6 +15,8 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy_brooq.migrations import migrate
 from tests.chaos.audit import Audit, Auditor
 from tests.chaos.faults import FaultCounts, FaultInjector
+from tests.chaos.lifespans import count_logged_violations
+from tests.chaos.operations import Operator
 from tests.chaos.pool import WORKER_KINDS, WorkerPool
 from tests.chaos.producer import Producer
 from tests.chaos.workload import MAX_ATTEMPTS, SLOTS, create_tables
@@ -65,6 +67,7 @@ class Report:
     processing: int
     """Jobs in ``processing`` after the last worker exited."""
     deadlocks: int
+    logged_violations: dict[str, int]
 
     @property
     def lost(self) -> int:
@@ -89,6 +92,8 @@ class Report:
             "claims out of FIFO order": audit.reordered,
             "deadlocks": self.deadlocks,
             **audit.graph_violations,
+            **audit.feature_violations,
+            **self.logged_violations,
         }
         return {name: count for name, count in counts.items() if count}
 
@@ -112,13 +117,17 @@ class _Run:
         self._plan = plan
         self._server = server
         self._auditor = Auditor(engine)
-        self._producer = Producer(engine.execution_options(isolation_level="READ COMMITTED"), plan.jobs)
+        self._directory = directory
+        transactional = engine.execution_options(isolation_level="READ COMMITTED")
+        self._producer = Producer(transactional, plan.jobs)
+        self._operator = Operator(transactional)
         self._pool = WorkerPool(server.url(), plan.seconds, directory)
         self._faults = FaultInjector(self._pool, server, engine, random.Random(plan.seed))
 
     def execute(self) -> Report:
         started = time.monotonic()
         self._producer.start()
+        self._operator.start()
         try:
             with self._pool:
                 self._pool.wait_until_ready()
@@ -134,6 +143,7 @@ class _Run:
                 exit_codes += self._pool.stop()
         finally:
             self._producer.stop()
+            self._operator.stop()
         return Report(
             plan=self._plan,
             duration=duration,
@@ -149,6 +159,7 @@ class _Run:
             exit_codes=tuple(exit_codes),
             processing=self._auditor.processing(),
             deadlocks=len(re.findall("deadlock detected", self._server.log.read_text(errors="replace"))),
+            logged_violations=count_logged_violations(self._directory),
         )
 
     def _should_stop_faults(self) -> bool:

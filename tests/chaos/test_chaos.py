@@ -60,6 +60,15 @@ def test_children_are_resolved_once_and_after_their_parents(report: Report) -> N
     assert set(report.audit.graph_violations.values()) == {0}
 
 
+def test_features_lose_and_repeat_nothing(report: Report) -> None:
+    assert [name for name, count in report.audit.feature_events.items() if not count] == []
+    assert [name for name, count in report.audit.feature_violations.items() if count] == []
+
+
+def test_handlers_run_inside_lifespans_and_pools(report: Report) -> None:
+    assert set(report.logged_violations.values()) == {0}
+
+
 def test_all_transitions_are_valid(report: Report) -> None:
     audit = report.audit
 

@@ -23,9 +23,12 @@ from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.errors import LifecycleError
+from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.worker import worker
-from tests.chaos.workload import EngineKind, build_queue
+from sqlalchemy_brooq.worker.autostop import RunOptions
+from sqlalchemy_brooq.worker.signals import StopSignals
+from tests.chaos.workload import POOLS, EngineKind, build_queue
 from tests.support.host import host_process
 
 RESTART_DELAY: Final = 0.2
@@ -53,7 +56,8 @@ def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identit
     try:
         with host_process(sync_engine(queue_state(queue).database.engine)):
             enable_own_loggers()  # as `brooq-worker run` does
-            report = queue.run(ready=write_identity)
+            options = RunOptions(pools=POOLS.get(kind))
+            report = QueueGroup({queue_state(queue): ""}).run(options, write_identity, StopSignals())
     except (OperationalError, LifecycleError) as error:
         cause = error.__cause__ if isinstance(error, LifecycleError) else error  # with an AsyncEngine it is wrapped
         if identity.exists() or not isinstance(cause, OperationalError):

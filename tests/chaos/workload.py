@@ -15,7 +15,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.chaos.graphs import GRAPH_TOPIC, VERDICT_DDL, run_node
+from tests.chaos.graphs import GRAPH_TOPIC, HOOK_TOPIC, VERDICT_DDL, run_node
+from tests.chaos.lifespans import add_lifespans
+from tests.chaos.workflows import BACKFILL_TOPIC, WORKFLOW_DDL, register_workflows
 from tests.support.host import add_host_tasks
 from tests.support.lease_log import LEASE_LOG_DDL
 
@@ -45,6 +47,8 @@ MAX_ATTEMPTS: Final = 5
 
 EngineKind = Literal["sync", "async", "batching"]
 """A batching worker is a sync one whose middleware spares the workload, so that it writes chains in batches."""
+POOLS: Final[dict[EngineKind, frozenset[str]]] = {"sync": frozenset({"default"})}
+"""The workers of the other kinds serve all pools."""
 
 TABLES: Final = """
 CREATE TABLE effect (job_id uuid NOT NULL, kind text NOT NULL, worker text NOT NULL);
@@ -52,10 +56,14 @@ CREATE INDEX ON effect (kind, job_id);
 CREATE TABLE transition (
     job_id uuid NOT NULL, old text NOT NULL, new text NOT NULL, holder text, held boolean, writer text NOT NULL
 );
+CREATE INDEX ON transition (job_id);
 CREATE FUNCTION log_transition() RETURNS trigger LANGUAGE plpgsql AS
     $$ BEGIN
         IF OLD.awaited AND to_jsonb(NEW) = to_jsonb(OLD) || '{"awaited": null}' THEN
             RETURN NULL;  -- the resolver clears this flag after the job has ended
+        END IF;
+        IF NEW.hook_id IS NOT NULL AND to_jsonb(OLD) = to_jsonb(NEW) || '{"hook_id": null}' THEN
+            RETURN NULL;
         END IF;
         INSERT INTO transition VALUES (
             OLD.id, OLD.state, NEW.state, split_part(OLD.locked_by, ':', 2), OLD.locked_until >= now(),
@@ -71,7 +79,7 @@ INSERT_EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :kind, :worker)
 
 
 def create_tables(connection: Connection) -> None:
-    connection.execute(text(TABLES + LEASE_LOG_DDL + VERDICT_DDL))
+    connection.execute(text(TABLES + LEASE_LOG_DDL + VERDICT_DDL + WORKFLOW_DDL))
 
 
 def jobs(first: int, last: int) -> list[brooq.Job]:
@@ -85,7 +93,7 @@ def jobs(first: int, last: int) -> list[brooq.Job]:
 
 def troublesome_jobs() -> list[brooq.Job]:
     changed = [brooq.Job(CHANGED_TOPIC, {"n": n, "unit": "kg"}) for n in range(CHANGED_JOBS)]
-    return [brooq.Job(POISON_TOPIC, delay="2s"), *changed]
+    return [brooq.Job(POISON_TOPIC, delay="2s", on_failure=HOOK_TOPIC), *changed]
 
 
 def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> brooq.Queue:
@@ -115,7 +123,10 @@ def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> bro
         queue.task(CHANGED_TOPIC)(lambda n: n)
     else:
         queue.task(CHANGED_TOPIC)(lambda n, unit: f"{n} {unit}")
-    add_host_tasks(queue, "host.*" if kind == "batching" else "*")
+    register_workflows(queue, is_async=kind == "async")
+    wrapped = "host.*" if kind == "batching" else "*"
+    add_host_tasks(queue, wrapped)
+    add_lifespans(queue, wrapped, BACKFILL_TOPIC if kind in POOLS else None)
     return queue
 
 
