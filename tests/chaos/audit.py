@@ -10,6 +10,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.states import TERMINAL, TRANSITIONS
+from tests.chaos.flow_control import FLOW_EVENTS, FLOW_TOPICS, FLOW_VIOLATIONS
 from tests.chaos.graphs import GRAPH_TOPIC, GRAPH_VIOLATIONS
 from tests.chaos.workflows import WORKFLOW_EVENTS, WORKFLOW_TOPICS, WORKFLOW_VIOLATIONS
 from tests.chaos.workload import (
@@ -58,7 +59,7 @@ SELECT count(*) FROM job
 WHERE state IN ('pending', 'processing', 'failed') OR (state <> 'done' AND on_failure IS NOT NULL AND hook_id IS NULL)
 """
 PREFETCHING_CLAIMS: Final = f"(SELECT FROM lease_log WHERE change > 0 GROUP BY at HAVING count(*) > {SLOTS}) AS claims"
-FEATURE_TOPICS: Final = WORKFLOW_TOPICS
+FEATURE_TOPICS: Final = (*WORKFLOW_TOPICS, *FLOW_TOPICS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +153,8 @@ class Auditor:
             released_children=self._scalar("SELECT count(*) FROM verdict WHERE released"),
             canceled_children=self._scalar("SELECT count(*) FROM verdict WHERE NOT released"),
             graph_violations=self._count(GRAPH_VIOLATIONS),
-            feature_violations=self._count(WORKFLOW_VIOLATIONS),
-            feature_events=self._count(WORKFLOW_EVENTS | {"claims that prefetched": PREFETCHING_CLAIMS}),
+            feature_violations=self._count(WORKFLOW_VIOLATIONS | FLOW_VIOLATIONS),
+            feature_events=self._count(WORKFLOW_EVENTS | FLOW_EVENTS | {"claims that prefetched": PREFETCHING_CLAIMS}),
         )
 
     def unfinished(self) -> int:

@@ -29,7 +29,7 @@ CREATE FUNCTION log_verdict() RETURNS trigger LANGUAGE plpgsql AS
         RETURN NEW;
     END $$;
 CREATE TRIGGER log_verdict BEFORE UPDATE OF available_at, last_error ON job FOR EACH ROW
-    WHEN (NEW.topic = '{GRAPH_TOPIC}' AND OLD.state <> 'processing') EXECUTE FUNCTION log_verdict();
+    WHEN (NEW.topic = '{GRAPH_TOPIC}' AND OLD.claimed_at IS NULL) EXECUTE FUNCTION log_verdict();
 """
 """Logs each release or cancellation by a resolver, with the state of the parents at that time."""
 GRAPH_VIOLATIONS: Final = {

@@ -9,6 +9,7 @@ from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
 from tests.chaos.audit import Auditor
+from tests.chaos.flow_control import add_flow_jobs
 from tests.chaos.graphs import add_graph
 from tests.chaos.workflows import add_workflows
 from tests.chaos.workload import jobs, troublesome_jobs
@@ -61,4 +62,5 @@ class Producer:
             session.add_all(jobs(self.enqueued, last))
         add_graph(self._engine)
         add_workflows(self._engine, self.enqueued // BATCH_SIZE)
+        add_flow_jobs(self._engine)
         self.enqueued = last

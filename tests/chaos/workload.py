@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from tests.chaos.flow_control import FLOW_DDL, register_flow_control
 from tests.chaos.graphs import GRAPH_TOPIC, HOOK_TOPIC, VERDICT_DDL, run_node
 from tests.chaos.lifespans import add_lifespans
 from tests.chaos.workflows import BACKFILL_TOPIC, WORKFLOW_DDL, register_workflows
@@ -79,7 +80,7 @@ INSERT_EFFECT: Final = text("INSERT INTO effect VALUES (:job_id, :kind, :worker)
 
 
 def create_tables(connection: Connection) -> None:
-    connection.execute(text(TABLES + LEASE_LOG_DDL + VERDICT_DDL + WORKFLOW_DDL))
+    connection.execute(text(TABLES + LEASE_LOG_DDL + VERDICT_DDL + WORKFLOW_DDL + FLOW_DDL))
 
 
 def jobs(first: int, last: int) -> list[brooq.Job]:
@@ -124,6 +125,7 @@ def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> bro
     else:
         queue.task(CHANGED_TOPIC)(lambda n, unit: f"{n} {unit}")
     register_workflows(queue, is_async=kind == "async")
+    register_flow_control(queue)
     wrapped = "host.*" if kind == "batching" else "*"
     add_host_tasks(queue, wrapped)
     add_lifespans(queue, wrapped, BACKFILL_TOPIC if kind in POOLS else None)

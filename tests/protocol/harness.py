@@ -123,7 +123,8 @@ class Harness:
         while self.open:
             self.open.pop().end(commit=False)
         self._observer.execute("TRUNCATE job, change, probe")
-        tables = "brooq_pause", "brooq_message", "visit"  # for small tables, this is faster than TRUNCATE
+        # For small tables, this is faster than TRUNCATE.
+        tables = "brooq_pause", "brooq_hold", "brooq_key", "brooq_override", "brooq_message", "visit"
         self._observer.execute("".join(f"DELETE FROM {table};" for table in tables).encode())
         self.started = time.monotonic()
 

@@ -54,11 +54,11 @@ def check_change(change: Change) -> None:
         assert old.on_failure
         assert old.state != JobState.DONE
         return
-    assert new.updated_at in (change.at, change.statement_at)
     if change.kind is ChangeKind.WAKE:
         assert change.changed() <= {"available_at", "receiving", "updated_at"}
         assert change.at <= new.available_at <= change.statement_at < old.available_at
         return
+    assert new.updated_at in (change.at, change.statement_at)
     if change.kind is ChangeKind.RENEWAL:
         assert change.changed() <= {"locked_until", "updated_at"}
         assert old.state == JobState.PROCESSING

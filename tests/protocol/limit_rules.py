@@ -1,20 +1,22 @@
-"""The state machine with limits on every topic, concurrency keys and pauses."""
+"""The state machine with limits on every topic, concurrency keys, pauses, holds and overrides."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Collection, Iterable
-from typing import Any, ClassVar
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Literal
 
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.states import TERMINAL, JobState
-from tests.protocol.changes import Row
+from tests.protocol.changes import Change, ChangeKind, Row
 from tests.protocol.faults import Fault
 from tests.protocol.harness import Harness
-from tests.protocol.strategies import FAULT, WORKER
+from tests.protocol.strategies import COMMIT, FAULT, PICK, WORKER
 from tests.protocol.worker_rules import QueueModel
 from tests.protocol.workers import GUARDED, REGULAR, TOPICS, TRANSACTIONAL, Action
 
@@ -31,6 +33,10 @@ class LimitsModel(QueueModel):
     def __init__(self, harness: Harness) -> None:
         super().__init__(harness)
         self.paused: set[str] = set()
+        self.held_topics: set[str] = set()
+        self.held_keys: set[tuple[str, str | None]] = set()
+        #: The ``global_concurrency`` of each topic that has an override.
+        self.overrides: dict[str, int | None] = {}
         # Creating a row would wait for a transaction that a lost response has left open.
         harness.edit("INSERT INTO brooq_limit SELECT unnest(%s::text[]) ON CONFLICT DO NOTHING", list(TOPICS))
 
@@ -38,6 +44,9 @@ class LimitsModel(QueueModel):
         """Not a rule here, because the store clients know no limits."""
 
     @initialize(specs=st.lists(KEYED_SPEC, min_size=6, max_size=12))
+    def enqueue_initial_keyed_jobs(self, specs: Iterable[tuple[str, str, int]]) -> None:
+        self.enqueue_keyed_jobs(specs)
+
     def enqueue_keyed_jobs(self, specs: Iterable[tuple[str, str, int]]) -> None:
         jobs = [brooq.Job(topic, concurrency_key=key, priority=priority) for topic, key, priority in specs]
         with self.harness.engine.begin() as connection:
@@ -46,10 +55,74 @@ class LimitsModel(QueueModel):
 
     @rule(topic=st.sampled_from(TOPICS))
     def toggle_pause(self, topic: str) -> None:
+        if topic in self.paused:
+            self.resume(topic)
+            return
         with self.harness.engine.begin() as connection:
-            assert (brooq.resume if topic in self.paused else brooq.pause)(connection, topic)
-        self.paused ^= {topic}
+            assert brooq.pause(connection, topic)
+        self.paused.add(topic)
         self.expect()
+
+    def resume(self, topic: str) -> None:
+        with self.harness.engine.begin() as connection:
+            assert brooq.resume(connection, topic) or topic not in self.paused
+        self.paused.discard(topic)
+        self.held_topics.discard(topic)
+        self.held_keys = {key for key in self.held_keys if key[0] != topic}
+        self.expect()
+
+    @rule(index=WORKER, pick=PICK, scope=st.sampled_from(["key", "key", "topic"]), fault=FAULT, resumes=st.booleans())
+    def snooze_and_hold(
+        self, index: int, pick: int, scope: Literal["key", "topic"], fault: Fault | None, resumes: bool
+    ) -> None:
+        """Let a handler hold its key or topic, even if its lease is lost, and let both workers try to claim."""
+
+        def handler(*_: Any) -> None:
+            raise brooq.Snooze("1h", hold=scope)
+
+        self.dispatch(index, hint=True)
+        if running := self.workers[index].executor.running():
+            attempt = running[pick % len(running)]
+            self.enqueue_keyed_jobs((attempt.claim.topic, key, 2) for key in "ab")
+            self.workers[index].run_script(attempt, handler)
+            self.dispatch(index, hint=True, fault=fault)
+            self.claim_everywhere()
+            if resumes:
+                self.resume(attempt.claim.topic)
+
+    @rule(topic=st.sampled_from([REGULAR, TRANSACTIONAL]), limit=st.sampled_from([1, 1, None]), commit=COMMIT)
+    def set_limits(self, topic: str, limit: int | None, commit: bool) -> None:
+        """Change an override, and let the two seconds pass within which the workers must obey."""
+        with self.harness.engine.connect() as connection:
+            brooq.set_limits(connection, topic, global_concurrency=limit)
+            connection.commit() if commit else connection.rollback()
+        if commit:
+            self.overrides[topic] = limit
+        self.harness.elapsed += 2
+        self.enqueue_keyed_jobs((topic, key, 2) for key in "ab")
+        self.claim_everywhere()
+
+    def claim_everywhere(self) -> None:
+        for index in (0, 1):
+            self.handle(index, 0, Action.RETURN, None)
+            for _ in TOPICS:
+                self.dispatch(index, hint=True)
+
+    def record(
+        self,
+        changes: Mapping[ChangeKind, Sequence[Change]],
+        outcome: Callable[[Change], Outcome | None],
+        claimer: str | None,
+    ) -> None:
+        """A hold begins with its outcome."""
+        super().record(changes, outcome, claimer)
+        for change in changes[ChangeKind.END]:
+            written = outcome(change)
+            assert written is not None
+            if written.hold == "topic":
+                self.held_topics.add(change.new.topic)
+            elif written.hold == "key":
+                self.held_keys.add((change.new.topic, change.new.concurrency_key))
 
     @rule(index=WORKER, fault=FAULT, after=st.integers(0, 2))
     def compete(self, index: int, fault: Fault | None, after: int) -> None:
@@ -60,7 +133,18 @@ class LimitsModel(QueueModel):
             self.dispatch(1 - index, hint=True)
 
     def check_claims(self, taken: Collection[Row], *_: Any) -> None:
-        assert not self.paused & {row.topic for row in taken}
+        running = Counter(row.topic for row in self.snapshot.rows.values() if row.state == JobState.PROCESSING)
+        for row in taken:
+            assert row.topic not in self.paused | self.held_topics
+            assert (row.topic, row.concurrency_key) not in self.held_keys
+            assert running[row.topic] <= (self.overrides.get(row.topic) or math.inf)
+
+    @invariant()
+    def check_holds(self) -> None:
+        """No hold exists whose outcome was not written."""
+        assert {topic for (topic,) in self.harness.query("SELECT topic FROM brooq_hold")} == self.held_topics
+        keys = self.harness.query("SELECT DISTINCT topic, key_hash FROM brooq_key")
+        assert Counter(topic for topic, _ in keys) == Counter(topic for topic, _ in self.held_keys)
 
     @invariant()
     def check_limits(self) -> None:
@@ -77,8 +161,8 @@ class LimitsModel(QueueModel):
 
     def run_remaining_jobs(self) -> None:
         """No slot has leaked, so a worker with limits can finish all jobs."""
-        for topic in sorted(self.paused):
-            self.toggle_pause(topic)
+        for topic in TOPICS:
+            self.resume(topic)
         self.replace(0)
         for _ in range(10 * len(self.snapshot.rows)):
             if any(row.state not in TERMINAL for row in self.snapshot.rows.values()):

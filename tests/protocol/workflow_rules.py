@@ -1,4 +1,4 @@
-"""The state machine with unique keys, batches, messages, failure hooks and returned prefetched jobs."""
+"""The state machine with unique keys, batches, messages, retries, failure hooks and returned prefetched jobs."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from sqlalchemy import Column, Integer, MetaData, Table, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.outcomes import JOB_EXPIRED, NEXT_BATCH, SUCCESS
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, UNSUCCESSFUL, Event, JobState, Progress
@@ -227,6 +228,19 @@ class WorkflowModel(QueueModel):
         else:
             assert (received, attempt.outcome.receiving, attempt.outcome.refund) == ([], (MESSAGE,), True)
         self.expect()
+
+    @rule()
+    def retry_all(self) -> None:
+        """A retry makes the delayed jobs ready, except those that wait for a message."""
+        rows = [row for row in self.snapshot.rows.values() if self.snapshot.is_unlocked(row.id)]
+        waiting = [row for row in rows if row.state in CLAIMABLE and not row.receiving]
+        started_at = self.snapshot.now
+        bulk.retry_jobs(self.harness.engine.begin, bulk.IdList(row.id for row in rows), counts=bulk.BulkResult())
+        changes = self.observe()
+        retried = {change.id for change in changes.pop(ChangeKind.WAKE)}
+        assert not any(changes.values())
+        assert retried <= {row.id for row in waiting if row.available_at > started_at}
+        assert retried >= {row.id for row in waiting if row.available_at > self.snapshot.now}
 
     # The resolver and failure hooks
 
