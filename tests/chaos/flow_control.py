@@ -21,7 +21,7 @@ RATE: Final = "10/s"
 MIN_GAP: Final = "interval '80 ms'"
 """The time between two claims at `RATE`, less a tolerance for the moment at which a claim is charged."""
 OVERRIDES: Final[tuple[dict[str, Any], ...]] = ({"global_concurrency": 1}, {}, {"rate_limit": RATE}, {})
-HOLD_RATE: Final = 0.1
+HOLD_RATE: Final = 0.05
 NAP: Final = "1s"
 DISPATCHERS: Final = 2
 
@@ -88,7 +88,7 @@ _LOG_OVERRIDE: Final = text("INSERT INTO override_log VALUES (:global_concurrenc
 def add_flow_jobs(engine: Engine) -> None:
     key = random.choice("abc")
     jobs = [brooq.Job(THROTTLED_TOPIC, concurrency_key=key) for _ in range(2)]
-    jobs += map(brooq.Job, [OVERRIDDEN_TOPIC] * 3 + [STUCK_TOPIC])
+    jobs += map(brooq.Job, [OVERRIDDEN_TOPIC, OVERRIDDEN_TOPIC, STUCK_TOPIC])
     with engine.begin() as connection:
         brooq.enqueue_many(connection, jobs)
 

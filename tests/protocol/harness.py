@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, Final
 from uuid import UUID
@@ -21,7 +22,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker import dispatcher, leases, limits, planner, search, worker
+from sqlalchemy_brooq.worker import dispatcher, leases, limits, planner, search, steps, worker
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
 from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWorker
@@ -107,6 +108,8 @@ class Harness:
             monkeypatch.setattr(search, share, math.inf)  # real durations mean nothing on these clocks
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
+        # Otherwise a job could become due in the middle of a step.
+        monkeypatch.setattr(steps, "_OPEN_SENDER_DELAY", timedelta(hours=1))
 
     def clock(self) -> float:
         return self.started + self.elapsed
