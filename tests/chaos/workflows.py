@@ -33,11 +33,11 @@ MESSAGE: Final = "decision"
 WORKFLOW_DDL: Final = f"""
 CREATE TABLE item AS SELECT generate_series(1, {ITEM_COUNT}) AS id;
 CREATE TABLE visit (job_id uuid NOT NULL, item int NOT NULL);
-CREATE TABLE request (job_id uuid NOT NULL, created boolean NOT NULL, holder uuid);
+CREATE TABLE request (job_id uuid NOT NULL, created boolean NOT NULL, holder uuid, holders_after int);
 CREATE TABLE sent (job_id uuid NOT NULL, value int NOT NULL);
 CREATE TABLE cleanup (job_id uuid NOT NULL, payload jsonb NOT NULL);
 """
-"""``request`` has each enqueue with a unique key, and the job that had the key just before."""
+"""``request`` has each enqueue with a unique key, the job that had the key just before, and how many then did."""
 _FAILED: Final = "on_failure IS NOT NULL AND state IN ('dead', 'canceled')"
 _CLEANUPS: Final = "(SELECT count(*) FROM cleanup WHERE job_id = id AND cleanup.payload = job.payload)"
 WORKFLOW_VIOLATIONS: Final = {
@@ -47,10 +47,7 @@ WORKFLOW_VIOLATIONS: Final = {
     ),
     "jobs dropped although their unique key was free": "request WHERE NOT created AND job_id IS DISTINCT FROM holder",
     "jobs with a unique key that were lost": "request WHERE job_id NOT IN (SELECT id FROM job)",
-    "jobs that were created while their unique key was taken": (
-        "request JOIN job AS old ON old.id = holder JOIN job AS new ON new.id = job_id"
-        " WHERE created AND old.claimed_at > new.claimed_at"
-    ),
+    "jobs that were created while their unique key was taken": "request WHERE holders_after > 1",
     "rows that a backfill did not write exactly once": (
         f"(SELECT FROM job CROSS JOIN item LEFT JOIN visit ON (job_id, visit.item) = (job.id, item.id)"
         f" WHERE topic = '{BACKFILL_TOPIC}' GROUP BY job.id, item.id HAVING count(job_id) <> 1) AS miscounted"
@@ -90,8 +87,9 @@ def add_workflows(engine: Engine, round_number: int) -> None:
         holder = session.scalar(_HOLDER, {"key": key})
         expires = random.choice([None, None, "100ms"])
         job = brooq.enqueue(session, brooq.Job(UNIQUE_TOPIC, unique_key=key, expires=expires, on_failure=HOOK_TOPIC))
-        request = {"id": job.id, "created": job.created, "holder": holder}
-        session.execute(text("INSERT INTO request VALUES (:id, :created, :holder)"), request)
+        count = len(session.scalars(_HOLDER, {"key": key}).all())
+        request = {"id": job.id, "created": job.created, "holder": holder, "count": count}
+        session.execute(text("INSERT INTO request VALUES (:id, :created, :holder, :count)"), request)
         # Only its message can end a long wait. A short one races with the sender.
         session.add(brooq.Job(APPROVAL_TOPIC, {"timeout": random.choice(["1h", "300ms"])}))
         if round_number % BACKFILL_EVERY == 0:
