@@ -21,6 +21,7 @@ from tests.protocol.worker_rules import QueueModel
 from tests.protocol.workers import GUARDED, REGULAR, TOPICS, TRANSACTIONAL, Action
 
 KEYED_SPEC = st.tuples(st.sampled_from(TOPICS), st.sampled_from("ab"), st.sampled_from([0, 0, 1, -2]))
+HOLD_SCOPE = st.sampled_from(["key", "topic"])
 
 
 class LimitsModel(QueueModel):
@@ -53,6 +54,13 @@ class LimitsModel(QueueModel):
             brooq.enqueue_many(connection, jobs)
         self.expect(insert=[job.id for job in jobs])
 
+    @initialize(pick=PICK, scope=HOLD_SCOPE)
+    def use_hold_and_override(self, pick: int, scope: Literal["key", "topic"]) -> None:
+        """Hypothesis disables most rules in each example, so a few examples could miss these."""
+        self.set_limits(REGULAR, 1, commit=True)
+        self.set_limits(REGULAR, None, commit=True)
+        self.snooze_and_hold(0, pick, scope, None, resumes=True)
+
     @rule(topic=st.sampled_from(TOPICS))
     def toggle_pause(self, topic: str) -> None:
         if topic in self.paused:
@@ -71,7 +79,7 @@ class LimitsModel(QueueModel):
         self.held_keys = {key for key in self.held_keys if key[0] != topic}
         self.expect()
 
-    @rule(index=WORKER, pick=PICK, scope=st.sampled_from(["key", "key", "topic"]), fault=FAULT, resumes=st.booleans())
+    @rule(index=WORKER, pick=PICK, scope=HOLD_SCOPE, fault=FAULT, resumes=st.booleans())
     def snooze_and_hold(
         self, index: int, pick: int, scope: Literal["key", "topic"], fault: Fault | None, resumes: bool
     ) -> None:

@@ -70,7 +70,7 @@ def test_limits_hold(harness: Harness) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_workflows_hold(harness: Harness) -> None:
-    run_model(harness, WorkflowModel, max_examples=int(EXAMPLES or 10))
+    run_model(harness, WorkflowModel, max_examples=int(EXAMPLES or 8))
 
 
 def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

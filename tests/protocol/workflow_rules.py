@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
@@ -27,7 +27,7 @@ from tests.protocol.changes import Change, ChangeKind, Row, key_of
 from tests.protocol.clients import EntryPoint, Operation, enqueue_objects
 from tests.protocol.faults import Fault
 from tests.protocol.harness import Harness, OpenTransaction
-from tests.protocol.strategies import COMMIT, IMMEDIATE_FAULTS, PICK, PICKS, RELEASED, WORKER
+from tests.protocol.strategies import ALL, COMMIT, IMMEDIATE_FAULTS, PICK, RELEASED, WORKER
 from tests.protocol.worker_rules import QueueModel
 from tests.protocol.workers import REGULAR, TOPICS, TRANSACTIONAL, Action, SteppedWorker
 
@@ -86,14 +86,26 @@ class WorkflowModel(QueueModel):
             self.handle(index, 0, Action.FAIL_JOB, None)
         return None
 
+    @initialize(specs=UNIQUE_SPECS, steps=BATCH_STEPS, position=st.integers(0, 2), sender=SENDER)
+    def use_every_feature(
+        self, specs: list[tuple[str, str]], steps: list[tuple[bool, Fault | None]], position: int, sender: Sender
+    ) -> None:
+        """Hypothesis disables most rules in each example, so a few examples could miss a feature."""
+        for expire in (False, True):
+            self.enqueue_unique(EntryPoint.ADD, specs, commit=True, expire=expire)
+        self.run_batches(steps, replays=True)
+        self.run_batches([(False, None)], replays=False)
+        self.run_retention(0, list(ALL))
+        self.wait_for_message(1, position, sender, times_out=False)
+        self.retry_all()
+        self.return_prefetched(1)
+
     # Unique keys
 
-    @rule(entry_point=ENTRY_POINT, specs=UNIQUE_SPECS, commit=COMMIT, expiring=PICKS)
-    def enqueue_unique(
-        self, entry_point: EntryPoint, specs: list[tuple[str, str]], commit: bool, expiring: Iterable[int]
-    ) -> None:
+    @rule(entry_point=ENTRY_POINT, specs=UNIQUE_SPECS, commit=COMMIT, expire=st.booleans())
+    def enqueue_unique(self, entry_point: EntryPoint, specs: list[tuple[str, str]], commit: bool, expire: bool) -> None:
         """A job is dropped if and only if one with its key is running, or is waiting and has not expired."""
-        ids = [row.id for row in self.pick(expiring, CLAIMABLE) if row.unique_key]
+        ids = [row.id for row in self.pick(ALL, frozenset(JobState) - TERMINAL) if expire and row.unique_key == "u1"]
         self.harness.edit("UPDATE job SET expires_at = now() WHERE id = ANY(%s)", ids)
         self.expect()
         rows = self.snapshot.rows.values()
