@@ -23,17 +23,18 @@ MIN_GAP: Final = "interval '80 ms'"
 OVERRIDES: Final[tuple[dict[str, Any], ...]] = ({"global_concurrency": 1}, {}, {"rate_limit": RATE}, {})
 HOLD_RATE: Final = 0.05
 NAP: Final = "1s"
-DISPATCHERS: Final = 2
+STALE_CLAIMS: Final = 3
+"""How many claims may ignore an override. A worker can be frozen between planning a claim and making it."""
 
 FLOW_DDL: Final = f"""
-CREATE TABLE claim_log (topic text, key text, worker text, began_at timestamptz, claimed_at timestamptz, running int);
+CREATE TABLE claim_log (topic text, key text, began_at timestamptz, claimed_at timestamptz, running int);
 CREATE TABLE hold_log (topic text, key text, until timestamptz, seen_at timestamptz);
 CREATE TABLE override_log (global_concurrency int, rate_limit text, set_at timestamptz, seen_at timestamptz);
 CREATE TABLE retry_log (topic text, was_suspended boolean);
 CREATE FUNCTION log_flow() RETURNS trigger LANGUAGE plpgsql AS
     $$ BEGIN
         IF NEW.state = 'processing' THEN
-            INSERT INTO claim_log SELECT NEW.topic, NEW.concurrency_key, NEW.locked_by, now(), NEW.claimed_at, count(*)
+            INSERT INTO claim_log SELECT NEW.topic, NEW.concurrency_key, now(), NEW.claimed_at, count(*)
             FROM job WHERE state = 'processing' AND topic = NEW.topic;
         ELSIF NEW.attempts < OLD.attempts AND NEW.available_at > now() THEN  -- a snooze
             INSERT INTO hold_log VALUES (NEW.topic, NEW.concurrency_key, NEW.available_at);
@@ -69,10 +70,9 @@ FLOW_VIOLATIONS: Final = {
         "claim_log AS claim JOIN hold_log AS hold USING (topic)"
         " WHERE claim.key IS NOT DISTINCT FROM hold.key AND began_at > seen_at AND claimed_at < until"
     ),
-    # Each dispatcher of a frozen worker may have planned one claim before the override.
-    "workers that ignored an override": (
+    "claims that ignored an override": (
         f"(SELECT FROM {_OVERRIDDEN_CLAIMS} WHERE running > global_concurrency OR (rate_limit IS NOT NULL AND is_early)"
-        f" GROUP BY worker, set_at HAVING count(DISTINCT claimed_at) > {DISPATCHERS}) AS ignoring"
+        f" GROUP BY claimed_at OFFSET {STALE_CLAIMS}) AS ignoring"
     ),
     "sleeps and waits that a retry ended": "retry_log WHERE was_suspended",
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
@@ -16,7 +16,6 @@ BULK_POOL: Final = "bulk"
 OUTSIDE_LIFESPAN: Final = "handlers that ran outside a lifespan"
 OUTSIDE_POOL: Final = "jobs that ran in another pool"
 
-log = logging.getLogger("tests.chaos")
 _sync_resource: Final[ContextVar[threading.Event]] = ContextVar("sync_resource")
 _async_resource: Final[ContextVar[threading.Event]] = ContextVar("async_resource")
 
@@ -37,7 +36,7 @@ def add_lifespans(queue: brooq.Queue, wrapped: str, foreign_topic: str | None) -
     @queue.middleware(topics=wrapped)
     def check(claim: brooq.Claim) -> Iterator[None]:
         if claim.topic == foreign_topic:
-            log.error(OUTSIDE_POOL)
+            _report(OUTSIDE_POOL)
         _check_resources()
         try:
             yield
@@ -62,4 +61,8 @@ def _opened(variable: ContextVar[threading.Event]) -> Iterator[None]:
 
 def _check_resources() -> None:
     if not all(variable.get(threading.Event()).is_set() for variable in (_sync_resource, _async_resource)):
-        log.error(OUTSIDE_LIFESPAN)
+        _report(OUTSIDE_LIFESPAN)
+
+
+def _report(violation: str) -> None:
+    sys.stderr.write(f"{violation}\n")  # the host application has disabled the loggers of the tests
