@@ -20,6 +20,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import dispatcher, leases, limits, planner, search, steps, worker
@@ -108,6 +109,8 @@ class Harness:
             monkeypatch.setattr(search, share, math.inf)  # real durations mean nothing on these clocks
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
+        monkeypatch.setattr(limits_sql, "_IDLE_TIMEOUT", "0")  # on a busy machine, a step would look frozen
+        monkeypatch.setattr(limits, "LOCK_TOPIC", limits_sql.lock_topic())
         # Otherwise a job could become due in the middle of a step.
         monkeypatch.setattr(steps, "_OPEN_SENDER_DELAY", timedelta(hours=1))
 

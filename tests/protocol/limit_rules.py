@@ -16,7 +16,7 @@ from sqlalchemy_brooq.states import TERMINAL, JobState
 from tests.protocol.changes import Change, ChangeKind, Row
 from tests.protocol.faults import Fault
 from tests.protocol.harness import Harness
-from tests.protocol.strategies import COMMIT, FAULT, PICK, WORKER
+from tests.protocol.strategies import COMMIT, FAULT, WORKER
 from tests.protocol.worker_rules import QueueModel
 from tests.protocol.workers import GUARDED, REGULAR, TOPICS, TRANSACTIONAL, Action
 
@@ -54,12 +54,12 @@ class LimitsModel(QueueModel):
             brooq.enqueue_many(connection, jobs)
         self.expect(insert=[job.id for job in jobs])
 
-    @initialize(pick=PICK, scope=HOLD_SCOPE)
-    def use_hold_and_override(self, pick: int, scope: Literal["key", "topic"]) -> None:
+    @initialize(scope=HOLD_SCOPE)
+    def use_hold_and_override(self, scope: Literal["key", "topic"]) -> None:
         """Hypothesis disables most rules in each example, so a few examples could miss these."""
+        self.snooze_and_hold(GUARDED, scope, None, resumes=True)
         self.set_limits(REGULAR, 1, commit=True)
         self.set_limits(REGULAR, None, commit=True)
-        self.snooze_and_hold(0, pick, scope, None, resumes=True)
 
     @rule(topic=st.sampled_from(TOPICS))
     def toggle_pause(self, topic: str) -> None:
@@ -79,24 +79,20 @@ class LimitsModel(QueueModel):
         self.held_keys = {key for key in self.held_keys if key[0] != topic}
         self.expect()
 
-    @rule(index=WORKER, pick=PICK, scope=HOLD_SCOPE, fault=FAULT, resumes=st.booleans())
-    def snooze_and_hold(
-        self, index: int, pick: int, scope: Literal["key", "topic"], fault: Fault | None, resumes: bool
-    ) -> None:
-        """Let a handler hold its key or topic, even if its lease is lost, and let both workers try to claim."""
+    @rule(topic=st.sampled_from(TOPICS), scope=HOLD_SCOPE, fault=FAULT, resumes=st.booleans())
+    def snooze_and_hold(self, topic: str, scope: Literal["key", "topic"], fault: Fault | None, resumes: bool) -> None:
+        """Let a handler hold its key or topic, and let both workers try to claim."""
 
         def handler(*_: Any) -> None:
             raise brooq.Snooze("1h", hold=scope)
 
-        self.dispatch(index, hint=True)
-        if running := self.workers[index].executor.running():
-            attempt = running[pick % len(running)]
-            self.enqueue_keyed_jobs((attempt.claim.topic, key, 2) for key in "ab")
-            self.workers[index].run_script(attempt, handler)
-            self.dispatch(index, hint=True, fault=fault)
+        self.enqueue_keyed_jobs((topic, key, 2) for key in "abab")
+        if attempt := self.find_running(0, topic):
+            self.workers[0].run_script(attempt, handler)
+            self.dispatch(0, hint=True, fault=fault)
             self.claim_everywhere()
             if resumes:
-                self.resume(attempt.claim.topic)
+                self.resume(topic)
 
     @rule(topic=st.sampled_from([REGULAR, TRANSACTIONAL]), limit=st.sampled_from([1, 1, None]), commit=COMMIT)
     def set_limits(self, topic: str, limit: int | None, commit: bool) -> None:

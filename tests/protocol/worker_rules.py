@@ -172,6 +172,18 @@ class QueueModel(StoreRules):
         if attempt.outcome and not has_effects:
             assert (attempt.outcome.event, attempt.outcome.refund) == (event, refund)
 
+    def find_running(self, index: int, topic: str) -> Attempt | None:
+        """Return a running attempt of *topic* that can write its job. Other handlers fail to make room for one."""
+        worker = self.workers[index]
+        for _ in range(4):
+            self.dispatch(index, hint=True)
+            for attempt in worker.executor.running():
+                can_write = self.snapshot.is_held(attempt.claim, worker.name) and key_of(attempt) in worker.known()
+                if attempt.claim.topic == topic and can_write and self.snapshot.is_unlocked(attempt.claim.id):
+                    return attempt
+            self.handle(index, 0, Action.FAIL_JOB, None)
+        return None
+
     def check_effects(self, worker: SteppedWorker, attempt: Attempt, can_write: bool) -> None:
         """The effects and the outcome are committed together or not at all."""
         committed = can_write and self.harness.commit_fault is not Fault.BEFORE

@@ -73,18 +73,9 @@ class WorkflowModel(QueueModel):
         self.expect(insert=[job.id for job in jobs])
 
     def start(self, index: int, topic: str) -> Attempt | None:
-        """Return a running attempt of *topic* that holds its job, making room for one if necessary."""
-        worker = self.workers[index]
         if not self.ready([topic]):
             self.add([brooq.Job(topic, priority=2, on_failure=REGULAR)])
-        for _ in range(4):
-            self.dispatch(index, hint=True)
-            for attempt in worker.executor.running():
-                can_write = self.snapshot.is_held(attempt.claim, worker.name) and key_of(attempt) in worker.known()
-                if attempt.claim.topic == topic and can_write and self.snapshot.is_unlocked(attempt.claim.id):
-                    return attempt
-            self.handle(index, 0, Action.FAIL_JOB, None)
-        return None
+        return self.find_running(index, topic)
 
     @initialize(specs=UNIQUE_SPECS, steps=BATCH_STEPS, position=st.integers(0, 2), sender=SENDER)
     def use_every_feature(
