@@ -87,6 +87,8 @@ class WorkflowModel(QueueModel):
         self.run_batches(steps, replays=True)
         self.run_batches([(False, None)], replays=False)
         self.run_retention(0, list(ALL))
+        self.add([delayed := brooq.Job(REGULAR, delay="1h")])
+        self.send(delayed.id, Sender.COMMITS)  # which must not end its delay
         self.wait_for_message(1, position, sender, times_out=False)
         self.retry_all()
         self.return_prefetched(1)
