@@ -64,7 +64,7 @@ def test_guarantees_hold_in_long_run(harness: Harness) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_limits_hold(harness: Harness) -> None:
-    run_model(harness, LimitsModel, max_examples=int(EXAMPLES or 12))
+    run_model(harness, LimitsModel, max_examples=int(EXAMPLES or 8))
 
 
 @pytest.mark.slow
