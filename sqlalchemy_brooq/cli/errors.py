@@ -14,7 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy_brooq.cli.logs import discard_stdout
 from sqlalchemy_brooq.db.errors import server_message
 from sqlalchemy_brooq.errors import BrooqError, ConfigError
-from sqlalchemy_brooq.util.credentials import mask_secrets as mask_secrets  # noqa: PLC0414 - for `options`
+from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.log import escape_line
 
 EXIT_FAILURE: Final = 1

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.attribution import Attribution, validate_attribution
-from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, check_out
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
@@ -442,7 +442,7 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     require_postgresql(dialect)
     is_single = _defaults_to_read_committed.get(dialect) and not parents_of(job)
     autocommit = is_single and not has_application_listener(connection.engine, "begin")  # it may use SET LOCAL
-    with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED").begin():
+    with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else READ_COMMITTED).begin():
         result = _enqueue_on_connection(connection, job, changes)
         if dialect not in _defaults_to_read_committed:
             _defaults_to_read_committed[dialect] = connection.scalar(default_isolation()) == "read committed"

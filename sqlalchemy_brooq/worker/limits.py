@@ -45,7 +45,8 @@ CHECK_INTERVAL: Final = 0.5
 """Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
 MAX_CHECK_SHARE: Final = 0.2
 """The share of time that these checks may take."""
-MAX_PAUSE: Final = 2.0
+MAX_REPEAT_DELAY: Final = 2.0
+"""The most seconds by which `repeat_at` delays work, however slow it was."""
 RECLAIM_INTERVAL: Final = 5.0
 """Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
 KEY_COUNT: Final = 2**64
@@ -69,9 +70,9 @@ def has_key_limit(options: ResolvedOptions) -> bool:
     return any(getattr(options, name) for name in KEY_LIMITS)
 
 
-def end_of_pause(started_at: float, finished_at: float, share: float) -> float:
-    """Return when to repeat some work so that it takes only this *share* of the time, but within `MAX_PAUSE`."""
-    return min(started_at + (finished_at - started_at) / share, finished_at + MAX_PAUSE)
+def repeat_at(started_at: float, finished_at: float, share: float) -> float:
+    """Return when to repeat some work so that it takes only this *share* of the time, within `MAX_REPEAT_DELAY`."""
+    return min(started_at + (finished_at - started_at) / share, finished_at + MAX_REPEAT_DELAY)
 
 
 class LimitedTopics:
@@ -157,7 +158,7 @@ class LimitedTopics:
         try:
             statuses = {status.topic: status for status in fetch_statuses(topics)}
         finally:  # a check that keeps timing out must leave time for claims
-            self._check_allowed_at = end_of_pause(started_at, time.monotonic(), MAX_CHECK_SHARE)
+            self._check_allowed_at = repeat_at(started_at, time.monotonic(), MAX_CHECK_SHARE)
         with self._lock:
             for topic in topics:
                 if self._topics.get(topic.name) is topic:  # otherwise its override has changed meanwhile

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, Overrides, end_of_pause
+from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, Overrides, repeat_at
 from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.search import FAST_POLL_WINDOW, Search, SearchSchedule
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, JobStore, SearchResult, min_batch_size
@@ -123,7 +123,7 @@ class ClaimPlanner:
             self._condition.notify_all()
             if request.limited is not None:
                 self._limited.end_claim(request.limited, again=claims is None or len(claims) >= request.want)
-                self._limited_allowed_at = end_of_pause(started, finished, MAX_LIMITED_SHARE)
+                self._limited_allowed_at = repeat_at(started, finished, MAX_LIMITED_SHARE)
                 if claims:
                     self._searches.forget_misses()
             elif claims is not None:

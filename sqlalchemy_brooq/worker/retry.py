@@ -140,8 +140,8 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
         return Outcome(Event.CANCELED, error=_describe_signal(error))
     if find_exception(error, errors.FailJob):
         return Outcome(Event.DEAD, error=_describe_signal(error))
-    if pause := find_exception(error, errors.Snooze) or suspension(error):
-        return _outcome_for_pause(pause)
+    if signal := find_exception(error, errors.Snooze) or suspension(error):
+        return _outcome_for_requeue(signal)
     if find_exception(error, errors.PreserveAttempt):
         return preserved(attempts - requeues, options, error)
     if (request := find_exception(error, errors.RetryLater)) is not None:
@@ -151,10 +151,10 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
     return None
 
 
-def _outcome_for_pause(pause: errors.Snooze | errors.Suspended) -> Outcome:
-    if isinstance(pause, errors.Snooze):
-        return replace(snooze(pause.delay), hold=pause.hold)
-    return replace(snooze(pause.delay), receiving=tuple(sorted(pause.receiving)))
+def _outcome_for_requeue(signal: errors.Snooze | errors.Suspended) -> Outcome:
+    if isinstance(signal, errors.Snooze):
+        return replace(snooze(signal.delay), hold=signal.hold)
+    return replace(snooze(signal.delay), receiving=tuple(sorted(signal.receiving)))
 
 
 def _describe_signal(error: BaseException) -> str:

@@ -13,6 +13,7 @@ from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
 from sqlalchemy_brooq.worker.limits import LimitedTopic
 
 SPARE_TOPICS: Final = 8
@@ -20,7 +21,7 @@ SPARE_TOPICS: Final = 8
 
 Cursor = tuple[datetime, UUID]
 """The ``available_at`` and ``id`` at which an index scan starts."""
-START: Final[Cursor] = (datetime.min.replace(tzinfo=UTC), UUID(int=0))
+START: Final[Cursor] = (datetime.min.replace(tzinfo=UTC), MIN_ID)
 """The start of the index. It precedes even ``-infinity``."""
 
 
