@@ -227,6 +227,17 @@ def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClie
     assert link(api.get_page("/"), "failure-1-others") == PAGE
     masked = ApiClient(engine, masks=["last_error"])
     assert len(listed_jobs(masked, masked.get_page(PAGE), "failure-1")) == 5
+    assert "also finds other messages" not in page
+
+
+def test_group_says_if_its_search_finds_other_groups_too(engine: Engine, api: ApiClient) -> None:
+    insert_jobs(engine, "dead", count=2, last_error="'PayError: 5003 gateway'")
+    insert_jobs(engine, "dead", last_error="'PayError: card declined'")
+
+    page = api.get_page(PAGE)
+
+    assert len(listed_jobs(api, page, "failure-1")) == 3
+    assert re.findall(r'id="(failure-\d)-overlap"', page) == ["failure-1"]
 
 
 # The overview
