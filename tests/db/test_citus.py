@@ -332,7 +332,7 @@ def test_commands_and_dashboard(engine: Engine, tmp_path: Path) -> None:
     for path in ("failures", "throughput", "holders", "retention", "jobs?key=k"):
         client.get(path)
     (tmp_path / "shop.py").write_text(APPLICATION)
-    bulk = "cancel --state processing --yes", "replay --state dead --yes"
+    bulk = "retry --state failed --yes", "cancel --state processing --reason r --yes", "replay --state dead --yes"
     for command in ("stats", *bulk, "run shop:queue --burst --listen=off"):
         result = invoke(*command.split(), url=engine.url, cwd=tmp_path)
         assert result.code == 0, result.err

@@ -1,0 +1,249 @@
+"""Features that meet in one job or topic, as listed in ``docs/explanation/combinations.md``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, select
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, retry_jobs
+from tests.support.catalogs import run_sql
+from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
+from tests.support.waiting import eventually, job_row
+
+pytestmark = pytest.mark.slow
+
+ITEM: Final = Table("item", MetaData(), Column("id", Integer, primary_key=True), Column("visits", Integer))
+
+Start = Callable[..., brooq.Queue]
+
+
+def act(claim: brooq.Claim) -> Any:
+    """Do what the payload says."""
+    if "hold" in claim.payload:
+        raise brooq.Snooze("1h", hold=claim.payload["hold"])
+    if "fail" in claim.payload:
+        raise brooq.FailJob("failed")
+    if "wait" in claim.payload:
+        return claim.receive("go", timeout=claim.payload["wait"])
+    return None
+
+
+@pytest.fixture
+def start(engine: Engine, make_queue: MakeQueue) -> Start:
+    """Starts a worker with the given options for the topic ``t``, and with the unlimited topic ``other``."""
+
+    def start_worker(handler: Callable[..., Any] = act, settings: Any = None, **options: Any) -> brooq.Queue:
+        queue = make_queue(engine, **(settings or {}))
+        queue.register("t", handler, keep_result=True, **options)
+        queue.register("other", lambda claim: None)
+        queue.start()
+        return queue
+
+    return start_worker
+
+
+def call(engine: Engine, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    with engine.begin() as connection:
+        return function(connection, *args, **options)
+
+
+def wait_for(engine: Engine, job_id: UUID, state: str) -> None:
+    eventually(lambda: job_row(engine, job_id)["state"] == state, message=f"job is not {state}")
+
+
+def add_waiting(engine: Engine, **options: Any) -> UUID:
+    [job_id] = add_jobs(engine, brooq.Job("t", {"wait": "1h"}, **options))
+    eventually(lambda: job_row(engine, job_id)["receiving"])
+    return job_id
+
+
+def reach_deadline(engine: Engine, job_id: UUID) -> None:
+    run_sql(engine, f"UPDATE brooq_wait SET expires_at = now() WHERE job_id = '{job_id}'")
+    run_sql(engine, f"UPDATE job SET available_at = now() WHERE id = '{job_id}'")
+
+
+def let_worker_run(engine: Engine, topic: str = "other", **options: Any) -> None:
+    """Wait until the worker has run a new job, and so has had its chance to claim the older ones."""
+    wait_for(engine, add_jobs(engine, brooq.Job(topic, {}, **options))[0], "done")
+
+
+def create_items(engine: Engine, count: int) -> None:
+    ITEM.create(engine)
+    with engine.begin() as connection:
+        connection.execute(ITEM.insert(), [{"id": n, "visits": 0} for n in range(count)])
+
+
+def visit_next(claim: brooq.Claim, session: Session) -> None:
+    for row in claim.next_batch(session, select(ITEM), size=1):
+        session.execute(ITEM.update().where(ITEM.c.id == row.id).values(visits=ITEM.c.visits + 1))
+
+
+def visits(engine: Engine) -> list[int]:
+    with engine.connect() as connection:
+        return list(connection.scalars(select(ITEM.c.visits).order_by(ITEM.c.id)))
+
+
+@pytest.mark.parametrize("options", [{"global_concurrency": 1}, {"key_concurrency": 1}, {"fifo": True}], ids=str)
+def test_waiting_job_frees_its_slot_but_keeps_its_place_and_key(engine: Engine, start: Start, options: Any) -> None:
+    start(**options)
+    first = add_waiting(engine, concurrency_key="a", unique_key="u")
+    assert call(engine, brooq.enqueue, brooq.Job("t", {}, unique_key="u")) == (first, False)
+    [second] = add_jobs(engine, brooq.Job("t", {}, concurrency_key="a"))
+    let_worker_run(engine, "t", concurrency_key="b")
+    wait_for(engine, second, "pending" if "fifo" in options else "done")
+    assert call(engine, brooq.send, first, "go")
+    wait_for(engine, first, "done")
+    wait_for(engine, second, "done")
+
+
+def test_paused_job_gets_a_message_that_is_sent_after_its_deadline(engine: Engine, start: Start) -> None:
+    start()
+    job_id = add_waiting(engine)
+    call(engine, brooq.pause, "t")
+    reach_deadline(engine, job_id)
+    let_worker_run(engine)
+    assert call(engine, brooq.send, job_id, "go", 1)
+    call(engine, brooq.resume, "t")
+    wait_for(engine, job_id, "done")
+    assert job_row(engine, job_id)["result"] == 1
+
+
+def test_waiting_job_expires_and_starts_its_hook(engine: Engine, start: Start) -> None:
+    start()
+    job_id = add_waiting(engine, on_failure="other")
+    call(engine, brooq.pause, "t")
+    run_sql(engine, "UPDATE job SET expires_at = now()")
+    wait_for(engine, eventually(lambda: job_row(engine, job_id)["hook_id"]), "done")
+    assert job_row(engine, job_id)["state"] == "canceled"
+    copy = call(engine, brooq.replay, job_id)
+    assert not call(engine, brooq.send, job_id, "go")
+    assert call(engine, brooq.send, copy.id, "go")
+
+
+@pytest.mark.parametrize("hold", ["key", "topic"])
+def test_only_resume_ends_a_hold(engine: Engine, start: Start, hold: str) -> None:
+    start(key_concurrency=1)
+    waiting = add_waiting(engine, concurrency_key="a")
+    [holder] = add_jobs(engine, brooq.Job("t", {"hold": hold}, concurrency_key="a"))
+    eventually(lambda: count_rows(engine, "brooq_hold") + count_rows(engine, "brooq_key"))
+    claimed_at = job_row(engine, holder)["claimed_at"]
+
+    counts = BulkResult()
+    retry_jobs(transactions_on(engine), IdList([waiting, holder]), counts=counts)
+    assert (counts.changed, counts.suspended) == (1, 1)
+    call(engine, brooq.send, waiting, "go")
+    call(engine, brooq.set_limits, "t", rate_limit="100/s")
+    eventually(lambda: not job_row(engine, waiting)["receiving"])
+    let_worker_run(engine)
+    assert job_row(engine, holder)["claimed_at"] == claimed_at
+    call(engine, brooq.cancel, holder)
+    let_worker_run(engine)
+    assert job_row(engine, waiting)["state"] == "pending"
+
+    call(engine, brooq.resume, "t")
+    wait_for(engine, waiting, "done")
+
+
+def test_hook_is_outside_the_fifo_order_and_keeps_the_failed_job(engine: Engine, start: Start) -> None:
+    start(fifo=True, settings={"retention_ttl": "100ms", "retention_period": "100ms"})
+    failed, following = add_jobs(
+        engine,
+        brooq.Job("t", {"fail": True}, concurrency_key="a", unique_key="u", on_failure="unserved"),
+        brooq.Job("t", {}, concurrency_key="a"),
+    )
+    eventually(lambda: not count_rows(engine, f"job WHERE id = '{following}'"))
+    assert job_row(engine, eventually(lambda: job_row(engine, failed)["hook_id"]))["state"] == "pending"
+    assert call(engine, brooq.enqueue, brooq.Job("t", {}, unique_key="u")).created
+
+
+def test_replay_does_not_withdraw_a_hook(engine: Engine, start: Start) -> None:
+    parent = brooq.Job("t", {}, on_failure="other")
+    ids = add_jobs(engine, parent, brooq.Job("t", {}, depends_on=[parent], on_failure="other"))
+    call(engine, brooq.cancel, ids[0])
+    copy = call(engine, brooq.replay, ids[0])
+    start()
+    wait_for(engine, copy.id, "done")
+    wait_for(engine, ids[1], "done")
+    wait_for(engine, eventually(lambda: job_row(engine, ids[0])["hook_id"]), "done")
+
+
+def test_override_limits_the_batches_of_one_job(engine: Engine, start: Start) -> None:
+    create_items(engine, 4)
+    call(engine, brooq.set_limits, "t", rate_limit="1/h")
+    [job_id] = add_jobs(engine, brooq.Job("t", {}, concurrency_key="a"))
+    start(visit_next, transactional=True, key_rate_limit="5/s")
+    eventually(lambda: visits(engine)[0])
+    let_worker_run(engine)
+    assert visits(engine) == [1, 0, 0, 0]
+    call(engine, brooq.set_limits, "t")
+    wait_for(engine, job_id, "done")
+    assert visits(engine) == [1] * 4
+
+
+@pytest.mark.parametrize(("options", "order"), [({"key_concurrency": 1}, "abab"), ({"fifo": True}, "aabb")], ids=str)
+def test_only_fifo_keeps_a_key_between_batches(engine: Engine, start: Start, options: Any, order: str) -> None:
+    seen = []
+
+    def handler(claim: brooq.Claim, session: Session) -> None:
+        seen.append(claim.payload["name"])
+        visit_next(claim, session)
+
+    create_items(engine, 2)
+    ids = add_jobs(engine, *(brooq.Job("t", {"name": name}, concurrency_key="k") for name in "ab"))
+    start(handler, transactional=True, **options)
+    wait_for(engine, ids[1], "done")
+    assert "".join(seen) == order
+
+
+def test_hold_rolls_back_one_batch_and_a_replay_continues_after_expiry(engine: Engine, start: Start) -> None:
+    holds = [brooq.Snooze("1h", hold="topic")]
+
+    def handler(claim: brooq.Claim, session: Session) -> None:
+        visit_next(claim, session)
+        if visits(engine)[0] and holds:
+            raise holds.pop()
+
+    create_items(engine, 3)
+    start(handler, transactional=True)
+    [job_id] = add_jobs(engine, brooq.Job("t", {}))
+    eventually(lambda: count_rows(engine, "brooq_hold"))
+    run_sql(engine, "UPDATE job SET expires_at = now()")
+    wait_for(engine, job_id, "canceled")
+    assert visits(engine) == [1, 0, 0]
+    assert call(engine, brooq.resume, "t")
+    wait_for(engine, call(engine, brooq.replay, job_id).id, "done")
+    assert visits(engine) == [1, 1, 1]
+
+
+def test_open_transaction_delays_only_the_jobs_that_it_has_changed(engine: Engine, start: Start) -> None:
+    start(key_rate_limit="100/s")
+    canceled, receiver = add_waiting(engine), add_waiting(engine)
+    call(engine, brooq.set_limits, "t", global_concurrency=5)
+    [failed] = add_jobs(engine, brooq.Job("unserved", {}, on_failure="other"))
+
+    with engine.begin() as connection:
+        assert brooq.send(connection, receiver, "go", 1)
+        brooq.enqueue(connection, brooq.Job("t", {}, unique_key="u", depends_on=[receiver]))
+        brooq.cancel(connection, canceled)
+        brooq.cancel(connection, failed)
+        brooq.replay(connection, failed)
+        brooq.set_limits(connection, "t", rate_limit="50/s")
+        brooq.pause(connection, "t")
+        assert call(engine, brooq.send, canceled, "go")
+        claimed_at = job_row(engine, receiver)["claimed_at"]
+        reach_deadline(engine, receiver)
+        eventually(lambda: job_row(engine, receiver)["claimed_at"] != claimed_at)
+        let_worker_run(engine, "t")
+        assert job_row(engine, canceled)["state"] == "pending"
+        assert job_row(engine, failed)["hook_id"] is None
+        brooq.resume(connection, "t")
+
+    wait_for(engine, receiver, "done")
+    wait_for(engine, eventually(lambda: job_row(engine, failed)["hook_id"]), "done")
+    eventually(lambda: count_rows(engine, "job WHERE unique_key = 'u' AND state = 'done'"))
