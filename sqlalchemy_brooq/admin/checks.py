@@ -438,7 +438,7 @@ def _check_ready_jobs(connection: Connection, handled: frozenset[str] | None, ma
     limits = topic_limits(lambda: nullcontext(connection), late, timeout=QUERY_TIMEOUT)
     topics = []
     for each in sorted(limits, key=lambda each: -late[each.topic]):
-        facts = f"oldest {_format_age(late[each.topic])}", f"{running.get(each.topic, 0):,} running"
+        facts = f"oldest {_format_age(late[each.topic])}", f"{running.get(each.topic, 0):,} processing"
         topics.append(
             f"{_format_topic(each.topic)} ({', '.join(filter(None, (*facts, describe_limits(each.effective))))})"
         )

@@ -41,6 +41,8 @@ MAX_LISTED: Final = 20
 """How many steps, messages, parents and children are listed."""
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
+MAX_LEVELS: Final = 20
+"""How many levels of parents `find_blocker` follows."""
 _ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
@@ -270,6 +272,18 @@ def get_details(
     return details
 
 
+def find_blocker(transactions: Transactions, job_id: UUID, *, timeout: timedelta) -> Relative | None:
+    """Follow the unfinished parents of a job, and return the first ancestor that is not blocked itself."""
+    fetch = partial(fetch_rows, transactions, timeout=timeout)
+    for _ in range(MAX_LEVELS):
+        parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
+        parent = next((each for each in parents.jobs if each.state in _UNFINISHED), None)
+        if parent is None or not parent.is_blocked:
+            return parent
+        job_id = parent.id
+    return None
+
+
 def _to_message(row: Any, job: Any, redactor: Redactor, *, with_value: bool) -> Message:
     if row.timed_out is None:
         return Message(row.name, "not_sent" if job.state in TERMINAL else "waiting", None, row.expires_at, None)
@@ -385,7 +399,8 @@ def _find_limit(
     }
     for name, count in counts.items():
         if name in limits and count >= limits[name]:
-            return Reason(name, f"held by {name}={limits[name]} ({count:,} running){_describe_origin(name, override)}")
+            origin = _describe_origin(name, override)
+            return Reason(name, f"held by {name}={limits[name]} ({count:,} processing){origin}")
     rates = ("key_rate_limit",) if is_key_spent and "key_rate_limit" in limits else RATE_LIMITS
     for name in rates:
         if name in limits and worker.busy < worker.slots:

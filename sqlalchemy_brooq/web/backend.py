@@ -21,7 +21,7 @@ from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from sqlalchemy_brooq.admin import bulk, durations, jobs, limits, schedules, stats
 from sqlalchemy_brooq.admin.bulk import Action
-from sqlalchemy_brooq.admin.details import JobDetails, get_details
+from sqlalchemy_brooq.admin.details import JobDetails, Relative, find_blocker, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
@@ -164,6 +164,10 @@ class Backend:
         """Return a job or raise `JobNotFound`. If *for_page*, the payload and result are indented and size-limited."""
         max_bytes = MAX_DISPLAYED_BYTES if for_page else None
         return self._query(get_details, job_id, self._redactor, pretty=for_page, max_bytes=max_bytes)
+
+    def find_blocker(self, job_id: UUID) -> Relative | None:
+        """Return the ancestor of a blocked job that has to finish first."""
+        return self._query(find_blocker, job_id)
 
     def count_jobs(self, query: JobQuery) -> jobs.MatchCounts:
         """Count matching jobs, stopping at `MAX_BULK_JOBS` + 1."""

@@ -38,7 +38,7 @@ TOPICS_PER_PAGE: Final = 25
 _OVERVIEW_LIST_SIZE: Final = 8
 # Selected by the "note" parameter after a redirect. flash() would need a session secret.
 _MESSAGES: Final = SKIP_MESSAGES | {
-    "canceled": "Job canceled. If it is running, its handler is notified at its next check.",
+    "canceled": "Job canceled. If it was processing, its handler is notified at its next check.",
     "enqueued": "Job enqueued. The schedule's next tick is unchanged.",
     "finished": "The job had already finished.",
     "replayed": "Job replayed. This is the new job.",
@@ -152,8 +152,7 @@ def jobs() -> ResponseReturnValue:
             if job_id := current_backend().resolve_id(form.q or form.key):
                 return redirect(url_for(".job", job_id=job_id))
     try:
-        context = _results_context()
-        return render_template("jobs.html", topic_names=_catch_timeout(current_backend().list_topic_names), **context)
+        return render_template("jobs.html", **_results_context(), **_topic_names_context(form.q))
     except InvalidQuery as error:
         return render_template("jobs.html", form=form, error=str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
 
@@ -361,8 +360,11 @@ def _results_context() -> dict[str, Any]:
 def _job_context(job_id: UUID) -> dict[str, Any]:
     details = current_backend().get_job(job_id, for_page=True)
     max_attempts = current_app.extensions["brooq.max_attempts"](details.topic)
+    parent_id = details.reason.job_id if details.reason and details.reason.code == "blocked" else None
+    is_indirect = any(parent.id == parent_id and parent.is_blocked for parent in details.parents.jobs)
     return {
         "job": details,
+        "blocker": _catch_timeout(current_backend().find_blocker, parent_id) if is_indirect else None,
         "attempts": timeline.describe_attempts(details, max_attempts),
         "events": timeline.iter_events(details, max_attempts),
         "segments": timeline.build_segments(details),
@@ -373,6 +375,16 @@ def _job_context(job_id: UUID) -> dict[str, Any]:
 def _schedules_context() -> dict[str, Any]:
     search = validate(ScheduleSearch, _schedule_params())
     return {"params": _schedule_params(), "page": _catch_timeout(current_backend().list_schedules, search)}
+
+
+def _topic_names_context(search: str) -> dict[str, Any]:
+    """Return the known topics, and those whose name contains *search*, shortest first."""
+    try:
+        names = current_backend().list_topic_names()
+    except QueryTimeout:
+        names = []
+    matches = [name for name in names if search and search.lower() in name.lower()]
+    return {"topic_names": names, "matching_topics": sorted(matches, key=len)}
 
 
 def _render_topic(form: LimitsForm | None = None, error: str | None = None) -> str:

@@ -260,8 +260,8 @@ def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     problem = single_problem(engine, "ready jobs")
 
     assert re.fullmatch(
-        r"jobs have been ready for 10m or longer: 'odd\\n one' \(oldest \d+d, 0 running\),"
-        r" mail \(oldest 3h(\d+s)?, 0 running\), busy \(oldest 11m(\d+s)?, 2 running\)",
+        r"jobs have been ready for 10m or longer: 'odd\\n one' \(oldest \d+d, 0 processing\),"
+        r" mail \(oldest 3h(\d+s)?, 0 processing\), busy \(oldest 11m(\d+s)?, 2 processing\)",
         problem.text,
     )
     assert "start a worker" in problem.advice[0]
@@ -276,7 +276,7 @@ def test_late_topic_with_a_worker_is_blamed_on_its_limit(engine: Engine) -> None
 
     problem = single_problem(engine, "ready jobs")
 
-    assert problem.text.endswith("0 running, rate_limit=5/s)")
+    assert problem.text.endswith("0 processing, rate_limit=5/s)")
     assert "brooq-worker limit" in problem.advice[0]
     assert "start a worker" not in str(problem.advice)
 
@@ -306,7 +306,7 @@ def test_long_waiting_topics_are_truncated(engine: Engine) -> None:
         " FROM generate_series(1, 3000) n",
     )
 
-    assert single_problem(engine, "ready jobs").text.endswith(" 0 running), 2,990 more topics")
+    assert single_problem(engine, "ready jobs").text.endswith(" 0 processing), 2,990 more topics")
 
 
 def test_unreaped_leases(engine: Engine) -> None:

@@ -140,7 +140,7 @@ def test_other_commands_show_the_override(engine: Engine, api: ApiClient) -> Non
     assert "t (global_concurrency=2 [override], rate_limit=1/m [override])" in invoke("workers", url=engine.url).out
     assert "whose limits are overridden" in invoke("check", url=engine.url).out
     set_limits(engine, rate_limit="1/m")
-    assert api.get(f"jobs/{job_id}")["reason"]["text"] == "held by global_concurrency=1 (1 running)"
+    assert api.get(f"jobs/{job_id}")["reason"]["text"] == "held by global_concurrency=1 (1 processing)"
     set_limits(engine, global_concurrency=2)
     assert api.get(f"jobs/{job_id}")["reason"]["code"] == "ready"
 

@@ -105,6 +105,18 @@ def test_blocked_relatives_are_called_blocked(engine: Engine) -> None:
     assert client.get(f"jobs/{grandchild}")["reason"]["text"] == "blocked by its parent t (blocked)"
 
 
+def test_blocked_job_links_to_the_ancestor_that_holds_it_up(engine: Engine) -> None:
+    (first,) = insert_jobs(engine, "failed", topic="<extract>")
+    second = insert_child(engine, first, insert_jobs(engine, "done"))
+    fourth = insert_child(engine, insert_child(engine, second))
+    client = ApiClient(engine)
+
+    page = client.get_page(f"/jobs/{fourth}")
+
+    assert f'waiting for &lt;extract&gt; (failed), <a class="id" id="blocker" href="/jobs/{first}"' in page
+    assert 'id="blocker"' not in client.get_page(f"/jobs/{second}")
+
+
 def test_navigation_bar(engine: Engine) -> None:
     header = ApiClient(engine).get_page("/workers").partition("<header")[2].partition("</header>")[0]
 

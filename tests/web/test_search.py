@@ -55,6 +55,17 @@ def test_finds_values_keys_and_errors(engine: Engine, masks: list[str]) -> None:
         assert search(client, text) == set()
 
 
+def test_offers_the_topics_whose_name_matches(engine: Engine) -> None:
+    insert_worker(engine, topics=["bulk.email.send", "email.send", "sms.send"])
+    client = ApiClient(engine)
+
+    def offered(path: str) -> list[str]:
+        return re.findall(r'id="matching-topic-\d+" href="/topic\?name=([^"]+)"', client.get_page(path))
+
+    assert offered("/jobs?q=Email") == ["email.send", "bulk.email.send"]
+    assert offered("/jobs") == []
+
+
 def test_says_which_period_it_searched_and_widens_it(engine: Engine) -> None:
     new, old = insert(engine, {"order": 4711}), insert(engine, {"order": 4711}, **OLD)
     client = ApiClient(engine)

@@ -224,7 +224,7 @@ def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClie
     ]
     assert listed_jobs(api, page, "failure-1") == set(map(str, gateway))
     assert listed_jobs(api, page, "failure-2-dead") == set(map(str, declined))
-    assert link(api.get_page("/"), "failure-1-others") == PAGE
+    assert [link(api.get_page("/"), name) for name in ("failure-1", "failure-1-others")] == [PAGE, PAGE]
     masked = ApiClient(engine, masks=["last_error"])
     assert len(listed_jobs(masked, masked.get_page(PAGE), "failure-1")) == 5
     assert "also finds other messages" not in page
