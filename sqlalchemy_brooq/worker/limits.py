@@ -307,6 +307,8 @@ class LimitedTopic:
             self.request_claim(self.keys.continue_at)
         if missed := set(ids).difference(row.id for row in claimed):
             self.request_claim(time.monotonic() + CONTINUE_DELAY)
+        elif self._locked_jobs:  # no checksum changes if the transaction that has locked them is rolled back
+            self.request_claim(time.monotonic() + CHECK_INTERVAL)
         self._locked_jobs = self._locked_jobs | missed if missed else set()
         return claimed
 

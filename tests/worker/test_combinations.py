@@ -7,7 +7,7 @@ from typing import Any, Final
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Column, Engine, Integer, MetaData, Table, select
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, func, select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -247,3 +247,17 @@ def test_open_transaction_delays_only_the_jobs_that_it_has_changed(engine: Engin
     wait_for(engine, receiver, "done")
     wait_for(engine, eventually(lambda: job_row(engine, failed)["hook_id"]), "done")
     eventually(lambda: count_rows(engine, "job WHERE unique_key = 'u' AND state = 'done'"))
+
+
+def test_keyed_job_starts_when_a_cancel_is_rolled_back(
+    engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.RECLAIM_INTERVAL", 3_600)
+    [job_id] = add_jobs(engine, brooq.Job("t", {}, concurrency_key="a"))
+    with engine.connect() as connection:
+        brooq.cancel(connection, job_id)
+        start(fifo=True)
+        let_worker_run(engine)
+        connection.execute(select(func.pg_sleep(1)))  # for the worker to find the job locked, and pass over it
+        connection.rollback()
+    eventually(lambda: job_row(engine, job_id)["state"] == "done", timeout=10)
