@@ -117,6 +117,7 @@ def test_task_stands_for_its_topic(engine: Engine, session: Session, make_queue:
         yield
 
     session.add_all([brooq.Job(send, {"to": "Ada"}), other.job(), brooq.Schedule("daily", send, every="1d")])
+    session.flush()
     assert brooq.pause(session, send)
     assert session.scalar(text("SELECT topic FROM brooq_pause")) == "mail.send"
     assert brooq.resume(session, send)

@@ -42,8 +42,8 @@ MAX_FAILURE_GROUPS: Final = 20
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
-_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "override", "unserved"})
-"""The fields that are not counts. They take a few index lookups per topic, and cannot be estimated."""
+_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "held", "held_keys", "override", "unserved"})
+"""The fields that do not count jobs. They take a few index lookups per topic, and cannot be estimated."""
 _WAITING: Final = ("ready", "scheduled", "blocked", "failed")
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
@@ -68,6 +68,9 @@ class TopicCounts:
     paused: bool | None = False
     pause: Attribution | None = None
     """Who paused the topic and why, if either is known."""
+    held: bool | None = False
+    """Whether a handler has put the whole topic on hold."""
+    held_keys: int | None = 0
     override: Override | None = None
     """The limits that were set at run time."""
     unserved: bool | None = False
@@ -94,9 +97,6 @@ class TopicOverview(TopicCounts):
     """How many of the scheduled jobs are failed, and wait for a retry."""
     replayed_last_hour: int | None = 0
     """How many of the dead jobs of the last hour have been replayed."""
-    held: bool | None = False
-    """Whether a handler has put the whole topic on hold."""
-    held_keys: int | None = 0
     failure_share_last_hour: float | None = None
     """The failure rate, dead / (done + dead); ``None`` if it is unknown or there were no such jobs."""
     failure_share_last_day: float | None = None
@@ -236,7 +236,6 @@ def topic_overview(
         (*_WAITING, "failed_scheduled"): stats_sql.waiting(topics).add_columns(stats_sql.count_failed_scheduled()),
         ("last_day",): stats_sql.finished(topics, timedelta(days=1)),
         ("replayed_last_hour",): stats_sql.replayed_last_hour(topics),
-        ("held", "held_keys"): holds_sql.active(topics or None),
     }
     counts, timed_out = _count_by_topic(transactions, topics, queries, timeout)
     unknown = {name: None for names in timed_out for name in names}
@@ -338,6 +337,7 @@ def _count_by_topic(
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
         ("paused", "pause"): stats_sql.paused(topics),
+        ("held", "held_keys"): holds_sql.active(topics or None),
         ("override",): overrides_sql.overrides(topics),
         ("unserved",): stats_sql.unserved(),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),

@@ -56,7 +56,7 @@ _STATS_COLUMNS: Final = (
     "DEAD>",
     "OLDEST>",
     "DONE/H>",
-    "",  # "paused" or "no worker"
+    "",  # "paused", "held" or "no worker"
 )
 _WORKER_COLUMNS: Final = ("WORKER", "VERSION", "BUSY>", "SLOTS>", "UP>", "SEEN>", "TOPICS")
 _PAST_TENSE: Final = {"cancel": "canceled", "replay": "replayed", "retry": "retried"}
@@ -389,7 +389,7 @@ def stats_command(
     is how many of those two are retries. DONE/H is the number of jobs done in the last hour. BLOCKED jobs are waiting
     for their parents.
 
-    A topic is marked if it is paused, or if it has ready jobs and no worker. A count that exceeds --timeout is
+    A topic is marked if it is paused or held, or has ready jobs and no worker. A count that exceeds --timeout is
     estimated from a sample, and shown like "~7000".
     """
     with connect(url, schema) as transactions:
@@ -417,7 +417,8 @@ def _stats_row(stats: TopicStats) -> list[str]:
     if stats.oldest_ready_seconds is not None:
         oldest = output.format_age(timedelta(seconds=stats.oldest_ready_seconds))
     counts = map(count, ("ready", "scheduled", "blocked", "in_flight", "failed", "dead"))
-    mark = "paused" if stats.paused else "no worker" if stats.unserved else ""
+    marks = {"paused": stats.paused, "held": stats.held, "no worker": stats.unserved}
+    mark = next((label for label, applies in marks.items() if applies), "")
     return [stats.topic, *counts, oldest, count("last_hour"), mark]
 
 
@@ -598,6 +599,8 @@ def retry_command(ids: tuple[UUID, ...], yes: bool, url: str | None, schema: str
         selection = _select("retry", transactions, ids, replace(query, states=states), yes)
         with _report("retry", selection, by_id=bool(ids)) as (result, progress):
             bulk.retry_jobs(transactions, selection.ids, counts=result, states=states, progress=progress)
+    if not (len(selection.ids) or query.states):
+        click.echo("only failed jobs were searched: for delayed and snoozed jobs, add --state pending", err=True)
 
 
 def _bulk_query(ids: Sequence[UUID], filters: dict[str, Any]) -> JobQuery:
@@ -679,7 +682,7 @@ def _summarize(action: Action, result: BulkResult) -> str:
     elif action == "retry":
         skipped = {
             "already ready": result.already,
-            "running or finished": result.ineligible,
+            "processing or finished": result.ineligible,
             "waiting for a sleep, a message or parents": result.suspended,
         }
     else:

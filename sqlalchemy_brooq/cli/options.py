@@ -107,7 +107,7 @@ def targets_argument(*, required: bool) -> _Decorator:
 def _attribute_to_user(reason: str) -> Attribution:
     try:
         user = user_label(getpass.getuser())
-    except (KeyError, OSError):  # in a container, the user ID may have no name
+    except (ImportError, KeyError, OSError):  # in a container or a Windows service, the user may have no name
         user = f"uid {os.getuid()}" if IS_POSIX else ""
     return validate_attribution(user, reason)
 

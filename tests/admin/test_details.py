@@ -86,6 +86,7 @@ def test_reason_names_holds_and_the_rate_of_a_key(engine: Engine, api: ApiClient
     assert reason(api, job_id)["code"] == "key_rate_limit"
     run_sql(engine, f"INSERT INTO brooq_hold VALUES ('t', {LATER})")
     assert reason(api, job_id)["code"] == "topic_hold"
+    assert invoke("stats", url=engine.url).out.endswith("  held\n")
     assert "skipped topics on hold: t" in invoke("check", url=engine.url).out
 
     assert api.post("topics/t/resume")["changed"]

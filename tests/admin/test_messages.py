@@ -60,9 +60,9 @@ def test_messages_are_listed_and_masked(engine: Engine, job_id: UUID) -> None:
 
 def test_operator_actions_on_a_waiting_job(engine: Engine, queue: brooq.Queue, job_id: UUID) -> None:
     api = ApiClient(engine)
-    api.post(f"jobs/{job_id}/run")
+    assert "waits for a message" in api.post(f"jobs/{job_id}/run", code=409)["detail"]
     with Session(engine) as session, session.begin():
-        assert [record.outcome for record in drain(session, queue)] == ["requeued"]
+        assert not drain(session, queue)
     with engine.begin() as connection:
         assert brooq.send(connection, job_id, "approval")
     assert "has arrived" in api.get(f"jobs/{job_id}")["reason"]["text"]

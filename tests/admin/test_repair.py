@@ -192,7 +192,7 @@ def test_retry_by_id(engine: Engine, database_url: URL, monkeypatch: pytest.Monk
     assert job_row(engine, ready) == before  # it keeps its place in the queue
 
     result = invoke("retry", str(dead), url=database_url)
-    assert (result.code, result.out) == (1, "retried 0 jobs; 1 running or finished\n")
+    assert (result.code, result.out) == (1, "retried 0 jobs; 1 processing or finished\n")
     assert "use replay" in result.err
 
 
@@ -222,6 +222,7 @@ def test_retry_ends_no_sleep_or_wait(
     for job_id in suspended:
         assert "sleeps, or waits" in api.post(f"jobs/{job_id}/run", code=409)["detail"]
         assert invoke("retry", str(job_id), url=database_url).code == 1
+    assert "add --state pending" in invoke("retry", "--error", "none", url=database_url).err
     result = invoke("retry", "--state", "pending", "--yes", url=database_url)
 
     assert (result.code, result.out) == (0, "retried 1 job; 3 waiting for a sleep, a message or parents\n")

@@ -12,6 +12,7 @@ from sqlalchemy import URL, Engine
 
 from sqlalchemy_brooq.cli.output import display_width, escape, format_age, format_value, truncate
 from tests.support.commands import COMMAND, Terminal, brooq_worker, environment, invoke, invoke_json, render_url
+from tests.support.incident import insert_worker
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT
 
@@ -39,6 +40,7 @@ def test_control_characters_are_escaped(engine: Engine, database_url: URL) -> No
 
 def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     long = "report." + "long-" * 20 + "topic"
+    insert_worker(engine, "w1")
     insert_jobs(engine, "processing", topic=long, last_error=f"'{'x' * 500}'")
     variables: dict[str, Any] = {"DATABASE_URL": render_url(database_url)}
 
@@ -46,7 +48,7 @@ def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, 
     with Terminal("jobs", "--with", "error", cwd=tmp_path, **variables) as terminal:
         assert terminal.wait() == 0
     assert max(map(len, terminal.text.splitlines())) == 80
-    assert "report.long-long..." in terminal.text
+    assert "report.long-lo..." in terminal.text
     with Terminal("stats", cwd=tmp_path, columns=40, **variables) as terminal:
         assert terminal.wait() == 0
     assert "\x1b" not in terminal.text

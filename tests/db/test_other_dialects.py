@@ -66,7 +66,7 @@ def test_command_names_postgresql(tmp_path: Path, command: str) -> None:
     )
     (tmp_path / "shop.py").write_text(f"{source}\nqueue.register('mail', lambda claim: None)")
 
-    result = invoke(command, "shop:queue", cwd=tmp_path, QUEUE_API_TOKEN=SECRET * 3)
+    result = invoke(command, "shop:queue", cwd=tmp_path, QUEUE_API_TOKEN=SECRET * 3, QUEUE_LISTEN_ADDRESS="off")
 
     assert result.code != 0
     assert "brooq-worker dev" in result.err
