@@ -88,7 +88,7 @@ def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) ->
         connection.execute(text("UPDATE job SET state = 'done' WHERE topic <> 'served-0'; ANALYZE job"))
         add(connection, "served", 20_000)
 
-        assert_claim_is_cheap(connection, ["served-0", "served-1"], limit=120)  # PostgreSQL 14 reads 104 pages
+        assert_claim_is_cheap(connection, ["served-0", "served-1"], limit=120)  # it reads about 100 pages
 
 
 @pytest.mark.slow
