@@ -284,6 +284,8 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "estimated": [],
             "paused": False,
             "pause": None,
+            "held": False,
+            "held_keys": 0,
             "override": None,
             "unserved": False,
             "oldest_ready_seconds": None,
