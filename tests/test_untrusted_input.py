@@ -55,6 +55,7 @@ class Amount(msgspec.Struct):
         raise ValueError(self.text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", [FRAGMENTS[:6], pytest.param(FRAGMENTS[6:], marks=pytest.mark.slow)])
 def test_error_messages(fragments: list[str]) -> None:
     for fragment in fragments:

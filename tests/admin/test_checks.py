@@ -113,6 +113,7 @@ def test_clock_skew(engine: Engine, monkeypatch: pytest.MonkeyPatch, shift: int,
     assert "NTP" in problem.advice[0]
 
 
+@pytest.mark.slow
 def test_undelivered_notifications(database_url: URL) -> None:
     with without_notifications(database_url) as url:
         engine = create_engine(url, poolclass=NullPool)
@@ -121,6 +122,7 @@ def test_undelivered_notifications(database_url: URL) -> None:
         assert findings_for(engine, "wake-up", wakeup="poll") == []
 
 
+@pytest.mark.slow
 def test_command_reads_settings_from_environment(database_url: URL) -> None:
     with without_notifications(database_url) as url:
         assert invoke("check", url=url).code == 1
@@ -225,6 +227,7 @@ queues = dict(
 """
 
 
+@pytest.mark.slow
 def test_command_checks_each_table_once(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(TENANTS.format(url=render_url(database_url)))
     run_sql(engine, "CREATE SCHEMA books")

@@ -28,6 +28,7 @@ def redact_decoded(value: Any, path: tuple[str, ...] = ()) -> Any:
     return [redact_decoded(item, path) for item in value] if isinstance(value, list) else value
 
 
+@pytest.mark.slow
 @given(VALUES, st.sampled_from([None, 4]))
 def test_only_masked_fields_are_hidden(value: Any, indent: int | None) -> None:
     redacted = Redactor(["Secret", "card.number"]).redact(RawJson(json.dumps(value, indent=indent)))
@@ -87,6 +88,7 @@ def test_to_json_embeds_raw_json() -> None:
     assert written == '{"a": [1e400, "\\u00e9"], "b": "x"}'
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_indentation_keeps_the_value(value: Any) -> None:
     indented = indent_json(RawJson(json.dumps(value))).text

@@ -109,6 +109,7 @@ def test_invalid_targets(tenant: Engine, tmp_path: Path) -> None:
         assert message in invoke(*command.split(), cwd=tmp_path).error
 
 
+@pytest.mark.slow
 def test_burst_drains_all_queues_in_one_loop(engine: Engine, tenant: Engine, tmp_path: Path) -> None:
     add_jobs(engine, Job("where", {}), Job("nap"))
     add_jobs(tenant, Job("only.b"), *(Job("where", {}) for _ in range(150)))

@@ -108,6 +108,7 @@ def test_invalid_pool_name(pool: str) -> None:
         brooq.HandlerOptions(pool=pool)
 
 
+@pytest.mark.slow
 def test_pools_are_intersected_with_topics(engine: Engine, url: str, tmp_path: Path) -> None:
     add_jobs(engine, Job("mail.send"), Job("mail.bulk"), Job("stuck"))
     selection = "--pool=mail", "--pool=default", "--topic=*.send", "--topic=report.*", "--topic=stuck"
@@ -120,6 +121,7 @@ def test_pools_are_intersected_with_topics(engine: Engine, url: str, tmp_path: P
     assert ": JobDone: mail.send" in result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_format", ["text", pytest.param("json", marks=pytest.mark.slow)])
 def test_several_queues(engine: Engine, url: str, tmp_path: Path, log_format: str) -> None:
     add_jobs(engine, Job("export"), Job("mail.send"))

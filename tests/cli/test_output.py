@@ -38,6 +38,7 @@ def test_control_characters_are_escaped(engine: Engine, database_url: URL) -> No
     assert invoke_json(database_url, "jobs")[0]["topic"] == CONTROL_CHARACTERS
 
 
+@pytest.mark.slow
 def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     long = "report." + "long-" * 20 + "topic"
     insert_worker(engine, "w1")

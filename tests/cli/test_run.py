@@ -379,6 +379,7 @@ def test_connection_retries_hide_password(shop: Path) -> None:
     assert "S3cr" not in worker.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), pytest.param(("--processes", "2"), marks=pytest.mark.slow)])
 def test_sigterm_while_connecting(shop: Path, options: tuple[str, ...]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -54,6 +54,7 @@ class Dashboard(RunningWorker):
         return response.status, dict(response.getheaders()), body
 
 
+@pytest.mark.slow
 def test_serves_with_token_until_sigterm(engine: Engine, tmp_path: Path) -> None:
     (job_id,) = insert_jobs(engine, "pending", payload='\'{"card": {"number": 1}}\'')
     (tmp_path / "token").write_text(f"{READ_TOKEN}\n")

@@ -171,6 +171,7 @@ def test_start_from_short_lived_thread_that_blocks_signals(server: LocalPostgres
     assert "received smart shutdown request" in server.log.read_text()
 
 
+@pytest.mark.slow
 def test_defaults_ignore_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name, value in {"PGDATA": str(tmp_path), "PGPORT": "1", "LC_MESSAGES": "xx_XX", "LANG": "xx_XX"}.items():
         monkeypatch.setenv(name, value)

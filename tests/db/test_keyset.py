@@ -130,6 +130,7 @@ def iterate(session: Session, queue: brooq.Queue, statement: Any, read: Callable
     return seen if last.outcome == "done" else last.error
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("people")
 def test_entities(session: Session, queue: brooq.Queue) -> None:
     cases: dict[str, tuple[Any, list[int]]] = {
@@ -258,6 +259,7 @@ KEYS: list[tuple[Any, str, str]] = [
 """The type in the model, the type in the database, and values."""
 
 
+@pytest.mark.slow
 def test_key_types(session: Session, queue: brooq.Queue) -> None:
     try:
         with session.begin_nested():

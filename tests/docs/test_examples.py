@@ -28,6 +28,7 @@ from tests.support.scripts import EXAMPLES
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
+@pytest.mark.slow
 def test_plain_script_confirms_order(engine: Engine, database_url: URL) -> None:
     done = subprocess.run(
         [sys.executable, EXAMPLES / "plain.py"],

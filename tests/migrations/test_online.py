@@ -146,6 +146,7 @@ def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
         assert connection.scalar(text("SHOW lock_timeout")) == "0"
 
 
+@pytest.mark.slow
 def test_large_table_is_not_upgraded_in_the_callers_transaction(empty_engine: Engine, tmp_path: Path) -> None:
     Chain(tmp_path / "old", empty_engine).upgrade(PREVIOUS)
     fill_table(empty_engine)

@@ -171,6 +171,7 @@ def test_migrate_continues_after_offline_sql(empty_engine: Engine) -> None:
     assert list_objects(empty_engine) == before
 
 
+@pytest.mark.slow
 def test_import_loads_no_alembic_pydantic_or_driver() -> None:
     script = """
 import sys, sqlalchemy_brooq.migrations

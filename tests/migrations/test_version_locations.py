@@ -29,6 +29,7 @@ class Order(Base):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("template", ["async", "pyproject"])
 def test_merge_upgrade_and_downgrade_in_project(tmp_path: Path, empty_database_url: URL, template: str) -> None:
     engine = create_engine(empty_database_url, poolclass=NullPool)

@@ -14,6 +14,7 @@ import sqlalchemy_brooq as brooq
 from tests.support.commands import brooq_worker, invoke, render_url, run_every_feature
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["My Queue-5%", pytest.param("queue", marks=pytest.mark.slow)])
 def test_application_with_own_job_table(tmp_path: Path, empty_database_url: URL, name: str) -> None:
     command = (sys.executable, "-m", "tests.support.job_board")

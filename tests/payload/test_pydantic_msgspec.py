@@ -284,6 +284,7 @@ def test_sqlmodel_table_is_rejected() -> None:
         ArgumentCodec("hero", Hero | None)
 
 
+@pytest.mark.slow
 def test_pydantic_is_imported_lazily(database_url: URL) -> None:
     code = """
 import sys

@@ -127,6 +127,7 @@ def test_custom_unique_index_raises_and_keeps_transaction_usable(session: Sessio
     session.execute(text("SELECT 1"))
 
 
+@pytest.mark.slow
 def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: ThreadPoolExecutor) -> None:
     barrier = threading.Barrier(2)
 

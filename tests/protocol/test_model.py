@@ -73,6 +73,7 @@ def test_workflows_hold(harness: Harness) -> None:
     run_model(harness, WorkflowModel, max_examples=int(EXAMPLES or 8))
 
 
+@pytest.mark.slow
 def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:  # omits the state
         return and_(JOB.c.id == job_id, JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)

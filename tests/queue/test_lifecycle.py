@@ -370,6 +370,7 @@ def test_async_engine_runs_sync_and_async_handlers(
     assert count_by_state(engine) == {"done": 20}
 
 
+@pytest.mark.slow
 def test_handler_blocking_event_loop_keeps_lease(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, lease=SHORT_LEASE)

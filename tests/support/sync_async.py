@@ -219,7 +219,7 @@ IDLE = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
 """Counts idle open transactions."""
 
 
-@pytest.fixture(params=["sync", "async"])
+@pytest.fixture(params=["sync", pytest.param("async", marks=pytest.mark.slow)])
 def make_harness(request: pytest.FixtureRequest, engine: Engine, database_url: URL) -> Iterator[MakeHarness]:
     """A factory for harnesses. Also creates the application table ``note``."""
     with engine.begin() as connection:

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from flask import Flask
 from flask.testing import FlaskClient
+from jinja2.bccache import Bucket, BytecodeCache
 from sqlalchemy import Engine, create_engine
 from werkzeug.test import TestResponse
 
@@ -17,6 +18,22 @@ OFFLINE_ENGINE = create_engine("postgresql+psycopg://u@127.0.0.1:1/none")
 OPENAPI_PATH = "/api/openapi.json"
 CSRF_TOKEN = "x" * 22
 CSRF_HEADERS = {"X-CSRF-Token": CSRF_TOKEN}
+
+
+class SharedTemplates(BytecodeCache):
+    """Compiled templates for all applications in this process. Each test creates one, and would compile them again."""
+
+    def __init__(self) -> None:
+        self._code: dict[tuple[str, str], Any] = {}
+
+    def load_bytecode(self, bucket: Bucket) -> None:
+        bucket.code = self._code.get((bucket.key, bucket.checksum))
+
+    def dump_bytecode(self, bucket: Bucket) -> None:
+        self._code[bucket.key, bucket.checksum] = bucket.code
+
+
+Flask.jinja_options = {"bytecode_cache": SharedTemplates()}
 
 
 def bearer(token: str = TOKEN) -> dict[str, str]:

@@ -94,6 +94,7 @@ ROUND_TRIPS: list[tuple[Any, Any]] = [
 ]
 
 
+@pytest.mark.slow
 def test_values_survive_round_trip(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     for annotation, value in ROUND_TRIPS:

@@ -16,6 +16,7 @@ from typing import Any, Final, Union
 from uuid import UUID
 
 import pydantic
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sqlalchemy import Engine
@@ -139,6 +140,7 @@ def is_json_form(given: Any, received: Any) -> bool:
     return bool(given == received)
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(case=st.recursive(scalars, containers, max_leaves=4))
 @example(case=Case(Any, 1e23))

@@ -302,6 +302,7 @@ def test_handler_must_match_job_topic(queue: brooq.Queue, engine: Engine, sessio
         crash_everywhere(safe, session, queue, Job("unknown"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_async_faults_and_idempotency_check(
     engine: Engine, database_url: URL, make_queue: MakeQueue, driver: str

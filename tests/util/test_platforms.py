@@ -89,6 +89,7 @@ def run_python(code: str, url: URL, directory: Path) -> list[str]:
     return result.out.splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "setup"),
     [
@@ -140,6 +141,7 @@ def test_worker_reports_gevent_patch_after_start(database_url: URL, tmp_path: Pa
     assert "gevent has monkey-patched" in (tmp_path / "worker.log").read_text()
 
 
+@pytest.mark.slow
 def test_windows_migrates_enqueues_and_runs_worker(empty_database_url: URL, tmp_path: Path) -> None:
     migrate = """
 import alembic, click
@@ -166,6 +168,7 @@ for command in ("cancel --topic t", "run app:queue --processes 2", "demo"):
     assert "Windows" in demo
 
 
+@pytest.mark.slow
 @needs_many_files
 def test_worker_runs_with_many_open_files(database_url: URL, tmp_path: Path) -> None:
     run_python(MANY_FILES + APPLICATION + RUN_WORKER, database_url, tmp_path)

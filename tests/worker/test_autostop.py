@@ -226,6 +226,7 @@ def test_burst_waits_only_for_releasable_children(engine: Engine) -> None:
     assert count_by_state(engine) == {"dead": 1, "canceled": 29, "done": 1, "pending": 2}
 
 
+@pytest.mark.slow
 def test_burst_fires_schedules_once(engine: Engine) -> None:
     add_due_schedule(engine, seconds=1.2)
 

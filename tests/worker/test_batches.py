@@ -290,6 +290,7 @@ def test_drain_counts_batches_separately(session: Session, queue: brooq.Queue, m
         drain(session, queue, limit=1)
 
 
+@pytest.mark.slow
 def test_crash_everywhere(session: Session, queue: brooq.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.testing.idempotency._MAX_ATTEMPTS", 2)  # the crash and the last batch
     sent: list[int] = []

@@ -121,6 +121,7 @@ class Race:
         self.results[claim.id] = (cancel_with_sql if use_sql else cancel)(self._harness.engine, claim.id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [60, pytest.param(240, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("level", [None, "SERIALIZABLE"])

@@ -74,6 +74,7 @@ WORKER_SCRIPT = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "level",
     ["SERIALIZABLE", *(pytest.param(level, marks=pytest.mark.slow) for level in ("AUTOCOMMIT", "REPEATABLE READ"))],
@@ -261,6 +262,7 @@ def test_successful_jobs_write_nothing_for_unused_features(engine: Engine, make_
     assert written <= {"job", "brooq_worker"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("notified", [False, True])
 def test_urgent_job_of_idle_topic_interrupts_backlog(engine: Engine, make_queue: MakeQueue, notified: bool) -> None:
     insert_jobs(engine, "pending", count=100, topic="t7")

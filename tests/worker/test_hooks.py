@@ -258,6 +258,7 @@ def register_failures(queue: brooq.Queue, seen: list[tuple[str, int, UUID, str]]
         claim.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, pytest.param(40, marks=pytest.mark.slow)])
 def test_every_way_of_failing_creates_one_hook(engine: Engine, make_queue: MakeQueue, count: int) -> None:
     seen: list[tuple[str, int, UUID, str]] = []

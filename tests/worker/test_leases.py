@@ -28,6 +28,7 @@ CANCEL = (
 )
 
 
+@pytest.mark.slow
 @sync_and_async
 def test_long_handler_keeps_lease(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     recorder = BlockingHandler()
@@ -277,6 +278,7 @@ def test_max_requeues_stops_job_that_kills_workers(engine: Engine, database_url:
     assert row["last_error"] == "lease expired 3 times"
 
 
+@pytest.mark.slow
 def test_leases_are_reaped_although_expired_jobs_cannot_be_canceled(engine: Engine, make_queue: MakeQueue) -> None:
     run_sql(
         engine,

@@ -298,6 +298,7 @@ def test_async_drivers(database_url: URL, make_queue: MakeQueue, driver: str) ->
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_crash_everywhere(session: Session, queue: brooq.Queue, is_sent: bool) -> None:
     seen: set[str] = set()

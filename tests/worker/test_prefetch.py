@@ -194,6 +194,7 @@ def test_prefetched_backlog_starves_no_other_topic(engine: Engine, make_queue: M
     eventually(lambda: len(others) == 5)
 
 
+@pytest.mark.slow
 def test_locked_urgent_job_starves_no_lower_priority(
     engine: Engine, make_queue: MakeQueue, release: threading.Event
 ) -> None:

@@ -343,6 +343,7 @@ def test_batch_size_holds_under_any_plan(database_url: URL, engine: Engine, plan
         assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[7:])
 
 
+@pytest.mark.slow
 def test_long_iteration_logs_progress_and_pauses(
     engine: Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

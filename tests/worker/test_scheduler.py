@@ -48,6 +48,7 @@ def test_workers_share_a_backlog_without_repeating_a_tick(engine: Engine, make_q
         assert gaps(fired(engine, name)) == {60}
 
 
+@pytest.mark.slow
 def test_tick_wakes_the_worker_in_another_schema(empty_engine: Engine, make_queue: MakeQueue) -> None:
     run_sql(empty_engine, "CREATE SCHEMA queue")
     assert invoke("migrate", "--schema", "queue", url=empty_engine.url).code == 0

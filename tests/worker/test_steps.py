@@ -175,6 +175,7 @@ def test_sleeping_job_holds_its_key_and_children_and_can_expire(session: Session
     assert [job.state for job in (sleeper, *waiting, expiring)] == ["done", "done", "done", "canceled"]
 
 
+@pytest.mark.slow
 def test_crash_everywhere_follows_sleeps(session: Session, queue: brooq.Queue) -> None:
     sent: list[str] = []
 

@@ -212,6 +212,7 @@ def test_all_slots_hung_is_unhealthy(engine: Engine, make_queue: MakeQueue) -> N
     eventually(lambda: (h := queue.health()) is not None and h.healthy)
 
 
+@pytest.mark.slow
 def test_hung_handler_fails_when_worker_stops(engine: Engine, make_queue: MakeQueue) -> None:
     hangs, blocked = add_jobs(engine, brooq.Job("hangs"), brooq.Job("blocked"))
     handler = BlockingHandler(interruptible=False)

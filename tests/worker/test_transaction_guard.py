@@ -82,6 +82,7 @@ def run(
     return {row["payload"]: (row["last_error"] or row["state"]).partition(":")[0] for row in rows}
 
 
+@pytest.mark.slow
 @all_drivers
 def test_transaction_ended_by_sql_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)

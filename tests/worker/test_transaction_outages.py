@@ -187,6 +187,7 @@ def test_unresponsive_server_does_not_block_settling(
     assert "attempt_timeout" not in caplog.text  # the handler had returned
 
 
+@pytest.mark.slow
 @drivers
 def test_unresponsive_server_does_not_mask_handler_exception(
     engine: Engine, make_queue: MakeQueue, driver: str
@@ -199,6 +200,7 @@ def test_unresponsive_server_does_not_mask_handler_exception(
     assert job_row(engine, job_id)["last_error"] == "CancelJob: not any more"
 
 
+@pytest.mark.slow
 @drivers
 def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     if driver == "psycopg_async" and not psycopg.capabilities.has_cancel_safe():
