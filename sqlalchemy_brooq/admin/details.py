@@ -264,6 +264,9 @@ def get_details(
         parents=parents,
         children=_get_relatives(fetch, partial(jobs_sql.children, job_id)),
     )
+    if details.state == JobState.PROCESSING:
+        with suppress(QueryTimeout):  # a job is shown even if the list of workers is locked
+            details.is_worker_gone = any(is_gone for (is_gone,) in fetch(jobs_sql.is_worker_gone(job_id)))
     details = redactor.redact_fields(details)
     if pretty:
         for name in JSON_FIELDS:

@@ -242,12 +242,12 @@ def page(where: Conditions, private: Collection[str], limit: int, *, by_end: boo
         values = (cast(bindparam(None, value), column.type) for value, column in zip(after, key, strict=True))
         ids = ids.where(tuple_(*key) < tuple_(*values))
     # In a single SELECT, the columns could be computed for all matches before they are sorted.
-    return _select_jobs(private).add_columns(ended).where(in_array(JOB.c.id, ids)).order_by(*order)
+    return _list_jobs(private).add_columns(ended).where(in_array(JOB.c.id, ids)).order_by(*order)
 
 
 def longest_running(limit: int) -> AnySelect:
     """Select running jobs, earliest claim first."""
-    return _select_jobs(()).where(leased()).order_by(JOB.c.claimed_at, JOB.c.id).limit(limit)
+    return _list_jobs(()).where(leased()).order_by(JOB.c.claimed_at, JOB.c.id).limit(limit)
 
 
 def matching(where: Conditions, limit: int | None = None, *, for_replay: bool = False) -> AnySelect:
@@ -343,7 +343,16 @@ def job_statuses() -> AnySelect:
     return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(IN_BATCH)
 
 
-def _select_jobs(private: Collection[str], *, max_bytes: int | None = MAX_LISTED_BYTES) -> AnySelect:
+def is_worker_gone(job_id: UUID) -> AnySelect:
+    """Select whether the job is running on a worker that is gone."""
+    return select(worker_gone()).where(JOB.c.id == job_id)
+
+
+def _list_jobs(private: Collection[str]) -> AnySelect:
+    return _select_jobs(private, max_bytes=MAX_LISTED_BYTES).add_columns(worker_gone().label("is_worker_gone"))
+
+
+def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelect:
     timestamps = JOB.c["available_at", "claimed_at", "locked_until", "created_at", "updated_at"]
     replay = select(_REPLAY.c.id, _REPLAY.c.state).where(_IS_REPLAY).limit(1).correlate(JOB).lateral()
     statement: AnySelect = select(
@@ -351,7 +360,6 @@ def _select_jobs(private: Collection[str], *, max_bytes: int | None = MAX_LISTED
         *(clamp_nullable(column).label(column.name) for column in timestamps),
         func.now().label("as_of"),
         blocked().label("is_blocked"),
-        worker_gone().label("is_worker_gone"),
         replay.c.id.label("replay_id"),
         replay.c.state.label("replay_state"),
     ).outerjoin_from(JOB, replay, true())
