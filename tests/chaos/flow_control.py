@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from datetime import timedelta
 from typing import Any, Final, Literal
 
 from sqlalchemy import Engine, text
@@ -10,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.admin.jobs import JobQuery
+from sqlalchemy_brooq.admin.jobs import JobQuery, find_ids
 from sqlalchemy_brooq.states import CLAIMABLE
 from tests.chaos.graphs import GRAPH_TOPIC
 from tests.chaos.workflows import APPROVAL_TOPIC
@@ -109,7 +110,9 @@ def mark_seen(engine: Engine) -> None:
 def retry_waiting_jobs(engine: Engine) -> None:
     """Retry jobs that have failed, along with some that sleep or wait for a message or for their parents."""
     query = JobQuery(topics=(STUCK_TOPIC, APPROVAL_TOPIC, GRAPH_TOPIC), states=frozenset(CLAIMABLE))
-    bulk.retry_jobs(engine.begin, bulk.select_jobs(engine.begin, query).ids, counts=bulk.BulkResult())
+    # Not select_jobs(): psycopg warns about its server-side cursor if the server is killed at that moment.
+    ids = find_ids(engine.begin, query, limit=10_000, timeout=timedelta(0))
+    bulk.retry_jobs(engine.begin, bulk.IdList(ids), counts=bulk.BulkResult())
 
 
 def register_flow_control(queue: brooq.Queue) -> None:
