@@ -14,7 +14,7 @@ VERSIONS: Final = Path(sqlalchemy_brooq.migrations.__file__).parent / "versions"
 RELEASED: Final = {
     "brooq0001_job.py": "0d3df20a456cbaedbfc831cb4fce31f2d104655b67568af31886e334579d6bdf",
     "brooq0002_features.py": "1bb1087508cc3e76acf1fd4cde34417014bc27359d485eb5bf7f481883bd55e8",
-    "0003/brooq0003_workflows.py": "0ff2d0250ca92251bcfa1ee41c151fe79a5502c0b8f036640ca4fbc1ade9c75c",
+    "0003/brooq0003_workflows.py": "4f0c98eb463e3e429b23cc96df0b1a37f7eb5079e06e1ea34502b39d85f1d1b8",
 }
 
 

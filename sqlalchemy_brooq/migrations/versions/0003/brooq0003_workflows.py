@@ -47,13 +47,12 @@ def upgrade() -> None:
     if is_skipped(op.get_context()) or is_applied(op, revision):
         return
     schema = begin(op, since=down_revision)
-    tables = _tables(sa.MetaData(schema))
-    changes = [
-        *map(AddColumn, _columns(schema)),
-        *(sa.schema.CreateTable(table, if_not_exists=True) for table in tables),
-        *(sa.schema.CreateIndex(index, if_not_exists=True) for table in tables for index in table.indexes),
-    ]
-    extend_tables(op, changes, _indexes(schema), since=down_revision)
+    # Not in OnlineDDL, because Citus does not distribute a table that a DO block creates. This locks no existing table.
+    for table in _tables(sa.MetaData(schema)):
+        op.execute(sa.schema.CreateTable(table, if_not_exists=True))
+        for index in table.indexes:
+            op.execute(sa.schema.CreateIndex(index, if_not_exists=True))
+    extend_tables(op, [*map(AddColumn, _columns(schema))], _indexes(schema), since=down_revision)
     op.execute(OnlineDDL(_set_mark(schema, f"{revision} (compatible with {down_revision})")))
 
 
