@@ -18,7 +18,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description="Run jobs while injecting faults.")
     parser.add_argument("--jobs", type=int)
     parser.add_argument("--seconds", type=float, help="average duration of a handler")
-    parser.add_argument("--kills", type=int, help="maximum number of workers to kill")
+    parser.add_argument("--kills", type=int, help="stop the faults after this many kills, once each kind has occurred")
     parser.add_argument("--seed", type=int, help="seed for choosing the workers")
     parser.add_argument("--logs", type=Path, help="keep the workers' logs in this directory")
     parser.set_defaults(**asdict(Plan()))
@@ -46,7 +46,7 @@ def format_report(report: Report) -> Iterator[str]:
     yield f"            {report.killed_by_job} workers killed by one of their jobs"
     yield f"            {audit.rejected_payloads} or more rejections of each new payload before a rolling deployment"
     yield f"            {report.running_at_stop} jobs running when all workers were stopped"
-    yield f"recovery    {audit.requeued} jobs requeued"
+    yield f"recovery    {audit.reaped} jobs requeued after their lease expired"
     yield f"            {audit.failed} failed attempts retried"
     yield f"            {audit.repeated_external} jobs repeated an at-least-once effect"
     yield f"            {report.producer_retries} producer transactions retried"

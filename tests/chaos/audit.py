@@ -51,6 +51,10 @@ EARLY_REQUEUES: Final = """
 SELECT count(*) FROM transition WHERE old = 'processing' AND new = 'pending' AND held AND writer NOT IN (holder, '')
 """
 """Leases revoked by the fault injector are excluded: its connections have no application name."""
+REAPED: Final = """
+SELECT count(*) FROM transition WHERE old = 'processing' AND new = 'pending' AND NOT held AND writer NOT IN (holder, '')
+"""
+"""The column ``requeues`` cannot be used to count these, because each batch of a backfill resets it."""
 DONE_TWICE: Final = (
     "SELECT count(*) FROM (SELECT FROM transition WHERE new = 'done' GROUP BY job_id HAVING count(*) > 1) AS twice"
 )
@@ -87,7 +91,8 @@ class Audit:
     exceeded_limits: int
     reordered: int
     """Claims out of FIFO order."""
-    requeued: int
+    reaped: int
+    """Jobs requeued by another worker after their lease expired."""
     failed: int
     """Failed attempts."""
     poison_attempts: int
@@ -146,7 +151,7 @@ class Auditor:
             early_requeues=self._scalar(EARLY_REQUEUES),
             exceeded_limits=sum(map(gt, peaks, (GLOBAL_CONCURRENCY, KEY_CONCURRENCY, 1))),
             reordered=fifo.reordered(),
-            requeued=self._scalar("SELECT coalesce(sum(requeues), 0) FROM job"),
+            reaped=self._scalar(REAPED),
             failed=sum(count for _, new, count in transitions if new == "failed"),
             poison_attempts=self._scalar("SELECT attempts FROM job WHERE topic = :topic", topic=POISON_TOPIC),
             rejected_payloads=self.rejected_payloads(),

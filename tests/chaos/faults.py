@@ -23,10 +23,12 @@ FREEZE_EVERY: Final = 3
 """Every n-th kill also freezes a worker, unless one is already frozen."""
 FREEZE_SECONDS: Final = (LEASE_SECONDS + 0.5, LEASE_SECONDS * 2)
 """The minimum and maximum duration of a freeze. In between, it lasts until the worker's leases are reaped."""
+MIN_FREEZES_PAST_LEASE: Final = 3
 REVOKED_PER_KILL: Final = 8
 REVOKE_LEASES: Final = text("""
 WITH picked AS (
-    SELECT id FROM job WHERE state = 'processing' ORDER BY random() LIMIT :count FOR NO KEY UPDATE SKIP LOCKED
+    SELECT id FROM job WHERE state = 'processing' AND locked_by = ANY(:workers)
+    ORDER BY random() LIMIT :count FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE job SET state = 'pending', requeues = requeues + 1, available_at = now(), locked_by = NULL, locked_until = NULL,
     updated_at = now()
@@ -51,6 +53,10 @@ class FaultCounts:
     table_locks: int = 0
     leases_outlasted: int = 0
     """Leases that expired while the table was locked."""
+
+    @property
+    def has_every_kind(self) -> bool:
+        return self.freezes_past_lease >= MIN_FREEZES_PAST_LEASE and self.server_stops > 0 and self.leases_outlasted > 0
 
 
 class Freeze:
@@ -121,7 +127,7 @@ class FaultInjector:
         """Inject faults, then leave the server and the workers running.
 
         Args:
-            is_finished: Checked before each kill.
+            is_finished: Checked before each round of faults.
             crashes: Conditions that each crash the server once, alternating between a kill and an immediate stop.
             lock: The condition on which the table is locked once, as by a migration.
         """
@@ -133,8 +139,8 @@ class FaultInjector:
                 self._supervise(until=due)
                 if _check(is_finished):
                     break
-                self._kill()
                 self._revoke_leases()
+                self._kill()
                 self._freeze_one()
                 if waiting and _check(waiting[0]):
                     del waiting[0]
@@ -159,13 +165,15 @@ class FaultInjector:
                 return
             time.sleep(min(left, 0.02))
 
-    def _kill(self) -> None:
-        victims = self._pool.ready()
+    def _choose_victims(self) -> list[WorkerProcess]:
+        workers = self._pool.ready()
         try:  # on a slow machine, a new worker takes a while to claim its first job
-            victims = [worker for worker in victims if self._auditor.held_by(worker.identity)]
+            return [worker for worker in workers if self._auditor.held_by(worker.identity)]
         except OUTAGE_ERRORS:
-            victims = victims[len(self._pool.workers) // 2 :]  # some workers must live through the outage
-        if victims:
+            return workers[len(self._pool.workers) // 2 :]  # some workers must live through the outage
+
+    def _kill(self) -> None:
+        if victims := self._choose_victims():
             victim = self._rng.choice(victims)
             identity = victim.identity
             self._pool.kill(victim)
@@ -174,11 +182,13 @@ class FaultInjector:
                 self.count.kills_while_busy += self._auditor.held_by(identity) > 0
 
     def _revoke_leases(self) -> None:
+        """Revoke leases of running workers. Those of killed and frozen ones are left to expire."""
+        parameters = {"workers": [worker.identity for worker in self._pool.ready()], "count": REVOKED_PER_KILL}
         with suppress(*OUTAGE_ERRORS), self._engine.connect() as connection:
-            self.count.revoked += connection.execute(REVOKE_LEASES, {"count": REVOKED_PER_KILL}).rowcount
+            self.count.revoked += connection.execute(REVOKE_LEASES, parameters).rowcount
 
     def _freeze_one(self) -> None:
-        if self._freeze is None and self.count.kills % FREEZE_EVERY == 0 and (others := self._pool.ready()):
+        if self._freeze is None and self.count.kills % FREEZE_EVERY == 0 and (others := self._choose_victims()):
             self._last_frozen = self._rng.choice(others)
             self._freeze = Freeze(self._last_frozen, self._auditor)
             self.count.freezes += 1

@@ -38,6 +38,7 @@ class WorkerProcess:
         self.kind: Final = kind
         self.frozen = False
         self._identity, self._log_path = log.with_suffix(".id"), log.with_suffix(".err")
+        self._identity.unlink(missing_ok=True)  # that of an earlier run would make the worker look ready
         url_string = url.render_as_string(hide_password=False)
         self._process = PROCESS_CONTEXT.Process(
             target=run_worker, args=[url_string, kind, seconds, version, self._identity, self._log_path]

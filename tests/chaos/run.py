@@ -36,7 +36,7 @@ class Plan:
     seconds: float = 0.15
     """The average duration of a handler."""
     kills: int = 60
-    """The maximum number of kills, which limits the duration on a busy machine."""
+    """Faults stop after this many kills, once each kind has occurred. This limits the duration on a busy machine."""
     seed: int = 0
     """Seed for choosing workers. Timing still varies between runs."""
 
@@ -138,7 +138,8 @@ class _Run:
                 running, left, exit_codes = self._deploy()
                 eventually(lambda: self._auditor.rejected_payloads() >= MAX_ATTEMPTS)
                 exit_codes += self._pool.upgrade()
-                eventually(self._is_done, message="some jobs did not finish")
+                while not self._is_done():
+                    self._wait_for_progress()
                 duration = time.monotonic() - started
                 exit_codes += self._pool.stop()
         finally:
@@ -163,7 +164,7 @@ class _Run:
         )
 
     def _should_stop_faults(self) -> bool:
-        enough = self._faults.count.kills >= self._plan.kills
+        enough = self._faults.count.kills >= self._plan.kills and self._faults.count.has_every_kind
         return enough or (self._producer.finished and self._auditor.unfinished() <= JOBS_LEFT_FOR_DEPLOY)
 
     def _is_past(self, fraction: float) -> Callable[[], bool]:
@@ -178,11 +179,16 @@ class _Run:
     def _is_done(self) -> bool:
         return self._producer.finished and not self._auditor.unfinished()
 
+    def _wait_for_progress(self) -> None:
+        """Fail if the workers stall. A deadline for all remaining jobs would depend on the speed of the machine."""
+        done = self._auditor.done()
+        eventually(lambda: self._auditor.done() > done or self._is_done(), message="some jobs did not finish")
+
     def _deploy(self) -> tuple[int, int, list[int]]:
         """Restart all workers. Return the number of jobs that they held before and after, and their exit codes."""
         self._pool.wait_until_ready()
         workers = [worker.identity for worker in self._pool.workers]
-        running = self._auditor.held_by(*workers)
+        running = eventually(lambda: self._auditor.held_by(*workers), message="no job was left for the deployment")
         exit_codes = self._pool.stop()
         left = self._auditor.held_by(*workers)
         self._pool.start()

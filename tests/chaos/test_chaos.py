@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.chaos.faults import MIN_FREEZES_PAST_LEASE
 from tests.chaos.run import Plan, Report, run
 from tests.chaos.workload import MAX_ATTEMPTS
 
@@ -22,10 +23,10 @@ def test_faults_hit_running_jobs(report: Report) -> None:
     assert report.plan.slots == 24
     assert faults.kills >= 20
     assert faults.kills_while_busy >= faults.kills * 0.8
-    assert faults.freezes_past_lease >= 3
+    assert faults.freezes_past_lease >= MIN_FREEZES_PAST_LEASE
     assert (faults.server_kills, faults.server_stops) == (1, 1)
     assert faults.revoked >= faults.kills
-    assert report.audit.requeued > faults.revoked  # the leases of killed workers expired too
+    assert report.audit.reaped >= faults.kills
     assert report.running_at_stop
     assert (faults.table_locks, faults.leases_outlasted > 0) == (1, True)
     assert report.killed_by_job
