@@ -13,34 +13,22 @@ import math
 import random
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import Connection
 
-from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions, parse_rate
+from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows
-from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.overrides import apply_override, describe_limits, split_override
-from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.keygaps import MAX_KEY, MIN_KEY, KeyGaps
+from sqlalchemy_brooq.worker.keyrotation import CONTINUE_DELAY, KeyRotation
+from sqlalchemy_brooq.worker.tokenbucket import TokenBucket, charge_time
 
 MIN_LOCK_RETRY_DELAY: Final = 0.002
 """Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
-CONTINUE_DELAY: Final = 0.05
-"""Seconds before a claim is continued that met locked jobs, or too many keys whose jobs cannot start."""
-DEFAULT_BURST_TIME: Final = 0.1
-"""The default ``rate_burst``, in seconds' worth of claims."""
-MAX_CHARGE_LAG: Final = 0.01
-"""A claim is charged to the rate limit as of its lock, but at most this many seconds before it took place."""
-MAX_UNKEYED_JOBS: Final = 250
-"""How many jobs without a key are looked up in advance."""
-UNKEYED_SEARCH_SHARE: Final = 0.03
-"""The share of time that looking them up may take."""
 CHECK_INTERVAL: Final = 0.5
 """Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
 MAX_CHECK_SHARE: Final = 0.2
@@ -49,11 +37,9 @@ MAX_REPEAT_DELAY: Final = 2.0
 """The most seconds by which `repeat_at` delays work, however slow it was."""
 RECLAIM_INTERVAL: Final = 5.0
 """Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
-KEY_COUNT: Final = 2**64
 
 LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
-SPEND_KEY_TOKENS: Final = holds_sql.spend_key_tokens()
 NEXT_JOBS: Final = limits_sql.next_jobs()
 
 Overrides: TypeAlias = Mapping[str, Mapping[str, Any]]
@@ -281,7 +267,7 @@ class LimitedTopic:
         spent_until = lock.spent_until
         want = min(want, bucket.tokens(spent_until, lock.now))
         if claimed := self.claim_jobs(connection, want, skip, write) if want else []:
-            spent_until = bucket.spend(spent_until, _charged_at(claimed, lock.now), len(claimed))
+            spent_until = bucket.spend(spent_until, charge_time(claimed, lock.now), len(claimed))
             connection.execute(SPEND_TOKENS, {"topic_name": self.name, "until": spent_until})
         if not bucket.tokens(spent_until, lock.now):
             self._refilled_at = started_at + bucket.refilled_at(spent_until) - lock.now
@@ -311,184 +297,3 @@ class LimitedTopic:
             self.request_claim(time.monotonic() + CHECK_INTERVAL)
         self._locked_jobs = self._locked_jobs | missed if missed else set()
         return claimed
-
-
-def _charged_at(claimed: Rows, checked_at: float) -> float:
-    return max(checked_at, float(claimed[0].claimed_at.timestamp()) - MAX_CHARGE_LAG)
-
-
-class TokenBucket:
-    """A token bucket whose whole state is one timestamp, as in the generic cell rate algorithm.
-
-    The tokens that accrued before ``spent_until`` are used up. Times are seconds on the database's clock.
-    """
-
-    def __init__(self, rate_limit: str, burst: int | None) -> None:
-        self._rate = parse_rate(rate_limit)
-        self.burst = burst or max(1.0, self._rate * DEFAULT_BURST_TIME)
-        self.interval = 1 / self._rate
-        """The seconds between two tokens."""
-
-    def tokens(self, spent_until: float, now: float) -> int:
-        """Return how many claims are allowed."""
-        return max(0, int(min(self.burst, (now - spent_until) * self._rate)))
-
-    def spend(self, spent_until: float, now: float, count: int) -> float:
-        """Return the new ``spent_until`` after *count* claims."""
-        return max(spent_until, now - self.burst / self._rate) + count / self._rate
-
-    def refilled_at(self, spent_until: float) -> float:
-        """Return when to claim again: at a high rate not for each token, but well before the bucket overflows."""
-        return spent_until + max(1.0, min(self.burst, self._rate * DEFAULT_BURST_TIME) / 2) / self._rate
-
-
-class KeyRotation:
-    """Selects jobs so that the keys of each priority take turns: a selection starts after the key served last.
-
-    It skips the keys that are held, or have no token of *rate_limit*. For both, ``brooq_key`` says when a key is free.
-    """
-
-    def __init__(self, topic: str, *, fifo: bool, rate_limit: str | None = None) -> None:
-        self._topic = topic
-        self.bucket = TokenBucket(rate_limit, None) if rate_limit else None
-        self.gaps = KeyGaps(topic)
-        self._keyed_groups = limits_sql.keyed_groups(fifo=fifo)
-        self._unkeyed_groups = limits_sql.unkeyed_groups(fifo=fifo)
-        self._find_unkeyed = limits_sql.find_unkeyed(fifo=fifo)
-        self._unkeyed: list[UUID] = []
-        # A random start keeps workers that restart often from favoring the same keys.
-        self.cursors = dict.fromkeys(reversed(PRIORITIES), random.randint(MIN_KEY, MAX_KEY))  # noqa: S311
-        self.max_keys = 1_000
-        """How many keys a selection visits in a row. It bounds the time for which the topic is locked."""
-        self.next_search_at = 0.0
-        """When `search_unkeyed` may run its query again."""
-        self.continue_at = math.inf
-        """When to select again, because the latest selection may have overlooked jobs, or a key becomes free."""
-        self._has_changed = True  # whether a key may have become free since the latest selection
-        self._selected: dict[UUID, Any] = {}  # the group of each job in the latest selection
-        self._selected_at, self._next_free_at = 0.0, math.inf  # on the database's clock
-        self._clock_offset = 0.0  # converts such a time to a monotonic one
-        self._unvisited: dict[int, int] = {}  # by priority, the length of the range not searched since the last change
-
-    def mark_changed(self) -> None:
-        """Look at every key again."""
-        self._has_changed = self.gaps.is_outdated = True
-
-    def search_gaps(self, execute: Callable[..., Rows]) -> None:
-        """Find the ranges of keys that selections can jump over, if many keys are blocked and it is time to."""
-        if self.gaps.search(execute, self._interval):
-            self._has_changed = True
-
-    def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
-        """Look up the next jobs without a key, if it is time to. This can be slow, so it precedes the lock.
-
-        An outdated list can delay jobs, but not break their order: those that it lacks were enqueued later.
-        """
-        started_at = time.monotonic()
-        self.continue_at = self.next_search_at if started_at < self.next_search_at else math.inf
-        if started_at >= self.next_search_at:
-            [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=MAX_UNKEYED_JOBS)
-            self.next_search_at = started_at + seconds / UNKEYED_SEARCH_SHARE
-
-    def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
-        """Return the jobs to claim, and move the cursors past their keys."""
-        has_changed, self._has_changed = self._has_changed, False
-        origins = dict(self.cursors)
-        parameters = parameters | self.search_parameters(parameters["want"])
-        started_at = time.monotonic()
-        rows = connection.execute(self._keyed_groups, parameters).all()
-        groups, summary = [row for row in rows if row.key is not None], rows[0]
-        if summary.now >= self._next_free_at:
-            has_changed = self.gaps.is_outdated = True
-        if has_changed:
-            self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
-        self._selected_at, self._clock_offset = summary.now, started_at - summary.now
-        self._next_free_at = math.inf
-        if summary.next_free_at is not None:
-            self._continue_when_free(summary.next_free_at)
-        if self._unkeyed:
-            groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
-        jobs, stops = self._rank(groups)
-        self.gaps.record_selection(is_crowded=summary.is_crowded, is_full=len(jobs) >= parameters["want"])
-        self.continue_at = min(self.continue_at, self.gaps.search_at)
-        if not (groups and (slots := groups[0].topic_slots)):
-            return []
-        selected, postponed = jobs[:slots], jobs[slots:]
-        self._selected = dict(selected)
-        self.cursors.update((group.priority, group.key) for _, group in selected)
-        # Where the search gave up and all that it found was selected, continue after the last key that it visited.
-        for priority in stops.keys() - {group.priority for _, group in postponed}:
-            self.cursors[priority] = stops[priority]
-            self._unvisited[priority] -= (stops[priority] - origins[priority]) % KEY_COUNT or KEY_COUNT
-            if self._unvisited[priority] > 0:
-                self.continue_at = min(self.continue_at, time.monotonic() + CONTINUE_DELAY)
-        return list(self._selected)
-
-    def spend_tokens(self, connection: Connection, claimed: Rows) -> None:
-        """Charge the keys for those jobs of the latest selection that were *claimed*."""
-        if (bucket := self.bucket) is None or not claimed:
-            return
-        charged_at = _charged_at(claimed, self._selected_at)
-        groups = [self._selected[row.id] for row in claimed]
-        spent_until = {group.key: _spent_until(group, bucket) for group in groups}
-        counts = Counter(group.key for group in groups)
-        free_at = [bucket.spend(spent_until[key], charged_at, count) + bucket.interval for key, count in counts.items()]
-        parameters = {"topic_name": self._topic, "key_hash": list(counts), "key_free_at": free_at}
-        connection.execute(SPEND_KEY_TOKENS, parameters)
-        if exhausted := [each for each in free_at if each > self._selected_at]:
-            self._continue_when_free(min(exhausted))
-
-    def search_parameters(self, want: int) -> dict[str, Any]:
-        """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
-        ranges: list[tuple[int, int, int]] = []
-        for priority, cursor in self.cursors.items():
-            ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
-        arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
-        return {
-            **arrays,
-            **self.gaps.parameters(),
-            "max_keys": self.max_keys,
-            "max_groups": want + len(ranges),  # each may end without a job
-            "key_burst": min(int(self.bucket.burst), want) if self.bucket else None,
-            "key_interval": self._interval,
-        }
-
-    @property
-    def _interval(self) -> float | None:
-        return self.bucket.interval if self.bucket else None
-
-    def _continue_when_free(self, free_at: float) -> None:
-        self._next_free_at = min(self._next_free_at, free_at)
-        if self.bucket is not None:
-            free_at = self.bucket.refilled_at(free_at - self.bucket.interval)
-        self.continue_at = min(self.continue_at, free_at + self._clock_offset)
-
-    def _key_slots(self, group: Any) -> int:
-        slots: int = group.key_slots
-        if self.bucket is None:
-            return slots
-        # The statement has checked the first token, which rounding could hide here.
-        return min(slots, max(1, self.bucket.tokens(_spent_until(group, self.bucket), self._selected_at)))
-
-    def _rank(self, groups: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
-        """Return (id, group) of the jobs in the order to serve them, and by priority where the search gave up.
-
-        Within a priority, every key's first job comes before any second one.
-        """
-        ranked = []
-        stops: dict[int, int] = {}
-        taken: Counter[int] = Counter()
-        for group in sorted(groups, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
-            if group.priority in stops:  # the keys that were not searched have their turn first
-                continue
-            for job_id in group.ids[: max(0, self._key_slots(group) - taken[group.key])]:
-                taken[group.key] += 1
-                ranked.append(((-group.priority, taken[group.key]), job_id, group))
-            if group.is_last:
-                stops[group.priority] = group.key
-        return [(job_id, group) for _, job_id, group in sorted(ranked, key=lambda job: job[0])], stops
-
-
-def _spent_until(group: Any, bucket: TokenBucket) -> float:
-    """Return the state of a key's bucket. It starts with a single token when a hold ends."""
-    return 0.0 if group.free_at is None else float(group.free_at) - bucket.interval
