@@ -331,16 +331,17 @@ def _index_finding(connection: Connection, difference: Difference) -> Finding:
 
 def _check_privileges(connection: Connection) -> Iterator[Finding]:
     row_security, schema_usage = connection.execute(catalog_sql.restrictions(translated_schema(connection))).one()
+    role = _quoted_role(connection)
     lacking: dict[str, list[str]] = {}
     for table, *granted in connection.execute(catalog_sql.privileges(translated_schema(connection))):
         if missing := ", ".join(name for name, has in zip(catalog_sql.PRIVILEGES, granted, strict=True) if not has):
             lacking.setdefault(missing, []).append(_qualify(connection, table))
     if lacking:
         text = "; ".join(f"{missing} on {', '.join(tables)}" for missing, tables in lacking.items())
-        grants = (f"GRANT {missing} ON {', '.join(tables)} TO <role>" for missing, tables in lacking.items())
+        grants = (f"GRANT {missing} ON {', '.join(tables)} TO {role}" for missing, tables in lacking.items())
         yield _problem(f"this role lacks {text}", *(f"as the owner: {grant}" for grant in grants))
     if not schema_usage:
-        yield _problem("this role lacks USAGE on the table's schema", "GRANT USAGE ON SCHEMA <schema> TO <role>")
+        yield _problem("this role lacks USAGE on the table's schema", f"GRANT USAGE ON SCHEMA <schema> TO {role}")
     elif row_security:
         yield _problem(
             "row-level security may hide jobs from this role", "use the table's owner or a role with BYPASSRLS"
@@ -532,7 +533,7 @@ def _check_old_transactions(connection: Connection, max_age: timedelta) -> Itera
     blockers = list(_find_vacuum_blockers(connection, max_age))
     yield from blockers or [_ok(f"none has blocked vacuum for longer than {format_duration(max_age)}")]
     if hidden := connection.scalar(catalog_sql.hidden_sessions()):
-        advice = "GRANT pg_read_all_stats TO <role>"
+        advice = f"GRANT pg_read_all_stats TO {_quoted_role(connection)}"
         yield _note(f"cannot inspect {pluralize(hidden, 'session')} of other roles", advice)
 
 
@@ -567,6 +568,10 @@ def _qualify(connection: Connection, name: str = JOB.name) -> str:
     """Return the quoted, schema-qualified name of the table or one of its indexes."""
     quote, schema = connection.dialect.identifier_preparer.quote, translated_schema(connection)
     return quote(name) if schema is None else f"{quote(schema)}.{quote(name)}"
+
+
+def _quoted_role(connection: Connection) -> str:
+    return connection.dialect.identifier_preparer.quote(connection.execute(catalog_sql.server()).one().role)
 
 
 def _format_age(seconds: float) -> str:

@@ -489,11 +489,14 @@ def test_table_in_other_schema(empty_database_url: URL) -> None:
     assert findings_for(other_engine, topics=frozenset()) == []
 
 
-def test_missing_privileges(other_role: Engine) -> None:
+def test_missing_privileges(engine: Engine, other_role: Engine) -> None:
     problem = single_problem(other_role, "privileges")
 
     assert "lacks UPDATE, DELETE on job; SELECT, INSERT, UPDATE, DELETE on brooq_" in problem.text
     assert "GRANT UPDATE, DELETE ON job" in problem.advice[0]
+    for advice in problem.advice:
+        run_sql(engine, advice.removeprefix("as the owner: "))
+    assert findings_for(other_role, "privileges") == []
 
 
 def test_missing_schema_privilege_is_reported_too(engine: Engine, other_role: Engine) -> None:
@@ -542,7 +545,7 @@ def test_hidden_sessions_are_noted(engine: Engine, other_role: Engine) -> None:
         (finding,) = findings_for(other_role, "old transactions", old_transaction=ANY_AGE)
 
     assert finding.level is Level.NOTE
-    assert finding.advice == ("GRANT pg_read_all_stats TO <role>",)
+    assert finding.advice == (f"GRANT pg_read_all_stats TO {other_role.url.username}",)
 
 
 def test_too_many_dead_rows(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
