@@ -73,7 +73,10 @@ def test_rejected_requeue_does_not_block_other_jobs(engine: Engine, make_queue: 
 
 
 @pytest.mark.slow
-def test_rejected_job_runs_after_constraint_is_dropped(engine: Engine, make_queue: MakeQueue) -> None:
+def test_rejected_job_runs_after_constraint_is_dropped(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.store.QUARANTINE_TIME", 2.0)
     add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text(CONSTRAINT))

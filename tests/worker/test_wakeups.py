@@ -307,9 +307,11 @@ WORKER_SCRIPT = """
     import sys
     import sqlalchemy_brooq as brooq
     from sqlalchemy import create_engine
-    from sqlalchemy_brooq.worker import search
+    from sqlalchemy_brooq.worker.search import SearchSchedule
 
-    search.FAST_POLL_WINDOW = float(sys.argv[3])
+    # Only the end of fast polling is postponed. A longer FAST_POLL_WINDOW would also slow it down.
+    notify = SearchSchedule.notify
+    SearchSchedule.notify = lambda self, topics, now: notify(self, topics, now + float(sys.argv[3]))
     queue = brooq.Queue(create_engine(sys.argv[1]), brooq.Config(poll_interval=sys.argv[2]))
     queue.register("t", lambda claim: None)
     queue.run(ready=lambda: print("ready", flush=True))
@@ -321,7 +323,7 @@ def test_fast_polling_finds_throttled_jobs(
     engine: Engine, database_url: URL, make_queue: MakeQueue, long_throttle: None
 ) -> None:
     # Both intervals are lengthened, so that neither expires on a busy machine.
-    with program(WORKER_SCRIPT, database_url, "10m", "60") as worker:
+    with program(WORKER_SCRIPT, database_url, "10m", "600") as worker:
         await_line(worker, "ready")
         for enqueue in [
             *entry_points(engine, make_queue(engine)).values()
@@ -336,7 +338,7 @@ def test_fast_poll_window_exceeds_throttle_interval() -> None:
 
 @pytest.mark.slow
 def test_notification_wakes_worker_in_another_process(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
-    with program(WORKER_SCRIPT, database_url, "10m", str(FAST_POLL_WINDOW)) as worker:
+    with program(WORKER_SCRIPT, database_url, "10m", "0") as worker:
         await_line(worker, "ready")
         for n, enqueue in enumerate([*entry_points(engine, make_queue(engine)).values()] * 3):
             time.sleep(notify.THROTTLE_INTERVAL)  # so that each job sends a notification
