@@ -23,6 +23,8 @@ pytestmark = pytest.mark.slow
 
 WORKERS: Final = 8
 KILLS: Final = 4
+MAX_KILLS: Final = 20
+"""The run goes on until it has everything that the test is about. On a busy machine, a short hold can go unseen."""
 RATE: Final = 10
 KEYS: Final = ("a", "b", "c", None)
 TOPICS: Final[dict[str, dict[str, Any]]] = {"keyed": {"key_rate_limit": f"{RATE}/s"}, "plain": {}}
@@ -46,6 +48,8 @@ FROM job WHERE state = 'pending' AND available_at > clock_timestamp() AND requeu
 VIOLATIONS: Final = """
 SELECT DISTINCT claim.* FROM claim_log claim JOIN seen_hold seen USING (topic)
 WHERE (hold = 'topic' OR claim.key IS NOT DISTINCT FROM seen.key) AND at > seen_at AND at < until"""
+SEEN: Final = "SELECT DISTINCT topic, hold FROM seen_hold ORDER BY 1, 2"
+HOLDS: Final = [("keyed", "key"), ("keyed", "topic"), ("plain", "topic")]
 
 
 def run_worker(url: URL, started: Any) -> None:
@@ -68,6 +72,16 @@ def observe(engine: Engine) -> dict[str, int]:
     with engine.begin() as connection:
         connection.execute(text(OBSERVE))
     return count_by_state(engine)
+
+
+def finish_jobs(engine: Engine) -> bool:
+    return eventually(lambda: observe(engine).keys() == {"done"})
+
+
+def has_holds_and_requeues(engine: Engine) -> bool:
+    with engine.connect() as connection:
+        requeues: int = connection.execute(text("SELECT sum(requeues) FROM job")).scalar_one()
+        return connection.execute(text(SEEN)).all() == HOLDS and requeues >= KILLS
 
 
 def test_key_rates_and_holds_survive_kills(engine: Engine, database_url: URL, request: pytest.FixtureRequest) -> None:
@@ -108,18 +122,17 @@ def test_key_rates_and_holds_survive_kills(engine: Engine, database_url: URL, re
         start_worker()
     for _ in range(WORKERS):
         eventually(lambda: started.acquire(block=False))
-    for turn in range(1, KILLS + 1):
+    for turn in range(1, MAX_KILLS + 1):
         enqueue(30)
         eventually(lambda: observe(engine).get("done", 0) >= 40 * turn)  # noqa: B023
         eventually(kill_busy_worker)
         start_worker()
-    eventually(lambda: observe(engine).keys() == {"done"})
+        if turn >= KILLS and finish_jobs(engine) and has_holds_and_requeues(engine):
+            break
 
-    for key in KEYS:
-        assert LeaseLog(engine, "keyed").of_key(key).burst(RATE) < 1.11  # a claim is charged up to 10 ms early
+    assert has_holds_and_requeues(engine)
+    bursts = [LeaseLog(engine, "keyed").of_key(key).burst(RATE) for key in KEYS]
+    assert max(bursts) < 1.11  # a claim is charged up to 10 ms early
     with engine.connect() as connection:
-        seen = connection.execute(text("SELECT DISTINCT topic, hold FROM seen_hold ORDER BY 1, 2")).all()
-        assert seen == [("keyed", "key"), ("keyed", "topic"), ("plain", "topic")]
         assert connection.execute(text(VIOLATIONS)).all() == []
-        assert connection.execute(text("SELECT sum(requeues) FROM job")).scalar_one() >= KILLS
     eventually(lambda: not count_rows(engine, "brooq_key") and not count_rows(engine, "brooq_hold"))

@@ -29,6 +29,8 @@ pytestmark = pytest.mark.slow
 
 WORKERS: Final = 8
 KILLS: Final = 4
+MAX_KILLS: Final = 20
+"""The run goes on until `KILLS` leases have expired. The server may still write the last outcome of a killed worker."""
 DOCUMENTS: Final = 20
 LIMITS: Final[dict[str, dict[str, Any]]] = {
     "global": {"global_concurrency": 3},
@@ -71,6 +73,11 @@ def edit_documents(engine: Engine) -> None:
             brooq.enqueue(session, brooq.Job("reindex", {"n": n}, debounce_key=str(n), concurrency_key=str(n)))
             time.sleep(random.uniform(0, 0.02))
             session.commit() if random.random() < 0.8 else session.rollback()
+
+
+def count_requeues(engine: Engine) -> int:
+    with engine.connect() as connection:
+        return int(connection.execute(text("SELECT sum(requeues) FROM job")).scalar_one())
 
 
 @pytest.fixture(params=["listen", pytest.param("poll", marks=needs_pgbouncer)], ids=["direct", "pgbouncer"])
@@ -122,11 +129,15 @@ def test_limits_hold_through_kills(database: tuple[URL, str], request: pytest.Fi
         eventually(lambda: started.acquire(block=False))
     with ThreadPoolExecutor() as pool:
         producers = pool.map(edit_documents, [engine] * 2)
-        for turn in range(1, KILLS + 1):
+        for turn in range(1, MAX_KILLS + 1):
             enqueue(25)
             eventually(lambda: count_by_state(engine).get("done", 0) >= 30 * turn)  # noqa: B023
             eventually(kill_busy_worker)
             start_worker()
+            if turn >= KILLS:
+                eventually(all_settled(engine))
+                if count_requeues(engine) >= KILLS:
+                    break
         list(producers)
     eventually(all_settled(engine))
 
@@ -139,7 +150,7 @@ def test_limits_hold_through_kills(database: tuple[URL, str], request: pytest.Fi
     assert logs["rate"].burst(30) < 4
     with engine.connect() as connection:
         assert connection.execute(text("SELECT * FROM document WHERE version > 0 EXCEPT TABLE indexed")).all() == []
-        assert connection.execute(text("SELECT sum(requeues) FROM job")).scalar_one() >= KILLS
+    assert count_requeues(engine) >= KILLS
 
 
 def test_all_processes_obey_an_override_in_time(database: tuple[URL, str], request: pytest.FixtureRequest) -> None:
