@@ -107,6 +107,7 @@ class Harness:
         monkeypatch.setattr(planner, "time", SimpleNamespace(monotonic=self.clock))
         for share in ("MAX_SEARCH_SHARE", "BACKLOG_SEARCH_SHARE"):
             monkeypatch.setattr(search, share, math.inf)  # real durations mean nothing on these clocks
+        monkeypatch.setattr(limits, "UNKEYED_SEARCH_SHARE", math.inf)
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
         monkeypatch.setattr(limits_sql, "_IDLE_TIMEOUT", "0")  # on a busy machine, a step would look frozen

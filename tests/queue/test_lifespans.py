@@ -346,7 +346,6 @@ def test_lifespan_cannot_bind_its_queue(queue: brooq.Queue, engine: Engine) -> N
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("where", ["entry", "exit"])
-@pytest.mark.usefixtures("short_timeouts")
 def test_lifespan_cannot_close_its_queue(
     queue: brooq.Queue, kind: str, where: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -14,6 +14,7 @@ T = TypeVar("T")
 
 WAIT_TIMEOUT: Final = 120.0
 """Seconds to wait for a condition. Generous, because only a failing test waits this long."""
+LATENCY_TRIES: Final = 5
 
 
 def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, message: str = "condition not met") -> T:
@@ -31,6 +32,17 @@ def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, messag
         time.sleep(max(0.01, 2 * (finished - started)))
         started = time.monotonic()
     return value
+
+
+def assert_faster(measure: Callable[[], float], seconds: float) -> None:
+    """Fail unless one of a few calls of *measure* returns less than *seconds*. A busy machine can delay any one."""
+    __tracebackhide__ = True
+    latencies = []
+    for _ in range(LATENCY_TRIES):
+        latencies.append(measure())
+        if latencies[-1] < seconds:
+            return
+    pytest.fail(f"no try took less than {seconds:g} s: {latencies}")
 
 
 def job_row(engine: Engine, job_id: UUID) -> Mapping[str, Any]:

@@ -169,7 +169,7 @@ def check_transitions(transitions: list[Transition]) -> None:
 
 
 def test_job_canceled_while_prefetched_has_no_effect(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, prefetch=5, lease="2s")
+    harness = make_harness(workers=1, prefetch=5)
     running, resume = threading.Event(), threading.Event()
 
     def first(_: brooq.Claim, session: Session) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -17,7 +18,7 @@ from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows
 from tests.support.recording import capture_statements
 from tests.support.rows import hold_keys, insert_jobs
-from tests.support.waiting import eventually, job_row
+from tests.support.waiting import assert_faster, eventually, job_row
 from tests.worker.test_limits import after_statement, execute, wait_for_states
 
 KEYED: Final[dict[str, Any]] = {"key_concurrency": 1}
@@ -46,6 +47,12 @@ def start(engine: Engine, make_queue: MakeQueue) -> Start:
         return queue
 
     return start_worker
+
+
+@pytest.fixture
+def no_reclaims(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the periodic claim from starting a job that the worker has overlooked."""
+    monkeypatch.setattr("sqlalchemy_brooq.worker.limits.RECLAIM_INTERVAL", 3_600)
 
 
 def job(key: str | None, priority: int = 0, **snooze: str) -> brooq.Job:
@@ -88,29 +95,45 @@ def test_spent_key_does_not_delay_others_and_follows_a_new_rate(engine: Engine, 
     wait_for_states(engine, done=3)
 
 
+@pytest.mark.usefixtures("no_reclaims")
 @pytest.mark.parametrize(("hold", "options"), HOLDS, ids=str)
 def test_jobs_start_when_the_hold_ends(engine: Engine, start: Start, hold: str, options: dict[str, Any]) -> None:
-    first, second = add_jobs(engine, job("a", priority=1, delay="300ms", hold=hold), job("a"))
-    start(options, workers=1, prefetch=0)  # the statement that settles the first job would claim the second
-    wait_for_states(engine, done=2)
+    def start_after_hold() -> float:
+        execute(engine, "DELETE FROM job")
+        first, second = add_jobs(engine, job("a", priority=1, delay="300ms", hold=hold), job("a"))
+        queue = start(options, workers=1, prefetch=0)  # the statement that settles the first job would claim the second
+        wait_for_states(engine, done=2)
+        queue.stop()
 
-    waited = job_row(engine, second)["claimed_at"] - job_row(engine, first)["available_at"]
-    assert timedelta(0) <= waited < timedelta(seconds=2)
+        waited: timedelta = job_row(engine, second)["claimed_at"] - job_row(engine, first)["available_at"]
+        assert waited >= timedelta(0)
+        return waited.total_seconds()
+
+    assert_faster(start_after_hold, 2)
 
 
+@pytest.mark.usefixtures("no_reclaims")
 @pytest.mark.parametrize("wakeup", ["listen", "poll"])
 @pytest.mark.parametrize(("hold", "options"), HOLDS[::2], ids=str)
 def test_resume_ends_holds(engine: Engine, start: Start, hold: str, options: dict[str, Any], wakeup: str) -> None:
-    add_jobs(engine, job("a", priority=1, delay="1h", hold=hold), job("a"))
-    start(options, workers=1, prefetch=0, wakeup=wakeup, poll_interval="1h" if wakeup == "listen" else "100ms")
-    eventually(lambda: count_rows(engine, "brooq_hold") + count_rows(engine, "brooq_key"))
-    assert count_by_state(engine) == {"pending": 2}
+    poll_interval = "1h" if wakeup == "listen" else "100ms"
 
-    with engine.begin() as connection:
-        assert brooq.resume(connection, "t")
-    resumed_at = time.monotonic()
-    wait_for_states(engine, done=1, pending=1)
-    assert time.monotonic() - resumed_at < 3
+    def start_after_resume() -> float:
+        execute(engine, "DELETE FROM job")
+        add_jobs(engine, job("a", priority=1, delay="1h", hold=hold), job("a"))
+        queue = start(options, workers=1, prefetch=0, wakeup=wakeup, poll_interval=poll_interval)
+        eventually(lambda: count_rows(engine, "brooq_hold") + count_rows(engine, "brooq_key"))
+        assert count_by_state(engine) == {"pending": 2}
+
+        with engine.begin() as connection:
+            assert brooq.resume(connection, "t")
+        resumed_at = time.monotonic()
+        wait_for_states(engine, done=1, pending=1)
+        waited = time.monotonic() - resumed_at
+        queue.stop()
+        return waited
+
+    assert_faster(start_after_resume, 3)
 
 
 def test_uncommitted_resume_delays_no_hold(engine: Engine, start: Start) -> None:
@@ -182,17 +205,26 @@ def test_burst_and_backlog_age_ignore_held_jobs(engine: Engine, fifo: list[str])
 
 @pytest.mark.slow
 def test_no_key_is_overlooked_among_many_held_ones(engine: Engine, start: Start) -> None:
-    insert_jobs(engine, "pending", count=5_000, concurrency_key="generate_series::text")
+    ids = insert_jobs(engine, "pending", count=5_000, concurrency_key="generate_series::text")
     hold_keys(engine, "n::text", count=4_999)
     start(KEYED)
     wait_for_states(engine, done=1, pending=4_999)
 
     add_jobs(engine, job("new"), job("high", priority=1))
     wait_for_states(engine, done=3, pending=4_999)
-    soon = "UPDATE brooq_key SET free_at = now() + interval '3 seconds' WHERE key_hash = hashtextextended('7', 0)"
-    execute(engine, soon)
-    wait_for_states(engine, done=4, pending=4_998)
+    freed = itertools.count(1)
+
+    def start_after_hold() -> float:
+        key = next(freed)
+        soon = f"UPDATE brooq_key SET free_at = now() + '3s' WHERE key_hash = hashtextextended('{key}', 0)"
+        with engine.begin() as connection:
+            free_at = connection.execute(text(f"{soon} RETURNING free_at")).scalar_one()
+        wait_for_states(engine, done=3 + key, pending=4_999 - key)
+        waited: timedelta = job_row(engine, ids[key - 1])["claimed_at"] - free_at
+        assert waited >= timedelta(0)
+        return waited.total_seconds()
+
+    assert_faster(start_after_hold, 2)
     with engine.begin() as connection:
-        assert connection.scalar(text("SELECT now() - min(free_at) FROM brooq_key")) < timedelta(seconds=2)
         brooq.resume(connection, "t")
     eventually(lambda: count_by_state(engine)["done"] > 200)

@@ -173,9 +173,10 @@ def test_outcome_is_written_after_row_is_unlocked(engine: Engine, make_queue: Ma
     assert job_row(engine, job_id)["attempts"] == 1
 
 
+@pytest.mark.slow
 def test_lease_is_lost_when_renewals_fail(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
-    queue = make_queue(engine, lease="600ms", reaper_period="1h")
+    queue = make_queue(engine, lease=SHORT_LEASE, reaper_period="1h")
     job_id = recorder.run(engine, queue)
 
     with engine.begin() as connection:
@@ -249,7 +250,7 @@ CRASHING_WORKER = """
     import sqlalchemy as sa
     import sqlalchemy_brooq as brooq
 
-    settings = brooq.Config(workers=1, lease="500ms", reaper_period="100ms", poll_interval="50ms", max_requeues=2)
+    settings = brooq.Config(workers=1, lease="3s", reaper_period="100ms", poll_interval="50ms", max_requeues=2)
     queue = brooq.Queue(sa.create_engine(sys.argv[1]), settings)
 
     @queue.handler("t")

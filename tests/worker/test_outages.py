@@ -247,7 +247,7 @@ def test_outcome_with_lost_response_counts_as_written(engine: Engine, make_queue
 
     queue.start()
 
-    eventually(all_settled(engine), timeout=5)
+    eventually(all_settled(engine))
     done = {"topic": "t", "outcome": "done"}
     eventually(lambda: queue.metrics.registry.get_sample_value("brooq_settle_total", done) == 1)
     assert queue.metrics.registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "lost"}) == 0

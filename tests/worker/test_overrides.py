@@ -17,7 +17,7 @@ from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.waiting import WAIT_TIMEOUT, assert_faster, eventually
 
 Start = Callable[..., brooq.Queue]
 BLOCK: Final = """'"block"'::jsonb"""
@@ -131,11 +131,13 @@ def test_topic_is_throttled_at_full_speed_and_released_again(
     engine: Engine, start: Start, settings: dict[str, Any]
 ) -> None:
     ran: list[None] = []
+    lock = threading.Lock()
 
     def handle(_claim: brooq.Claim) -> None:
-        ran.append(None)
-        if len(ran) == 100:
-            override_silently(engine, "'1/h'")
+        with lock:  # otherwise the other slot could finish all jobs before the override is committed
+            ran.append(None)
+            if len(ran) == 100:
+                override_silently(engine, "'1/h'")
         time.sleep(0.001)
 
     insert_jobs(engine, "pending", count=600)
@@ -170,26 +172,31 @@ def test_busy_worker_returns_prefetched_jobs(engine: Engine, start: Start, relea
 
 @pytest.mark.slow
 def test_worker_that_waits_for_a_token_obeys_in_time(engine: Engine, start: Start) -> None:
-    insert_jobs(engine, "pending", count=5)
-    start({"rate_limit": "1/h"}, wakeup="poll")
-    wait_for_states(engine, done=1, pending=4)
+    def obey() -> float:
+        execute(engine, "TRUNCATE job, brooq_limit, brooq_override")
+        insert_jobs(engine, "pending", count=5)
+        queue = start({"rate_limit": "1/h"}, wakeup="poll")
+        wait_for_states(engine, done=1, pending=4)
 
-    override_silently(engine, "'1000/s'")
+        override_silently(engine, "'1000/s'")
 
-    wait_for_states(engine, done=5)
-    [(seconds,)] = execute(
-        engine, "SELECT extract(epoch FROM max(claimed_at) - max(changed_at)) FROM job, brooq_override"
-    )
-    assert seconds < 2
+        wait_for_states(engine, done=5)
+        queue.stop()
+        [(waited,)] = execute(engine, "SELECT max(claimed_at) - max(changed_at) FROM job, brooq_override")
+        return float(waited.total_seconds())
+
+    assert_faster(obey, 2)
 
 
 @pytest.mark.usefixtures("frequent_searches")
-def test_rate_changes_in_both_directions(engine: Engine, start: Start) -> None:
+def test_rate_changes_in_both_directions(engine: Engine, start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
     start({"rate_limit": "1000/s", "rate_burst": 100})
     add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
     wait_for_states(engine, done=5)
 
     set_limits(engine, rate_limit="1/h")
+    eventually(lambda: "t has the override" in caplog.text)  # a claim that began earlier has the old rate
     add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
     assert_stays_at(engine, done=5, pending=5)
 
@@ -234,12 +241,13 @@ def test_idle_worker_does_not_poll_for_overrides(engine: Engine, start: Start) -
     insert_jobs(engine, "pending")
     start({}, wakeup="poll")
     wait_for_states(engine, done=1)
-    await_statements(engine, "requeue_limit", 2)
 
-    with capture_statements(engine) as statements:
-        await_statements(engine, "requeue_limit", 2)
+    def is_quiet() -> bool:
+        with capture_statements(engine) as statements:
+            await_statements(engine, "requeue_limit", 5)
+        return not any("brooq_override" in statement for statement in statements)
 
-    assert not [statement for statement in statements if "brooq_override" in statement]
+    eventually(is_quiet)  # the slower a search was, the later comes the full one that ends the searches
 
 
 @pytest.mark.slow

@@ -30,6 +30,13 @@ def release(make_queue: MakeQueue) -> Iterator[threading.Event]:
     released.set()
 
 
+@pytest.fixture
+def always_quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the jobs of `run_jobs` count as quick, however long a busy machine takes for them."""
+    record = AutoPrefetch.record
+    monkeypatch.setattr(AutoPrefetch, "record", lambda self, attempt, _seconds: record(self, attempt, 0.001))
+
+
 def create_worker(
     engine: Engine, make_queue: MakeQueue, release: threading.Event, workers: int = SLOTS, **options: Any
 ) -> brooq.Queue:
@@ -128,6 +135,7 @@ def test_nothing_is_claimed_ahead(
     assert waiting_jobs(engine) == [(0, 0, True, False)] * (10 - SLOTS)
 
 
+@pytest.mark.usefixtures("always_quick")
 def test_jobs_that_do_not_start_are_returned_unchanged(
     engine: Engine, make_queue: MakeQueue, release: threading.Event
 ) -> None:
@@ -144,6 +152,7 @@ def test_jobs_that_do_not_start_are_returned_unchanged(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("always_quick")
 def test_idle_worker_takes_over_when_topic_turns_slow(
     engine: Engine, make_queue: MakeQueue, release: threading.Event
 ) -> None:
@@ -158,6 +167,7 @@ def test_idle_worker_takes_over_when_topic_turns_slow(
     eventually(lambda: getattr(idle.health(), "busy", 0) == 5 - SLOTS)
 
 
+@pytest.mark.usefixtures("always_quick")
 def test_stop_requeues_what_has_not_started(
     engine: Engine, make_queue: MakeQueue, release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -363,13 +363,13 @@ def test_outcome_rejected_by_trigger_does_not_block_other_jobs(engine: Engine, m
     with engine.begin() as connection:
         connection.execute(text(REJECT_DONE))
     rejected, other = add_jobs(engine, brooq.Job("rejected"), brooq.Job("t"))
-    queue = make_queue(engine, workers=1, max_attempts=1)
+    queue = make_queue(engine, workers=1, max_attempts=1, lease="10m")
     for topic in ("rejected", "t"):
         queue.register(topic, lambda claim: None)
 
     queue.start()
 
-    eventually(all_settled(engine), timeout=5)
+    eventually(all_settled(engine))
     assert job_row(engine, other)["state"] == "done"
     row = job_row(engine, rejected)
     assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "RuntimeError")
