@@ -112,7 +112,7 @@ def test_job_is_shown_while_the_worker_list_is_locked(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("LOCK TABLE brooq_worker"))
 
-        assert reason(ApiClient(engine), job_id)["code"] == "unknown"
+        assert reason(ApiClient(engine, statement_timeout="3s"), job_id)["code"] == "unknown"
 
 
 def test_many_parents_are_summarized(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:

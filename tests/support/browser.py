@@ -45,6 +45,7 @@ def refresh_until(page: Page, selector: str, text: str) -> None:
 
 def find_violations(page: Page, rules: Sequence[str] = AXE_RULES) -> list[str]:
     """Return any horizontal overflow and the violations of the axe accessibility *rules*."""
+    page.wait_for_load_state()  # after a click, the content can be there before the style sheet
     overflow = page.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth")
     messages = [f"{overflow} pixels too wide"] if overflow > 0 else []
     if rules:

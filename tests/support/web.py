@@ -16,6 +16,8 @@ TOKEN: Final = "s3cr3t-tökén-0123456"  # noqa: S105
 READ_TOKEN: Final = "look-but-do-not-touch"  # noqa: S105
 OFFLINE_ENGINE = create_engine("postgresql+psycopg://u@127.0.0.1:1/none")
 OPENAPI_PATH = "/api/openapi.json"
+STATEMENT_TIMEOUT: Final = "30s"
+"""A busy machine can exceed the dashboard's default with any statement."""
 CSRF_TOKEN = "x" * 22
 CSRF_HEADERS = {"X-CSRF-Token": CSRF_TOKEN}
 
@@ -45,6 +47,7 @@ class ApiClient:
     """An authenticated client that checks the status and format of each response. Paths are relative to /api/."""
 
     def __init__(self, app: Flask | Engine, token: str = TOKEN, **options: Any) -> None:
+        options.setdefault("statement_timeout", STATEMENT_TIMEOUT)
         self.app = create_app(app, token=TOKEN, read_token=READ_TOKEN, **options) if isinstance(app, Engine) else app
         self._client: FlaskClient = self.app.test_client()
         self._headers = bearer(token)

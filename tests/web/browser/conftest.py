@@ -16,6 +16,7 @@ from werkzeug.wsgi import ClosingIterator
 
 from sqlalchemy_brooq.web import Role, create_app
 from tests.support.browser import CHROMIUM, DESKTOP, OpenPage, Serve
+from tests.support.web import STATEMENT_TIMEOUT
 
 TIMEOUT_MS: Final = 60_000
 CHROMIUM_FLAGS: Final = [
@@ -53,6 +54,7 @@ def serve(engine: Engine) -> Iterator[Serve]:
 
         def serve(source: Any = engine, **options: Any) -> str:
             options = options or {"anonymous": Role.WRITE}
+            options.setdefault("statement_timeout", STATEMENT_TIMEOUT)
             return stack.enter_context(_run_server(create_app(source, title="Shop jobs", **options)))
 
         yield serve

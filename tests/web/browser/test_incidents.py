@@ -66,6 +66,7 @@ def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve
     page.fill("#replay-reason", "not a duplicate")
     page.locator("#replay-reason").blur()
     update_job(engine, job_id, progress={"done": 3, "total": 4, "message": None})
+    page.wait_for_load_state()  # for htmx
     page.evaluate("htmx.trigger('#job', 'brooq:refresh')")
     expect(page.locator("#job")).to_contain_text("3 of 4")
     page.click("#replay")

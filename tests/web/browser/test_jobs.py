@@ -19,6 +19,7 @@ pytestmark = BROWSER_MARKS
 
 
 def listed_ids(page: Page) -> list[str]:
+    page.wait_for_load_state()
     ids: list[str] = page.locator("[id^=select-]:not(#select-all)").evaluate_all("boxes => boxes.map(box => box.value)")
     return ids
 
