@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker import dispatcher, leases, limits, planner, search, steps, worker
+from sqlalchemy_brooq.worker import dispatcher, keyrotation, leases, limits, planner, search, steps, worker
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
 from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWorker
@@ -107,7 +107,8 @@ class Harness:
         monkeypatch.setattr(planner, "time", SimpleNamespace(monotonic=self.clock))
         for share in ("MAX_SEARCH_SHARE", "BACKLOG_SEARCH_SHARE"):
             monkeypatch.setattr(search, share, math.inf)  # real durations mean nothing on these clocks
-        monkeypatch.setattr(limits, "UNKEYED_SEARCH_SHARE", math.inf)
+        monkeypatch.setattr(keyrotation, "UNKEYED_SEARCH_SHARE", math.inf)
+        monkeypatch.setattr(keyrotation, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
         monkeypatch.setattr(limits_sql, "_IDLE_TIMEOUT", "0")  # on a busy machine, a step would look frozen
