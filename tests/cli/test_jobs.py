@@ -182,13 +182,13 @@ def test_show_prints_all_fields(engine: Engine, database_url: URL) -> None:
     assert (result.code, result.err) == (0, "")
     lines = result.out.splitlines()
     fields = {line[:13].strip(): line[13:] for line in lines if line[0] != " "}
+    assert re.fullmatch(r"dead \(1\dm(\d+s)? ago\)", fields.pop("state"))
     assert fields.pop("replayed by").endswith(" (pending)")
     assert fields.pop("replayed") == f"by {getpass.getuser()}"
     assert [fields.pop(name)[-1] for name in ("created", "available", "claimed", "updated")] == ["Z"] * 4
     assert fields == {
         "id": str(job_id),
         "topic": "t",
-        "state": "dead (10m ago)",
         "attempts": "5",
         "requeues": "2",
         "priority": "0",

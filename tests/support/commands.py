@@ -233,7 +233,7 @@ class RunningWorker:
 
     def announcement(self) -> str:
         """Wait for the startup banner, and return it."""
-        eventually(lambda: self._announced() or self.process.poll() is not None, 60.0, "no startup banner")
+        eventually(lambda: self._announced() or self.process.poll() is not None, message="no startup banner")
         assert self.process.poll() is None, self.err
         (line,) = self._announced()
         return line
