@@ -183,6 +183,7 @@ def test_dashboard_uses_the_signed_in_user(engine: Engine, database_url: URL) ->
     assert 'value="duplicate order"' in again.text
 
 
+@pytest.mark.slow
 def test_pause_is_explained_in_full_where_it_shows(engine: Engine, session: Session, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     reason = "the gateway is down until tomorrow morning"
@@ -195,6 +196,7 @@ def test_pause_is_explained_in_full_where_it_shows(engine: Engine, session: Sess
         assert "gateway" not in ApiClient(engine, masks=["reason"]).get_page(path)
 
 
+@pytest.mark.slow
 def test_escaping_and_masks(engine: Engine, session: Session, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     attack = {"by": "<i>\x1b[2J", "reason": "<script>s3cret\nstate"}

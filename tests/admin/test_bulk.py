@@ -193,6 +193,7 @@ def test_permanently_locked_jobs_are_counted(engine: Engine, single_retry: None)
     assert counts == BulkResult(changed=3, locked=2)
 
 
+@pytest.mark.slow
 def test_cancel_counts_are_exact_while_workers_run(engine: Engine, make_queue: MakeQueue, small_batches: None) -> None:
     queue = make_queue(engine)
     ids = insert_jobs(engine, "pending", count=400)

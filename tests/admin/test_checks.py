@@ -145,6 +145,7 @@ def test_topic_without_handler(engine: Engine) -> None:
     assert len(findings_for(engine, "topics", topics=frozenset())) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["mail.sned", "Mail Send", "mail.send\n", "o'mail\\.send\x1b", "éßmail.send\t😀"])
 def test_advice_fixes_misspelled_topic(engine: Engine, topic: str) -> None:
     with engine.begin() as connection:
@@ -383,6 +384,7 @@ def test_newer_revision(engine: Engine) -> None:
     assert "revision brooq9999" in single_problem(engine, "schema").text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -640,6 +642,7 @@ def slot_has_xmin(engine: Engine) -> bool:
         return bool(connection.scalar(text("SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "warning"),
     [

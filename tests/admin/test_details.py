@@ -73,6 +73,7 @@ def test_reason_names_the_limit(engine: Engine, api: ApiClient) -> None:
     assert reason(api, job_id)["code"] == "ready"
 
 
+@pytest.mark.slow
 def test_reason_names_holds_and_the_rate_of_a_key(engine: Engine, api: ApiClient) -> None:
     (job_id,) = insert_jobs(engine, "pending", concurrency_key="'a'")
     (unkeyed,) = insert_jobs(engine, "pending")
@@ -198,6 +199,7 @@ def test_large_payloads_are_only_returned_singly(engine: Engine, api: ApiClient)
     assert len(api.get(f"jobs/{job_id}")["payload"]) == 200_000
 
 
+@pytest.mark.slow
 def test_details_of_jobs_that_a_worker_ran(engine: Engine, api: ApiClient, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, poll_interval="1h")
 

@@ -128,6 +128,7 @@ def test_command_says_what_it_cannot_know(engine: Engine) -> None:
     assert "workers ignore its rate_limit: " in limit(engine)
 
 
+@pytest.mark.slow
 def test_other_commands_show_the_override(engine: Engine, api: ApiClient) -> None:
     insert_worker(engine, topics=["t", "other"], limits={"t": {"global_concurrency": 1}})
     insert_jobs(engine, "processing")

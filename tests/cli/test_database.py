@@ -154,6 +154,7 @@ def password_server() -> Iterator[URL]:
         yield URL.create("postgresql", "shop", "S3cr@t!%", "127.0.0.1", port, "postgres")
 
 
+@pytest.mark.slow
 def test_authentication_error_hides_password(password_server: URL) -> None:
     result = migrate(url=password_server)
 

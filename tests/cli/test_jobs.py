@@ -523,6 +523,7 @@ def test_terminal_shows_prompt_and_progress(engine: Engine, database_url: URL, t
     assert count_by_state(engine) == {"canceled": 1_200}
 
 
+@pytest.mark.slow
 def test_ctrl_c_reports_partial_result(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     ids = sorted(insert_jobs(engine, "pending", count=600))
 

@@ -91,6 +91,7 @@ def notes(directory: Path) -> list[list[str]]:
     return list(by_process.values())
 
 
+@pytest.mark.slow
 def test_invalid_selection(url: str, tmp_path: Path) -> None:
     for arguments, message in {
         "--pool=mail --pool=mial": "--pool 'mial' is none of the pools: default, mail, slow",
@@ -145,6 +146,7 @@ def test_several_queues(engine: Engine, url: str, tmp_path: Path, log_format: st
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [(), pytest.param(("--processes=2",), marks=pytest.mark.slow)])
 def test_failure_on_entry(url: str, tmp_path: Path, arguments: tuple[str, ...]) -> None:
     result = brooq_worker(

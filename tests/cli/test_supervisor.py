@@ -60,6 +60,7 @@ def test_first_worker_starts_alone(tmp_path: Path) -> None:
         supervisor.pids(count=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_workers_gracefully(tmp_path: Path, number: int) -> None:
     with RunningSupervisor(tmp_path, GRACEFUL_WORKER) as supervisor:
@@ -173,6 +174,7 @@ def test_error_in_first_worker_exits_with_its_code(tmp_path: Path, code: int) ->
         assert len(supervisor.events("started")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["sys.exit(2)", "send('fatal')\nsys.exit(1)"])
 def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path, failure: str) -> None:
     broken = f"if os.path.exists('broken'):\n    {failure.replace(chr(10), chr(10) + '    ')}\n"

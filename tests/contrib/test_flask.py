@@ -72,6 +72,7 @@ def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) ->
     assert runner.invoke(args="brooq show nonsense").exit_code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("clean_environment")
 @pytest.mark.parametrize("command", ["check", "run --burst --topic other --listen off"])
 def test_commands_leave_the_queue_usable(engine: Engine, command: str) -> None:

@@ -101,6 +101,7 @@ def test_settings_are_applied(server: LocalPostgres) -> None:
     assert execute(server, "SHOW log_line_prefix") == "%m odd = 'value' "
 
 
+@pytest.mark.slow
 def test_restart_disconnects_clients_and_keeps_data(server: LocalPostgres) -> None:
     with connect(server) as client:
         server.stop()
@@ -134,6 +135,7 @@ def test_kill_terminates_idle_and_busy_backends(server: LocalPostgres) -> None:
         assert not is_alive(busy.info.backend_pid)
 
 
+@pytest.mark.slow
 def test_close_removes_only_its_own_server(server: LocalPostgres) -> None:
     with LocalPostgres(durable=False) as other:
         assert execute(other, "SELECT to_regclass('item') IS NULL")
@@ -289,6 +291,7 @@ def test_url_requires_start() -> None:
         EmbeddedPostgres().url()
 
 
+@pytest.mark.slow
 def test_failed_start_reports_log_and_cleans_up(temp_root: Path) -> None:
     with pytest.raises(PostgresUnavailable, match=r"(?s)failed to start.*no_such_setting"):
         EmbeddedPostgres(settings={"no_such_setting": "1"}).start()

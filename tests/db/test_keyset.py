@@ -187,6 +187,7 @@ def test_joined_collection_is_complete(session: Session, queue: brooq.Queue) -> 
     assert pets == [[], [2, 1], [], [], [3], [], []]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("people")
 def test_invalid_statement_is_dead_at_once(session: Session, queue: brooq.Queue) -> None:
     cases: list[tuple[Any, str]] = [

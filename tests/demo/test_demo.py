@@ -138,6 +138,7 @@ def test_ctrl_c_removes_server() -> None:
     assert not directory.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda signum: signum.name)
 def test_signal_during_setup_drops_schema(
     empty_engine: Engine, signum: signal.Signals, monkeypatch: pytest.MonkeyPatch

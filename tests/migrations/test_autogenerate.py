@@ -63,6 +63,7 @@ def test_no_changes_for_job_table(
     assert detect_changes(merged_chain(tmp_path / "chain", empty_engine, targets, options)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_brooq", [True, False])
 @pytest.mark.parametrize("include_schemas", [True, False])
 def test_no_changes_with_schema_option(
@@ -75,6 +76,7 @@ def test_no_changes_with_schema_option(
     assert detect_changes(merged_chain(tmp_path / "chain", empty_engine, targets, options, brooq_schema="queue")) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_brooq", [True, False])
 def test_no_changes_with_translated_schema(
     tmp_path: Path, empty_engine: Engine, protection: dict[str, Any], with_brooq: bool
@@ -92,6 +94,7 @@ def test_no_changes_with_translated_schema(
     assert detect_changes(chain) == []
 
 
+@pytest.mark.slow
 def test_table_with_explicit_schema_is_compared(
     tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]
 ) -> None:
@@ -138,6 +141,7 @@ class Order(Base):
     job: Mapped[brooq.Job] = relationship(brooq.Job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "with_brooq",
     [
@@ -235,6 +239,7 @@ def test_include_object_works_without_environment(empty_engine: Engine) -> None:
         assert autogenerate.compare_metadata(context, MetaData()) == []
 
 
+@pytest.mark.slow
 def test_importing_alembic_loads_only_plugin(alembic_plugin: None) -> None:
     script = f"""
 import sys, alembic.command, alembic.config

@@ -23,6 +23,7 @@ from tests.support.psql import psql
 REVISIONS = (CUSTOMER, MERGE, ORDER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -183,6 +184,7 @@ def test_empty_schema_option_is_ignored(tmp_path: Path, empty_engine: Engine) ->
     assert "job" in tables(empty_engine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "versions"), [("tenant", "tenant"), ("tenant", "public"), ("Tenant-1", "public")])
 def test_translated_schema(tmp_path: Path, empty_engine: Engine, name: str, versions: str) -> None:
     with empty_engine.begin() as connection:

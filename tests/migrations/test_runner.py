@@ -74,6 +74,7 @@ def test_failure_rolls_back_and_releases_lock(empty_engine: Engine) -> None:
     assert migrate(empty_engine, lock_timeout=timedelta(0)).changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
 def test_engine_isolation_level_is_ignored(empty_database_url: URL, level: str) -> None:
     engine = create_engine(empty_database_url, isolation_level=level, pool_size=1, max_overflow=0)
@@ -193,6 +194,7 @@ def test_migrated_table_stores_job(empty_engine: Engine) -> None:
         assert session.get_one(Job, job.id).state == "pending"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["tenant", "Tenant-1", "o'brien", 'te"nant', "select", "100%", "a b:c"])
 def test_translated_schema(empty_engine: Engine, name: str) -> None:
     with empty_engine.begin() as connection:

@@ -54,6 +54,7 @@ def test_valid_topic_is_accepted(topic: str) -> None:
     assert Job(topic).topic == topic
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_topic_validation_matches_grammar(topic: str) -> None:
     grammar = set(ALPHANUMERIC + ".-_")

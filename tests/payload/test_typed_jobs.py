@@ -102,6 +102,7 @@ def test_async_and_queue_entry_points_accept_models(
     assert [job.payload for job in committed_jobs(engine)] == [stored] * 4
 
 
+@pytest.mark.slow
 @each_model
 def test_assignment_and_chain_accept_models(engine: Engine, make_queue: MakeQueue, payload: Any, stored: Any) -> None:
     (job_id,) = add_jobs(engine, Job("t"))

@@ -119,6 +119,7 @@ def test_delay_ignores_daylight_saving_time(engine: Engine, session: Session) ->
     assert found["available_at"] - found["updated_at"] == timedelta(days=182)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 @pytest.mark.parametrize("entry_point", ["add_all", "enqueue_many"])
 def test_mixed_jobs_use_few_statements_and_keep_order(

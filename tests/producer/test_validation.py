@@ -164,6 +164,7 @@ def test_data_does_not_commit_without_invalid_job(probe_engine: Engine, session:
     assert (committed_probes(probe_engine), committed_jobs(probe_engine)) == ({2}, [])
 
 
+@pytest.mark.slow
 def test_serializer_may_return_bytes(database_url: URL, make_queue: MakeQueue) -> None:
     engine = create_engine(database_url, json_serializer=lambda value: json.dumps(value, ensure_ascii=False).encode())
     queue = make_queue(engine)

@@ -170,6 +170,7 @@ def test_missing_table_raises_schema_mismatch(empty_database_url: URL) -> None:
     engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["brooq-loop", "brooq-heartbeat", "brooq-sampler"])
 def test_failed_thread_start_is_cleaned_up(
     database_url: URL, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, name: str

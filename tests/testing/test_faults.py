@@ -340,6 +340,7 @@ def test_async_faults_and_idempotency_check(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transactional", [True, False])
 def test_crash_closes_server_side_cursors(queue: brooq.Queue, session: Session, transactional: bool) -> None:
     def stream(claim: brooq.Claim, session: Session) -> None:
@@ -357,6 +358,7 @@ def test_crash_closes_server_side_cursors(queue: brooq.Queue, session: Session, 
     gc.collect()  # an open cursor warns when it is collected, which fails the test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_crash_closes_async_server_side_cursors(database_url: URL, make_queue: MakeQueue, driver: str) -> None:
     queue = make_queue(create_async_engine(database_url.set(drivername=f"postgresql+{driver}")))

@@ -17,6 +17,7 @@ from tests.testing.test_limits import Recorder, job
 KEY_LIMITS: Final[list[dict[str, Any]]] = [{"key_rate_limit": "1/h"}, {"key_concurrency": 2}, {"fifo": True}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["a", None])
 @pytest.mark.parametrize("options", KEY_LIMITS, ids=str)
 def test_key_hold_lasts_as_long_as_the_snooze(

@@ -41,6 +41,7 @@ def job(name: str, key: str | None, **options: Any) -> brooq.Job:
     return brooq.Job("t", name, concurrency_key=key, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["a", None])
 def test_fifo_job_holds_its_place(engine: Engine, session: Session, make_queue: MakeQueue, key: str | None) -> None:
     fifo = Recorder(make_queue(engine), fifo=True)
@@ -145,6 +146,7 @@ def test_override_is_treated_like_a_limit_in_the_code(engine: Engine, session: S
     assert recorder.drain(session) == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"fifo": True}, {"key_concurrency": 1}, {"global_concurrency": 1}], ids=str)
 def test_async_forms(database_url: URL, make_queue: MakeQueue, options: dict[str, Any]) -> None:
     engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg"))

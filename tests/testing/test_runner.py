@@ -483,6 +483,7 @@ def test_advance_skips_locked_jobs(engine: Engine, make_queue: MakeQueue) -> Non
 # -- async forms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["session", "scoped", "connection"])
 def test_adrain_runs_in_test_loop_and_transaction(
     engine: Engine, async_url: URL, make_queue: MakeQueue, kind: Any

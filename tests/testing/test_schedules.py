@@ -84,6 +84,7 @@ def test_daily_job_runs_once_on_every_day_of_a_year(engine: Engine, session: Ses
     assert {tick.strftime("%H:%M") for tick in fired(engine)} == {"00:30", "01:00", "01:30"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_daily_restarts_do_not_suppress_a_weekly_job(database_url: URL, driver: str) -> None:
     engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)

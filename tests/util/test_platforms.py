@@ -104,6 +104,7 @@ def test_green_threads_support_all_but_worker(database_url: URL, tmp_path: Path,
     assert [library in error for error in errors] == [True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), pytest.param(("--processes", "2"), marks=pytest.mark.slow)])
 def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path, options: tuple[str, ...]) -> None:
     (tmp_path / "app.py").write_text(GEVENT + APPLICATION)

@@ -195,6 +195,7 @@ def test_read_only_overrides_every_role(engine: Engine) -> None:
     assert get_status(app, f"/api/jobs/{job_id}") == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["localhost", "localhost:8091", "127.0.0.1", "127.9.9.9:1", "[::1]:8091"])
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1", "::ffff:127.0.0.1"])
 def test_anonymous_access_allows_loopback(apps: dict[str, Flask], host: str, address: str) -> None:

@@ -36,6 +36,7 @@ COLUMNS: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mask", COLUMNS)
 def test_masked_value_appears_nowhere(engine: Engine, mask: str) -> None:
     (job_id,) = insert_jobs(engine, "dead", **COLUMNS[mask])

@@ -99,6 +99,7 @@ def test_ids_and_idempotency_keys_are_found_at_any_age(engine: Engine) -> None:
     assert search(client, "7c3551b1", "&topic=other") == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mask", "payload", "columns"),
     [

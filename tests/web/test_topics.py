@@ -59,6 +59,7 @@ def reasons(api: ApiClient) -> dict[str, str]:
 # The page of a topic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.b", "..", "/a//b/", f"a&b=c#d {MARKUP}"])
 def test_any_topic_has_a_page(engine: Engine, api: ApiClient, name: str) -> None:
     insert_jobs(engine, "dead", topic=name, last_error=f"'E: {MARKUP} 1 {MARKUP}'")
@@ -97,6 +98,7 @@ def test_durations_are_shown(engine: Engine, api: ApiClient, monkeypatch: pytest
     assert api.get("durations?topic=t&period=1d&buckets=2")["total"]["run_p95_seconds"] == 120
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["get_durations", "get_topic_status", "count_topic", "list_failures"])
 def test_timeout_spares_the_other_panels(api: ApiClient, monkeypatch: pytest.MonkeyPatch, query: str) -> None:
     def time_out(*_: Any) -> None:
@@ -164,6 +166,7 @@ def test_override_and_clear_limits(engine: Engine, api: ApiClient) -> None:
     assert api.get("topic?name=t")["limits"]["override"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -198,6 +201,7 @@ def test_changes_need_write_access_and_a_csrf_token(engine: Engine, api: ApiClie
         assert api.app.test_client().get(path).status_code in (302, 401)
 
 
+@pytest.mark.slow
 def test_reasons_can_be_masked(engine: Engine) -> None:
     insert_worker(engine)
     (job_id,) = insert_jobs(engine, "pending")

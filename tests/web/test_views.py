@@ -116,6 +116,7 @@ def test_not_found_page(engine: Engine, path: str) -> None:
     assert "<h1>Not Found</h1>" in response.text
 
 
+@pytest.mark.slow
 def test_pages_and_their_partials_render(engine: Engine, client: FlaskClient) -> None:
     job_paths = [f"/jobs/{insert_jobs(engine, state.value)[0]}" for state in JobState]
 

@@ -217,6 +217,7 @@ def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
     assert count_by_state(engine) == {"done": 1}
 
 
+@pytest.mark.slow
 def test_burst_waits_only_for_releasable_children(engine: Engine) -> None:
     failed = chain(30, "unserved")
     add(engine, Job("mail.send", after=failed[-1:]), Job("mail.send", after=[Job("mail.send", delay="1h")]))

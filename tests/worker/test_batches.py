@@ -329,6 +329,7 @@ def test_progress_is_shown_without_the_key(engine: Engine, session: Session, que
 # With a running worker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "wakeup"),
     [({}, "listen"), ({"fifo": True}, "poll"), pytest.param({"local_concurrency": 1}, "poll", marks=pytest.mark.slow)],
@@ -415,6 +416,7 @@ def test_replay_while_the_canceled_batch_still_runs(make_harness: MakeHarness) -
     assert counters(harness.engine) == ONCE
 
 
+@pytest.mark.slow
 @only_sync
 @pytest.mark.parametrize(
     ("change", "expected"),

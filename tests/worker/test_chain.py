@@ -51,6 +51,7 @@ def test_chained_jobs_are_enqueued_on_success(
     assert jobs[2].available_at - jobs[2].updated_at == timedelta(hours=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "state"),
     [
@@ -400,6 +401,7 @@ def test_batch_without_a_response_is_written_once(make_harness: MakeHarness, *, 
     assert len(harness.jobs("next")) == (0 if committed else 2)
 
 
+@pytest.mark.slow
 @only_sync
 @pytest.mark.parametrize("source", ["after_begin", "begin", "checkout", "connect_args"])
 def test_chain_is_inserted_with_the_settings_of_the_application(

@@ -104,6 +104,7 @@ def test_worker_processes_run_each_job_once_at_any_isolation_level(
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [0, 20])
 @sync_and_async
 def test_jobs_of_one_transaction_run_in_creation_order(

@@ -24,6 +24,7 @@ EXTREME_VALUES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assignment", EXTREME_VALUES.values(), ids=EXTREME_VALUES)
 def test_extreme_column_values_do_not_block_worker(engine: Engine, make_queue: MakeQueue, assignment: str) -> None:
     add_jobs(engine, brooq.Job("odd"))

@@ -252,6 +252,7 @@ def exit_child(number: int) -> None:
         raise ValueError("the child fails")
 
 
+@pytest.mark.slow
 @sync_and_async
 @pytest.mark.parametrize("transactional", [False, True])
 def test_forked_child_exits_when_handler_returns(

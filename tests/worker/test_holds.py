@@ -112,6 +112,7 @@ def test_jobs_start_when_the_hold_ends(engine: Engine, start: Start, hold: str, 
     assert_faster(start_after_hold, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_reclaims")
 @pytest.mark.parametrize("wakeup", ["listen", "poll"])
 @pytest.mark.parametrize(("hold", "options"), HOLDS[::2], ids=str)

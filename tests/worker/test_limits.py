@@ -77,6 +77,7 @@ def after_statement(engine: Engine, marker: str, action: Callable[[], object]) -
             action()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "running"),
     [
@@ -107,6 +108,7 @@ def test_limit_holds_jobs_back_without_writing_to_them(
     wait_for_states(engine, done=12)
 
 
+@pytest.mark.slow
 def test_fifo_keeps_order_through_retries_and_snoozes(engine: Engine, start: Start) -> None:
     seen = set()
 
@@ -126,6 +128,7 @@ def test_fifo_keeps_order_through_retries_and_snoozes(engine: Engine, start: Sta
     assert (len(log.claims), log.reordered(), log.peak(per_key=True)) == (30, 0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [*LIMITS, {"fifo": True, "transactional": True}], ids=str)
 def test_freed_slot_is_refilled_without_polling(
     engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
@@ -189,6 +192,7 @@ def test_rate_limit_survives_restart_until_removed(engine: Engine, start: Start,
     wait_for_states(engine, done=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [0, 5])
 @pytest.mark.parametrize(("endless", "other"), [("plain", "t"), ("t", "plain")])
 def test_no_topic_starves(engine: Engine, make_queue: MakeQueue, endless: str, other: str, prefetch: int) -> None:
@@ -339,6 +343,7 @@ def test_long_line_of_unkeyed_jobs(engine: Engine, start: Start) -> None:
     assert [claim.payload["n"] for claim in LeaseLog(engine).claims] == list(range(270))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"local_concurrency": 1}, *SHARED_LIMITS[:2]], ids=str)
 def test_pause_and_resume(engine: Engine, start: Start, release: threading.Event, options: dict[str, Any]) -> None:
     add_jobs(engine, brooq.Job("t", "block"))
@@ -384,6 +389,7 @@ def hold_back(engine: Engine, topic: str, keys: int) -> None:
     insert_jobs(engine, "pending", count=keys, topic=topic, concurrency_key=key, created_at="now()")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topics", "keys"), [(10, 1), pytest.param(1, 3_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "change",

@@ -35,6 +35,7 @@ def with_path(engine: Engine, schema: str) -> Engine:
     return create_engine(engine.url, poolclass=NullPool, connect_args={"options": options})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("producer", "worker"), [(with_schema, with_path), (with_path, with_schema), (with_schema, with_schema)]
 )

@@ -245,6 +245,7 @@ def test_waiting_job_obeys_fifo_pause_cancel_and_expiry(session: Session, queue:
     assert session.scalar(text("SELECT bool_and(resolved) FROM brooq_message"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["gather", "return_exceptions", "group"])
 def test_concurrent_waits(session: Session, queue: brooq.Queue, style: str) -> None:
     calls: list[str] = []

@@ -119,6 +119,7 @@ def exits(session: Session) -> None:
     raise SystemExit(4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("callback", "error"),
     [

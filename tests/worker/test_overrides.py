@@ -83,6 +83,7 @@ def assert_stays_at(engine: Engine, **states: int) -> None:
     assert count_by_state(engine) == states
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("frequent_searches")
 @pytest.mark.parametrize(
     ("declared", "override", "running"),

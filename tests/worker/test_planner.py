@@ -259,6 +259,7 @@ def test_worker_that_found_nothing_searches_once_more(monkeypatch: pytest.Monkey
     assert len(simulation.latencies) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("search_time", "delay"), [(0.0005, 0.01), (0.05, 1.0), (1.5, 16.0), (5.0, 21.0)])
 def test_job_behind_the_cursor_is_found_by_occasional_full_search(
     monkeypatch: pytest.MonkeyPatch, search_time: float, delay: float

@@ -111,6 +111,7 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "topic", "history"),
     [
@@ -187,6 +188,7 @@ def test_stop_requeues_what_has_not_started(
     stopping.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"max_requeues": 1}, {"global_concurrency": 1}], ids=str)
 def test_prefetched_backlog_starves_no_other_topic(engine: Engine, make_queue: MakeQueue, options: Any) -> None:
     queue = make_queue(engine, workers=1)

@@ -410,6 +410,7 @@ def test_zero_ttl_disables_service(engine: Engine, make_queue: MakeQueue) -> Non
     assert "retention" not in {loop.name for loop in health.loops}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "protection",
     [

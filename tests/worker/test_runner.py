@@ -131,6 +131,7 @@ def test_signal_is_found_in_exception_chain(engine: Engine, make_queue: MakeQueu
     assert run_one(engine, make_queue, kind, handle)["state"] == "canceled"
 
 
+@pytest.mark.slow
 @sync_and_async
 @pytest.mark.parametrize(
     "error",
@@ -205,6 +206,7 @@ def long_chain() -> BaseException:
     return error
 
 
+@pytest.mark.slow
 @sync_and_async
 @pytest.mark.parametrize(
     ("error", "text"),
@@ -312,6 +314,7 @@ def test_keep_result_stores_return_value(engine: Engine, make_queue: MakeQueue, 
     assert row["result"] == {"sum": [1, None]}
 
 
+@pytest.mark.slow
 @sync_and_async
 @pytest.mark.parametrize(
     "result", [object(), float("nan"), "\x00", {1, 2}, b"bytes"], ids=lambda value: type(value).__name__

@@ -95,6 +95,7 @@ def test_sleep_survives_crash_before_outcome(
     assert "raised" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
 def test_concurrent_steps_are_matched_by_name(database_url: URL, make_queue: MakeQueue, driver: str) -> None:
     queue = make_queue(create_async_engine(database_url.set(drivername=f"postgresql+{driver}")))

@@ -139,6 +139,7 @@ def test_ended_transaction_is_reported_without_client_checks(
     assert list(run(engine, make_queue, "psycopg", actions).values()) == [MISUSED, MISUSED, "done", "done"]
 
 
+@pytest.mark.slow
 @all_drivers
 def test_transaction_ended_through_driver_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)
@@ -170,6 +171,7 @@ WRITES: dict[str, Action] = {
 }
 
 
+@pytest.mark.slow
 @all_drivers
 def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     Note.metadata.create_all(empty_engine)
@@ -189,6 +191,7 @@ def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make
     assert count_rows(empty_engine, "note") == 1
 
 
+@pytest.mark.slow
 @all_drivers
 def test_commit_does_not_hide_write_to_second_database(
     engine: Engine, empty_engine: Engine, make_queue: MakeQueue, driver: str

@@ -147,6 +147,7 @@ def test_canceled_child_of_a_replayed_parent_can_be_replayed(engine: Engine, dra
 # FIFO order
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["k", None])
 @pytest.mark.parametrize("last", ["enqueue", "replay"])
 @pytest.mark.parametrize("other_parent", [False, True])
