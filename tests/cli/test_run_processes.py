@@ -30,7 +30,7 @@ import sqlalchemy_brooq as brooq
 from prometheus_client import Counter
 
 engine = sa.create_engine(os.environ["SHOP_URL"])
-queue = brooq.Queue(engine, brooq.Config(poll_interval="50ms", lease="2s", reaper_period="200ms", shutdown_grace="10s"))
+queue = brooq.Queue(engine, brooq.Config(poll_interval="50ms", lease="1m", reaper_period="200ms", shutdown_grace="10s"))
 sold = Counter("shop_sold", "An application metric.")
 VERSION = 1
 
