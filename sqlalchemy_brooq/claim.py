@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, ParamSpec, Protocol
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID
 
 from sqlalchemy import Select
@@ -22,12 +22,13 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended, mark_misuse
-from sqlalchemy_brooq.models import Job, read_headers
+from sqlalchemy_brooq.models import Job, read_headers, read_predecessors
 from sqlalchemy_brooq.states import Lease, Parent, Progress
 from sqlalchemy_brooq.util.durations import DurationLike, parse_timeout
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 _P = ParamSpec("_P")
+_R = TypeVar("_R")
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all claims, which is cheaper than creating a lock per job."""
@@ -44,15 +45,15 @@ class Claim:
     """
 
     id: UUID
-    """The job's ID. It is the same in all attempts, so it can serve as an idempotency key in other systems."""
+    """The job's ID. It is the same in all attempts, but a replay has a new one; see `original_id`."""
     topic: str
     """The job's topic."""
     payload: Any
     """The job's JSON payload, decoded for this attempt."""
     attempt: int
-    """How many times the job has been claimed, starting at 1."""
+    """The number of this attempt, from 1. The count starts again with each attempt that makes progress."""
     requeues: int
-    """How many earlier attempts ended with an expired lease."""
+    """How many of the earlier attempts in that count ended with an expired lease."""
     priority: int
     """From -2 to 2; jobs with a higher priority run first."""
     created_at: datetime
@@ -70,6 +71,14 @@ class Claim:
 
     def __repr__(self) -> str:
         return f"<Claim {self.topic} {self.id} attempt {self.attempt}>"
+
+    @property
+    def original_id(self) -> UUID:
+        """The ID of the first job in a line of replays that continue each other, and otherwise `id`.
+
+        It is the same wherever the same steps are, so build the idempotency keys for other systems from it.
+        """
+        return next(iter(read_predecessors(self._state.read_meta())), self.id)
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -96,8 +105,8 @@ class Claim:
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether the job has no attempts left if this one fails."""
-        return self.attempt - self.requeues >= self.max_attempts
+        """Whether the job has no attempts left if this one fails now. Progress makes this attempt the first again."""
+        return counted_attempts(self) >= self.max_attempts
 
     @property
     def interrupted(self) -> bool:
@@ -261,28 +270,41 @@ class Claim:
         """`parents` for an async handler."""
         return await self._steps().aparents()
 
-    def step(self, name: str, function: Callable[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
+    def step(self, name: str, function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call ``function(*args, **kwargs)`` and store its result. Later attempts get that result without a call.
 
-        A step runs at least once: if the worker dies before the result is stored, it runs again. Exceptions are not
-        stored. Neither are calls to `chain` and `on_success`, which belong to one attempt: make them outside of steps.
+        A step runs at least once: if the worker dies before the result is stored, it runs again. A new result is
+        progress, which renews the job's attempts. Calls to `chain` and `on_success` belong to one attempt, so make them
+        outside of steps.
+
+        If *function* raises an ``Exception`` and the handler goes on to another step, sleep or wait, the error is
+        stored too. Later attempts raise it again, with its class, its message and those attributes that are JSON
+        scalars. It is forgotten if an attempt ends with it, or with a `RetryLater`, `Snooze` or `PreserveAttempt` that
+        was raised while handling it.
 
         Args:
             name: Identifies the step within the job: 1 to 255 characters.
-            function: Returns a value that could be a payload.
+            function: Returns a value that could be the argument of a task.
             args: Its positional arguments.
             kwargs: Its keyword arguments.
 
         Returns:
-            The JSON form of the result, also the first time. A tuple becomes a list, and a ``UUID`` a string.
+            The stored result, also the first time, converted to the return annotation of *function*. If there is no
+            annotation or the result does not fit it, this is its JSON form. The worker warns if that changes the value.
 
         Raises:
             Interruption: The handler was interrupted before the step began, or the lease was lost during it.
             LifecycleError: *name* was already used in this attempt, or the handler is transactional or async.
             PayloadError: The result cannot be stored as JSON. The job is then ``dead``, so the step is not repeated.
         """
-        return self._steps().step(name, partial(function, *args, **kwargs))
+        return cast("_R", self._steps().step(name, partial(function, *args, **kwargs)))
 
+    @overload
+    async def astep(
+        self, name: str, function: Callable[_P, Awaitable[_R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> _R: ...
+    @overload
+    async def astep(self, name: str, function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
     async def astep(self, name: str, function: Callable[_P, Any], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
         """`step` for an async handler. A sync *function* runs in a thread. Steps may run concurrently."""
         return await self._steps().astep(name, partial(function, *args, **kwargs))
@@ -311,7 +333,8 @@ class Claim:
         """Return the JSON value of the message *name*, which `send` may have stored at any time.
 
         If there is none yet, the attempt ends as in `sleep`. The handler restarts from the top when the message has
-        arrived or *timeout* has passed. All later attempts get the same value, or the same ``TimeoutError``.
+        arrived or *timeout* has passed. All later attempts get the same value, or the same ``TimeoutError``. Receiving
+        the message for the first time is progress, like the result of a `step`.
 
         Args:
             name: Identifies the message within the job: 1 to 255 characters. A step may have the same name.
@@ -319,7 +342,8 @@ class Claim:
 
         Raises:
             Suspended: The message has not arrived yet. Let this exception propagate.
-            TimeoutError: It has not arrived in time. Unless you catch this, the job is ``dead``.
+            TimeoutError: It has not arrived in time. Unless you catch this, the job is ``dead``, and its replay waits
+                again.
             LifecycleError: As for `step`.
             ValueError: *name* or *timeout* is invalid.
         """
@@ -348,7 +372,11 @@ class Steps(Protocol):
 
     suspended: Suspended | None
     """The exception of the sleep or wait that has ended the attempt."""
+    timeouts: list[BaseException]
+    """The errors of the waits that have timed out since the last step, sleep or wait began."""
 
+    def forget_unhandled(self, error: BaseException) -> None: ...  # noqa: D102
+    async def aforget_unhandled(self, error: BaseException) -> None: ...  # noqa: D102
     def parents(self) -> list[Parent]: ...  # noqa: D102
     async def aparents(self) -> list[Parent]: ...  # noqa: D102
     def step(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
@@ -388,6 +416,8 @@ class ClaimState:
     open_steps: Callable[[Claim], Steps] | None = None
     steps: Steps | None = None
     """Created by the first step or sleep."""
+    has_progressed: bool = False
+    """Whether this attempt has stored a result or a message, which has renewed the attempts in the job's row."""
     batch: Batch | None = None
     """Set while a transactional handler runs."""
     batch_error: BaseException | None = None
@@ -399,7 +429,8 @@ class ClaimState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
-        create = partial(ClaimState, max_attempts=self.max_attempts, cause=self.cause, closed=True)
+        attempts = {"max_attempts": self.max_attempts, "has_progressed": self.has_progressed}
+        create = partial(ClaimState, cause=self.cause, closed=True, **attempts)
         return create, (self.worker, self.locked_until, self.meta)
 
     def read_meta(self) -> dict[str, Any]:
@@ -447,6 +478,11 @@ def current_claim() -> Claim:
             " and in testing.fake_claim()"
         )
     return claim
+
+
+def counted_attempts(claim: Claim) -> int:
+    """Return how many attempts count towards ``max_attempts`` and the backoff, including that of *claim*."""
+    return 1 if claim_state(claim).has_progressed else claim.attempt - claim.requeues
 
 
 def claim_state(claim: Claim) -> ClaimState:

@@ -253,17 +253,22 @@ class _MessageTimeoutText(str):
     __slots__ = ()
 
 
+def describe_timeout(name: str) -> str:
+    """Return the text of a `message_timeout`. A replay searches ``last_error`` for it, so it must not change."""
+    return f"the message '{name}' did not arrive in time"
+
+
 def message_timeout(name: str) -> TimeoutError:
     """Return the error that `Claim.receive` raises if the message *name* has not arrived in time."""
-    return TimeoutError(_MessageTimeoutText(f"the message {name!r} did not arrive in time"))
+    return TimeoutError(_MessageTimeoutText(describe_timeout(name)))
 
 
-def find_message_timeout(error: BaseException) -> BaseException | None:
-    """Return the `message_timeout` that *error* is or has as a member. One that is only its cause was caught."""
+def find_message_timeouts(error: BaseException) -> list[BaseException]:
+    """Return each `message_timeout` that *error* is or has as a member. One that is only its cause was caught."""
     if isinstance(error, BaseExceptionGroup):
-        return next((found for found in map(find_message_timeout, error.exceptions) if found is not None), None)
+        return [timeout for member in error.exceptions for timeout in find_message_timeouts(member)]
     is_marked = isinstance(error, TimeoutError) and any(isinstance(text, _MessageTimeoutText) for text in error.args)
-    return error if is_marked else None
+    return [error] if is_marked else []
 
 
 def delay_of(error: BaseException) -> timedelta | None:
@@ -282,7 +287,7 @@ def describe_retry(delay: timedelta | None) -> str:
 
 def find_exception(error: BaseException, kind: type[E]) -> E | None:
     """Return the first exception of type *kind* among *error*, its causes and the members of exception groups."""
-    return next((each for each in _related(error) if isinstance(each, kind)), None)
+    return next((each for each in related_exceptions(error) if isinstance(each, kind)), None)
 
 
 def find_misuse(error: BaseException) -> BaseException | None:
@@ -291,7 +296,8 @@ def find_misuse(error: BaseException) -> BaseException | None:
     Some classes always stand for that, unless `mark_misuse` says otherwise.
     """
     classes = (ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError, ResultUnavailable)
-    return next((each for each in _related(error) if vars(each).get(_IS_MISUSE, isinstance(each, classes))), None)
+    related = related_exceptions(error)
+    return next((each for each in related if vars(each).get(_IS_MISUSE, isinstance(each, classes))), None)
 
 
 def mark_misuse(error: E, *, repeats: bool = True) -> E:
@@ -300,7 +306,8 @@ def mark_misuse(error: E, *, repeats: bool = True) -> E:
     return error
 
 
-def _related(error: BaseException) -> Iterator[BaseException]:
+def related_exceptions(error: BaseException) -> Iterator[BaseException]:
+    """Yield *error*, its causes and the members of exception groups, recursively."""
     seen: set[int] = set()
     queue: list[BaseException | None] = [error]
     for current in queue:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ from sqlalchemy_brooq.telemetry.logs import current_queue_name, redact_traceback
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.platforms import require_native_threads
-from sqlalchemy_brooq.worker.autostop import RunOptions, StopReason
+from sqlalchemy_brooq.worker.autostop import ExitTimer, RunOptions, StopReason
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, ThreadFuture, running_loop
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
@@ -100,7 +101,7 @@ class QueueGroup:
             except StartCanceled:
                 pass
             finally:
-                reports = self._stop(signals)
+                reports = self._stop(signals, options.exit_timer)
         return StopReport(sum(each.abandoned for each in reports), sum(each.unwritten for each in reports), hung)
 
     def _check(self, queue: QueueState, options: RunOptions) -> None:
@@ -134,8 +135,8 @@ class QueueGroup:
 
     def _hung_slots(self) -> int:
         """Return the number of slots of a queue in which all are hung, otherwise 0."""
-        for queue in self.workers:
-            if (health := queue.health()) and health.hung >= health.slots:
+        for queue, worker in self.workers.items():
+            if worker.is_hung() and (health := queue.health()):
                 if self._has_several and not all(service.healthy for service in health.loops):
                     continue  # they are probably waiting for their database, which must not stop the other queues
                 extra = {"event": LogEvent.SLOTS_HUNG.value}
@@ -150,12 +151,14 @@ class QueueGroup:
             options.on_drained("recycled" if options.recycling.is_set() else reason)
             signals.stop()
 
-    def _stop(self, signals: StopSignals) -> list[StopReport]:
+    def _stop(self, signals: StopSignals, exit_timer: ExitTimer | None) -> list[StopReport]:
         """Stop the workers concurrently, leave the lifespans, and watch for a further signal."""
         self._stopping.set()
         handled = min(signals.count, 1)  # 0 if they are stopping for another reason
         grace_ends_at = time.monotonic() + max(queue.config.shutdown_grace for queue in self.queues).total_seconds()
-        stops = {queue: ThreadFuture(partial(self._stop_queue, queue), "stop") for queue in self.workers}
+        waited = {queue: threading.Event() for queue in self.workers}
+        stop_queue = partial(self._stop_queue, waited=waited, exit_timer=exit_timer)
+        stops = {queue: ThreadFuture(partial(stop_queue, queue), "stop") for queue in self.workers}
         while wait(stops.values(), SIGNAL_POLL_INTERVAL).not_done:
             if signals.count > handled:
                 for worker in self.workers.values():
@@ -163,9 +166,22 @@ class QueueGroup:
         self.lifespans.leave(grace_ends_at, lambda: signals.count > handled)
         return [stop.result() for stop in stops.values()]
 
-    def _stop_queue(self, queue: QueueState) -> StopReport:
+    def _stop_queue(
+        self, queue: QueueState, waited: Mapping[QueueState, threading.Event], exit_timer: ExitTimer | None
+    ) -> StopReport:
+        """Stop *queue*. *waited* has an event for each queue, which is set once it no longer waits for handlers."""
+
+        def schedule_exit(timer: ExitTimer) -> timedelta:
+            waited[queue].set()
+            for event in waited.values():  # another queue may have a longer grace period
+                event.wait()
+            return timer.start()
+
         current_queue_name.set(self._log_name(queue))  # for the lines about abandoned handlers
-        return queue.stop() or queue.last_report
+        try:
+            return queue.stop(exit_timer and partial(schedule_exit, exit_timer)) or queue.last_report
+        finally:
+            waited[queue].set()
 
     def _log_name(self, queue: QueueState) -> str | None:
         return self.queues[queue] if self._has_several else None

@@ -28,6 +28,7 @@ from sqlalchemy_brooq.util.signatures import (
     is_generator,
     is_subclass,
     qualified_name,
+    result_annotation,
     union_classes,
 )
 from sqlalchemy_brooq.worker.attempt import Handler
@@ -105,7 +106,7 @@ class Registry:
             raise ConfigError(
                 [f"interrupt: 'raise' has no effect on {topic!r}, which is async and is canceled; remove it"]
             )
-        return_type = ReturnType(functools.partial(_evaluate_return_annotation, function))
+        return_type = ReturnType(functools.partial(result_annotation, function))
         handler = Handler(topic, function, resolved, is_async, is_task, return_type=return_type)
         handler = _with_middleware(handler, self._middleware)
         _check_engine(handler, self._has_async_engine)
@@ -252,13 +253,6 @@ def check_session_type(hints: dict[str, Any], function: Callable[..., Any]) -> N
     for name, hint in hints.items():
         if is_subclass(hint, wrong):
             raise TypeError(f"parameter {name!r} of {kind} handler must be {expected.__name__}, got {hint.__name__}")
-
-
-def _evaluate_return_annotation(function: Callable[..., Any]) -> Any:
-    try:
-        return evaluate_annotation(get_signature(function).return_annotation, function)
-    except ValueError:  # a builtin without a signature
-        return Any
 
 
 def _is_async(function: Callable[..., Any]) -> bool:

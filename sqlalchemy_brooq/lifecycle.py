@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Engine
@@ -163,11 +164,11 @@ class QueueState:
             return None
         return replace(worker.health(), healthy=False) if lifespans and lifespans.failure else worker.health()
 
-    def stop(self) -> StopReport | None:
-        """Stop the worker, as `Queue.stop` describes."""
+    def stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport | None:
+        """Stop the worker, as `Queue.stop` describes. *schedule_exit* is as for `Worker.stop`."""
         self._prepare_to_stop()
         with self._lock:
-            return self._stop()
+            return self._stop(schedule_exit)
 
     def close(self) -> None:
         """Stop the worker and close the queue's own connections."""
@@ -261,7 +262,7 @@ class QueueState:
         if (canceled := self._start_canceled) is not None:
             canceled.set()
 
-    def _stop(self) -> StopReport | None:
+    def _stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport | None:
         worker = self.worker
         if worker is None:
             return None
@@ -270,7 +271,7 @@ class QueueState:
             with contextlib.ExitStack() as afterwards:
                 if self._lifespans is not None:
                     afterwards.callback(self._lifespans.leave, self._grace_ends_at())
-                self.last_report = worker.stop()
+                self.last_report = worker.stop(schedule_exit)
             return self.last_report
         finally:
             # Only now, because health() must keep working while the handlers drain.

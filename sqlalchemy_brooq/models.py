@@ -35,7 +35,15 @@ from sqlalchemy_brooq.errors import (
     RegistrationError,
     mark_misuse,
 )
-from sqlalchemy_brooq.states import CLAIMABLE, MAX_NAME_LENGTH, PRIORITIES, TERMINAL, UNSUCCESSFUL, JobState
+from sqlalchemy_brooq.states import (
+    CLAIMABLE,
+    MAX_NAME_LENGTH,
+    PREDECESSORS,
+    PRIORITIES,
+    TERMINAL,
+    UNSUCCESSFUL,
+    JobState,
+)
 from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.compat import compile_table, move_table
@@ -447,7 +455,7 @@ KEY_COLUMNS: Final = tuple(name for name in OPTION_COLUMNS if name.endswith("_ke
 CONFLICT_COLUMNS: Final = tuple(
     name for name in OPTION_COLUMNS if any(index.unique and name in index.columns for index in JOB.indexes)
 )
-"""The options that have a unique index. A job has at most one; a replay drops it, and a periodic task has none."""
+"""The options that have a unique index. A new job has at most one, and a periodic task has none."""
 
 # The supporting tables have no foreign keys, which would slow down settling and deleting every job.
 LIMIT: Final = _MovableTable(
@@ -521,7 +529,7 @@ STEP: Final = _MovableTable(
     sa.Column("value", JSONB, nullable=False),
     sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
-"""The results of finished steps. A row with an empty name is the cursor of `Claim.next_batch`."""
+"""The results of steps, and the other records of what a job has done; see `db.sql.steps`."""
 
 MESSAGE: Final = _MovableTable(
     "brooq_message",
@@ -789,6 +797,14 @@ def read_headers(meta: Any) -> dict[str, str]:
     return {name: value for name, value in headers.items() if isinstance(value, str)}
 
 
+def read_predecessors(meta: Any) -> list[UUID]:
+    """Return the ids of the jobs that a replay continues, oldest first, from its decoded ``meta`` column."""
+    try:
+        return [UUID(job_id) for job_id in meta[PREDECESSORS]]
+    except (AttributeError, KeyError, TypeError, ValueError):  # plain SQL can write any JSON
+        return []
+
+
 def validate_priority(priority: int) -> int:
     """Return *priority* as a plain ``int``, or raise `InvalidJob`."""
     if isinstance(priority, bool) or not isinstance(priority, int):
@@ -851,7 +867,7 @@ def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None
         if is_computed:
             return value
         value = validate(value)
-        if column in CONFLICT_COLUMNS:
+        if column in CONFLICT_COLUMNS and instance_state(job).key is None:  # a replay may have two
             _require_single_key({**job.__dict__, column: value})
         return value
 

@@ -23,7 +23,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property, lru_cache, partial
 from types import NoneType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
@@ -862,6 +862,74 @@ class ReturnType:
         except TypeError:
             return None
         return adapter if isinstance(adapter, _PydanticAdapter) else None  # a Struct needs no annotation
+
+
+class StepCodec:
+    """Converts the result of a step to JSON and back, by the return annotation of its function.
+
+    Args:
+        annotation: The evaluated annotation, or the exception from evaluating it.
+        encode: Returns the JSON form of a result as text.
+        decode: Parses JSON text.
+    """
+
+    def __init__(self, annotation: Any, encode: Callable[[Any], str], decode: Loader) -> None:
+        self._encode = encode
+        self._decode = decode
+        try:
+            self._codec = _find_result_codec(annotation)
+        except TypeError:  # it is not hashable
+            self._codec = _find_result_codec.__wrapped__(annotation)
+
+    def dump(self, value: Any) -> str:
+        """Return the JSON form of *value*. If only the form of a task's argument restores it, return that instead."""
+        if self._codec is None:
+            return self._encode(value)
+        with contextlib.suppress(Exception):  # a custom serializer may raise anything
+            text = self._encode(value)
+            if not _has_changed(value, self.load(text)[0]):
+                return text
+        with contextlib.suppress(Exception):  # and so may a validator
+            text = self._encode(self._codec.convert(value)[0])
+            if not _has_changed(value, self.load(text)[0]):
+                return text
+        return self._encode(value)
+
+    def load(self, text: str) -> tuple[Any, str | None]:
+        """Return the result for stored JSON *text*. If it does not fit, return the JSON form and what to change."""
+        try:
+            return (self._codec.load(self._decode(text)) if self._codec else self._decode(text)), None
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            reason = str(error) if isinstance(error, PayloadMismatch) else type(error).__name__  # no values
+            problem = f"returns its JSON form, which does not fit the return annotation of its function ({reason})"
+            return self._decode(text), f"{problem}; correct the annotation or the value"
+
+    def describe_change(self, value: Any, loaded: Any) -> str | None:
+        """Say what to change if the step returns *loaded*, and that is not the *value* of its function."""
+        if not _has_changed(value, loaded):
+            return None
+        old, new = type(value).__name__, type(loaded).__name__
+        change = f"a {new} instead of its function's {old}" if old != new else f"a {new} that has changed as JSON"
+        if self._codec is None:
+            return f"returns {change}; give the function a return annotation whose types are defined at module level"
+        return f"returns {change}; make the function's return annotation name the exact types"
+
+
+@lru_cache(maxsize=1024)
+def _find_result_codec(annotation: Any) -> ArgumentCodec | None:
+    if isinstance(annotation, Exception | TypeVar) or annotation in (Any, object):
+        return None
+    try:
+        return ArgumentCodec("result", annotation)
+    except TypeError:
+        return None
+
+
+def _has_changed(value: Any, copy: Any) -> bool:
+    if is_equal(value, copy):
+        return False
+    # Objects that define no equality are compared by their attributes.
+    return type(value) is not type(copy) or find_change(value, copy, lambda _: ()) is not None
 
 
 def encode_result(value: Any, serializer: Serializer | None, return_type: ReturnType | None = None) -> str:

@@ -78,6 +78,8 @@ CANCEL_ATTRIBUTION: Final = "canceled"
 """The key in ``meta`` that says who canceled the job, and why."""
 REPLAY_ATTRIBUTION: Final = "enqueued"
 """The key in the ``meta`` of a replay that says who asked for it, and why."""
+PREDECESSORS: Final = "continues"
+"""The key in the ``meta`` of a replay that lists the ids of the jobs that it continues, oldest first."""
 INHERITED_META: Final = ("headers", "scheduled_at")
 """The keys in ``meta`` that a job passes on to its replay and to its hook."""
 REPLAY_KEY_PREFIX: Final = "replay:"

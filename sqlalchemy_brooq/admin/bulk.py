@@ -83,6 +83,8 @@ class BulkResult:
     """Jobs skipped because of their state, or that of a parent."""
     cleared: int = 0
     """Jobs that cannot be replayed because their payload was cleared."""
+    duplicate: int = 0
+    """Jobs that cannot be replayed yet because an unfinished job holds their unique key."""
     suspended: int = 0
     """Jobs that cannot be retried because they sleep, or wait for a message or for their parents."""
     locked: int = 0
@@ -95,7 +97,7 @@ class BulkResult:
     @property
     def total(self) -> int:
         """The number of jobs processed so far."""
-        skipped = self.already + self.ineligible + self.cleared + self.suspended + self.locked
+        skipped = self.already + self.ineligible + self.cleared + self.duplicate + self.suspended + self.locked
         return self.changed + skipped + len(self.missing)
 
 
@@ -165,18 +167,19 @@ def replay_jobs(
     *,
     counts: BulkResult,
     replays: dict[UUID, Enqueued] | None = None,
+    restart: bool = False,
     attribution: Attribution = ANONYMOUS,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
     """Replay each of the given jobs that is finished and has no replay yet.
 
-    If given, *replays* receives the new or existing replay of each job, by the ID of the original. The other arguments
-    and the errors are those of `cancel_jobs`.
+    If given, *replays* receives the new or existing replay of each job, by the ID of the original. With *restart*,
+    the new jobs start over. The other arguments and the errors are those of `cancel_jobs`.
     """
 
     def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-        copies = replay_many(connection, batch, changes, attribution)
+        copies = replay_many(connection, batch, changes, attribution, restart=restart)
         if replays is not None:
             replays.update((job_id, Enqueued(copy_id, created=True)) for job_id, copy_id in copies.items())
         return dict.fromkeys(copies.keys() & batch, False)
@@ -192,6 +195,8 @@ def replay_jobs(
                 replays[job.id] = Enqueued(job.replay_id, created=False)
         elif job.failure:
             counts.ineligible += 1
+        elif job.holder_id is not None:
+            counts.duplicate += 1
         else:
             return False
         return True

@@ -20,7 +20,7 @@ from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, to_override
-from sqlalchemy_brooq.admin.redact import RawJson, Redactor, format_iso, indent_json
+from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, format_iso, indent_json
 from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
@@ -101,11 +101,12 @@ class Batches:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A finished step, or a sleep."""
+    """A finished step, or a sleep. A step that has raised an exception which the task handled has an `error`."""
 
     name: str
     created_at: datetime
     result: Any
+    error: str | None = None
 
     @property
     def sleep(self) -> timedelta | None:
@@ -164,10 +165,13 @@ class JobDetails(JobView):
     """A job with all its fields, its latest steps and messages (oldest first) and its related jobs.
 
     `canceled` and `replayed` say who did that to this job, and why. For a replay, `enqueued` says who asked for it.
+    If it did not start over, `continues` is the job whose steps it has, and `original_id` the first one of their line.
     """
 
     chained_by: str | None
     replays: str | None
+    continues: str | None
+    original_id: str | None
     enqueued: Attribution | None
     canceled: Attribution | None
     replayed: Attribution | None
@@ -254,10 +258,7 @@ def get_details(
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
         progress=_to_progress(load("progress", dict)),
         batches=row.batch_counts and Batches(**json.loads(row.batch_counts)),
-        steps=[
-            Step(name, created_at, redactor.redact(RawJson(value), "steps", *name.split(".")) if payload else None)
-            for name, created_at, value, _ in reversed(steps)
-        ],
+        steps=[_to_step(each, redactor, with_result=payload) for each in reversed(steps)],
         step_count=steps[0].total if steps else 0,
         messages=messages,
         message_count=message_rows[0].total if messages else 0,
@@ -285,6 +286,14 @@ def find_blocker(transactions: Transactions, job_id: UUID, *, timeout: timedelta
             return parent
         job_id = parent.id
     return None
+
+
+def _to_step(row: Any, redactor: Redactor, *, with_result: bool) -> Step:
+    path = "steps", *row.name.split(".")
+    if row.error is not None:
+        is_masked = redactor.covers(["last_error"]) or redactor.covers([*path, "error"])
+        return Step(row.name, row.created_at, None, HIDDEN if is_masked else row.error)
+    return Step(row.name, row.created_at, redactor.redact(RawJson(row.value), *path) if with_result else None)
 
 
 def _to_message(row: Any, job: Any, redactor: Redactor, *, with_value: bool) -> Message:

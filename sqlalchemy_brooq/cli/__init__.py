@@ -12,11 +12,16 @@ import click
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.cli import database, dev, jobs, limits, run, schedules, web
 from sqlalchemy_brooq.cli.errors import translate_errors
+from sqlalchemy_brooq.cli.options import IS_PROGRAM
 
 __all__ = ["execute", "main"]
 
 
 class _Group(click.Group):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[IS_PROGRAM] = args == sys.argv[-len(args) :]
+        return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         with translate_errors():
             return super().invoke(ctx)

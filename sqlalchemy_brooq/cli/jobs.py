@@ -297,6 +297,8 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "lease until": _describe_lease(job),
         "chained by": job.chained_by,
         "replays": job.replays,
+        "continues": job.continues,
+        "original id": job.original_id,
         "replayed by": job.replayed_by and f"{job.replayed_by.id} ({job.replayed_by.state})",
         **{name: output.escape(str(attribution)) for name, attribution in job.attributions.items()},
         "hook": job.hook and f"{job.hook.id} ({job.hook.state})",
@@ -337,7 +339,9 @@ def _step_lines(job: JobDetails) -> Iterator[str]:
         yield f"the latest {len(job.steps)} of {job.step_count:,}"
     for step in job.steps:
         detail = step.result.text if step.result else ""
-        if step.sleep is not None:
+        if step.error is not None:
+            detail = f"(handled error) {step.error}"
+        elif step.sleep is not None:
             detail = f"(sleep of {output.format_value(step.sleep)})"
         yield f"{output.format_value(step.created_at)}  {step.name}  {detail}"
 
@@ -541,18 +545,26 @@ def cancel_command(
 
 @click.command("replay", short_help="Run finished jobs again.")
 @_bulk_options
+@click.option("--restart", is_flag=True, help="Start over, without the steps, messages and batches of the original.")
 @reason_option
 @database_options
 def replay_command(
-    ids: tuple[UUID, ...], yes: bool, attribution: Attribution, url: str | None, schema: str | None, **filters: Any
+    ids: tuple[UUID, ...],
+    yes: bool,
+    restart: bool,
+    attribution: Attribution,
+    url: str | None,
+    schema: str | None,
+    **filters: Any,
 ) -> None:
     """Replay finished jobs by ID, or all that match filters such as "--topic email.send --state dead".
 
-    A replay is a new job with the same topic, payload and priority; the original is unchanged. Each job is replayed
-    only once, so the command is safe to repeat. With filters, it counts the jobs and asks for confirmation. It works in
-    batches of short transactions.
+    A replay is a new job with the same topic, payload and priority; the original is unchanged. The replay of a dead or
+    canceled job continues after its last step or batch. Each job is replayed only once, so the command is safe to
+    repeat. A job is skipped while an unfinished one holds its unique key. With filters, the command counts the jobs and
+    asks for confirmation. It works in batches of short transactions.
 
-    Exits with code 1 if an ID was not found or its job has not finished.
+    Exits with code 1 if an ID was not found or its job could not be replayed.
     """
     query = _bulk_query(ids, filters)
     # Require an explicit --state, because --ended-within alone would also select the jobs that succeeded.
@@ -568,6 +580,7 @@ def replay_command(
                     selection.ids,
                     counts=result,
                     replays=replays,
+                    restart=restart,
                     attribution=attribution,
                     progress=progress,
                 )
@@ -670,6 +683,8 @@ def _report(action: Action, selection: Selection, *, by_id: bool) -> Iterator[tu
         problems.append("a job that sleeps, or waits for a message or for its parents, cannot be retried")
     if by_id and result.cleared:
         problems.append("a job whose payload was cleared (keep_payload=False) cannot be replayed")
+    if by_id and result.duplicate:
+        problems.append("an unfinished job has the same unique key: replay the job again once that one has ended")
     if result.locked:
         problems.append(f"skipped {pluralize(result.locked, 'job')} locked by other transactions: try again later")
     if problems:
@@ -690,6 +705,7 @@ def _summarize(action: Action, result: BulkResult) -> str:
             "already replayed": result.already,
             "not replayable": result.ineligible,
             "payload cleared": result.cleared,
+            "skipped because an unfinished job has the same unique key": result.duplicate,
         }
     skipped |= {"locked": result.locked, "not found": len(result.missing)}
     details = "".join(f"; {count:,} {reason}" for reason, count in skipped.items() if count)

@@ -38,6 +38,8 @@ from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.durations import parse_duration
 from sqlalchemy_brooq.util.platforms import IS_POSIX
 
+IS_PROGRAM: Final = "brooq.is_program"
+"""The key in click's ``meta`` that says whether the process ends with the command, unlike after a call from Python."""
 URL_VARIABLE: Final = "DATABASE_URL"
 URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
 SETTING_FLAGS: Final = {

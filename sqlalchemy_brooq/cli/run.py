@@ -22,6 +22,7 @@ from sqlalchemy_brooq.cli.dev import DEV_URL_VARIABLE, prepare_dev_queue
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError, requires_extra
 from sqlalchemy_brooq.cli.logs import log_to_stderr, print_banner
 from sqlalchemy_brooq.cli.options import (
+    IS_PROGRAM,
     SETTING_FLAGS,
     URL_VARIABLE,
     Parsed,
@@ -49,7 +50,7 @@ from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
-from sqlalchemy_brooq.worker.autostop import RunOptions
+from sqlalchemy_brooq.worker.autostop import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -143,6 +144,8 @@ def run_command(
         group = _load_application(targets, app_dir, log_level, log_format, settings)
     selection = _select_topics(group, pools, include, exclude)
     options = replace(selection, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+    if click.get_current_context().meta.get(IS_PROGRAM):
+        options = replace(options, exit_timer=ExitTimer())
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()
@@ -248,12 +251,12 @@ def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
 
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:
-    consequence = "unfinished jobs will run again, at the latest when their leases expire"
     if report.hung:
         yield f"all slots ({report.hung}) were occupied by hung handlers: restart the worker"
     if report.abandoned:
-        yield f"{pluralize(report.abandoned, 'handler')} did not stop: {consequence}"
+        yield f"{pluralize(report.abandoned, 'handler')} did not stop: unfinished jobs will run again"
     if report.unwritten:
+        consequence = "unfinished jobs will run again, at the latest when their leases expire"
         yield f"{pluralize(report.unwritten, 'outcome')} could not be written: {consequence}"
 
 

@@ -46,7 +46,7 @@ from sqlalchemy_brooq.payload import encode_payload
 from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
 from sqlalchemy_brooq.producer import session as orm
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.replays import replay_one
+from sqlalchemy_brooq.producer.replays import find_latest_copy, replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.topics import TopicLike
 from sqlalchemy_brooq.util.compat import has_application_listener
@@ -206,14 +206,23 @@ def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
     )
 
 
-def replay(session: SessionLike, job_id: UUID | str, *, by: str | None = None, reason: str | None = None) -> Enqueued:
+def replay(
+    session: SessionLike,
+    job_id: UUID | str,
+    *,
+    restart: bool = False,
+    by: str | None = None,
+    reason: str | None = None,
+) -> Enqueued:
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
-    The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
-    headers, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not other keys, ``expires``, steps, errors or
-    progress. It starts without messages.
+    The copy of a dead or canceled job continues it: it keeps the results and handled errors of steps, the sleeps, the
+    messages and the cursor of `Claim.next_batch`. A wait starts again if it was still open, or if its timeout made the
+    job dead. The copy of a done job starts over.
 
-    If a dead or canceled job has used `Claim.next_batch`, the new job continues after its last committed batch.
+    The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
+    headers, ``unique_key``, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not ``debounce_key`` or
+    ``expires``. While an unfinished job holds the unique key, nothing is created; the job can be replayed later.
 
     The new job has the same parents, and takes over the blocked children. Descendants that were canceled with
     ``DependencyFailed`` are replayed too, once they have no failed parent left.
@@ -221,11 +230,13 @@ def replay(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
     Args:
         session: As for `enqueue`.
         job_id: The ``id`` of the job to replay, as a UUID or a string.
+        restart: Start over instead of continuing. The new job then has its own `Claim.original_id`.
         by: Who replays the job, as for `cancel`.
         reason: Why. Both are stored with the jobs that this call creates, and also shown with their originals.
 
     Returns:
-        The id of the new job, and whether this call created it.
+        The id of the new job, and whether this call created it. If not, the id is that of the earlier replay, or of the
+        job that holds the unique key.
 
     Raises:
         JobNotFound: There is no such job.
@@ -239,7 +250,7 @@ def replay(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
     extensions.announce_write(target)
     connection, _ = orm.locate(target, job_id)
     changes = JobChanges()
-    result = replay_one(connection, job_id, changes, attribution)
+    result = replay_one(connection, job_id, changes, attribution, restart=restart)
     _record(target, connection, changes)
     return result
 
@@ -250,6 +261,8 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
     The job may ask for it earlier or later. If it is waiting for it, it becomes ready when the transaction has
     committed. This does not lock the job. It waits for another open transaction that has sent the same message.
 
+    If the job has been replayed, the message goes to its latest copy.
+
     Args:
         session: As for `enqueue`.
         job_id: The job's ``id``, as a UUID or a string.
@@ -258,7 +271,7 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
 
     Returns:
         Whether this call stored the message; False if the job already has one with this name, its wait for it has
-        timed out, or it is done, dead or canceled.
+        timed out, or it is done, dead or canceled and has no copy.
 
     Raises:
         JobNotFound: There is no such job.
@@ -270,9 +283,17 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
     extensions.announce_write(target)
     connection, _ = orm.locate(target, job_id)
     encoded = encode_payload(value, orm.get_serializer(connection), "the message")
-    is_stored = connection.scalar(messages_sql.send(), {"job_id": job_id, "message": name, "json": encoded})
-    if is_stored is None:
-        raise JobNotFound(job_id)
+    is_stored = None
+    while is_stored is None:  # the job has ended since it was found, and may have a copy by now
+        job = find_latest_copy(connection, job_id)
+        if job is None:
+            raise JobNotFound(job_id)
+        if job.has_ended:
+            return False
+        parameters = {"message": name, "predecessors": job.predecessors}
+        if job.predecessors:
+            connection.execute(messages_sql.close_predecessors(), parameters)
+        is_stored = connection.scalar(messages_sql.send(), {"job_id": job.id, "json": encoded, **parameters})
     if is_stored:
         _record(target, connection, JobChanges(wakes_resolver=True))
     return bool(is_stored)
@@ -394,10 +415,17 @@ async def acancel(
 
 
 async def areplay(
-    session: AsyncSessionLike, job_id: UUID | str, *, by: str | None = None, reason: str | None = None
+    session: AsyncSessionLike,
+    job_id: UUID | str,
+    *,
+    restart: bool = False,
+    by: str | None = None,
+    reason: str | None = None,
 ) -> Enqueued:
     """`replay` in the transaction of an async session."""
-    return await run_sync("areplay", session, lambda target: replay(target, job_id, by=by, reason=reason))
+    return await run_sync(
+        "areplay", session, lambda target: replay(target, job_id, restart=restart, by=by, reason=reason)
+    )
 
 
 async def asend(session: AsyncSessionLike, job_id: UUID | str, name: str, value: Any = None) -> bool:

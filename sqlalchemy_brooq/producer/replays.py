@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import asdict
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import Connection
@@ -15,8 +16,9 @@ from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.schema import raise_if_outdated
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import replays as replays_sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, mark_misuse
-from sqlalchemy_brooq.models import require_postgresql
+from sqlalchemy_brooq.models import read_predecessors, require_postgresql
 from sqlalchemy_brooq.producer.graph import parents_first
 from sqlalchemy_brooq.producer.insert import CONFLICT_HINT, MAX_TRIES
 from sqlalchemy_brooq.producer.notify import JobChanges
@@ -26,12 +28,23 @@ from sqlalchemy_brooq.util.uuid7 import new_id
 _MAX_STATEMENT_JOBS: Final = 500
 
 
-def replay_one(connection: Connection, job_id: UUID, changes: JobChanges, attribution: Attribution) -> Enqueued:
-    """Replay a job, find its existing replay, or raise the reason why it cannot have one."""
+class LatestCopy(NamedTuple):
+    """The last job in a line of replays."""
+
+    id: UUID
+    has_ended: bool
+    predecessors: list[UUID]
+    """The jobs that it continues, oldest first."""
+
+
+def replay_one(
+    connection: Connection, job_id: UUID, changes: JobChanges, attribution: Attribution, *, restart: bool
+) -> Enqueued:
+    """Replay a job, find its existing replay or the holder of its unique key, or raise why it cannot have a replay."""
     require_postgresql(connection.dialect)
     for _ in range(MAX_TRIES):
         try:
-            copies = replay_many(connection, [job_id], changes, attribution)
+            copies = replay_many(connection, [job_id], changes, attribution, restart=restart)
         except DBAPIError as error:
             raise_if_outdated(connection, error)
             raise
@@ -52,13 +65,18 @@ def replay_one(connection: Connection, job_id: UUID, changes: JobChanges, attrib
             return Enqueued(job.replay_id, created=False)
         if job.failure:
             raise InvalidJob(f"job {job_id} cannot be replayed: {job.failure}; replay the parent or enqueue new jobs")
+        if job.holder_id is not None:
+            changes.count(job.topic, created=False)
+            return Enqueued(job.holder_id, created=False)
     raise BrooqError(f"could not insert or find the replay of job {job_id} {CONFLICT_HINT}")
 
 
 def replay_many(
-    connection: Connection, ids: Sequence[UUID], changes: JobChanges, attribution: Attribution
+    connection: Connection, ids: Sequence[UUID], changes: JobChanges, attribution: Attribution, *, restart: bool
 ) -> dict[UUID, UUID]:
     """Replay those of *ids* that can be, and the descendants that were canceled because of them.
+
+    With *restart*, the copies of *ids* start over. Those of the descendants always continue.
 
     Returns:
         The ID of each new job, by the ID of its original.
@@ -71,7 +89,9 @@ def replay_many(
         del remaining[:_MAX_STATEMENT_JOBS]
         locked = connection.execute(dependencies_sql.lock_originals(), {"job_id": list(originals.values())})
         follow_replays(connection, [job.id for job in locked if job.waits_for])  # those that never ran
-        rows = connection.execute(jobs_sql.replay_batch(), _parameters(originals) | asdict(attribution)).all()
+        restarted = requested.intersection(originals.values()) if restart else ()
+        parameters = {**_parameters(originals), **asdict(attribution), "restart_id": restarted}
+        rows = connection.execute(replays_sql.replay_batch(), parameters).all()
         inserted = {row.id: originals[row.id] for row in rows}
         children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
         # A child is skipped while it has a failed parent, so it gets another try after each of them.
@@ -84,6 +104,21 @@ def replay_many(
     if parents:
         _move_descendants_back(connection, parents)
     return copies
+
+
+def find_latest_copy(connection: Connection, job_id: UUID) -> LatestCopy | None:
+    """Follow the replays of a job to the last one, which may be the job itself. Return ``None`` if none exists."""
+    while True:
+        job = connection.execute(replays_sql.find_copy(), {"job_id": job_id}).one_or_none()
+        if job is None:  # retention deletes a job before its copies
+            copy_id = connection.scalar(replays_sql.find_copy_of_deleted(), {"job_id": job_id})
+            if copy_id is None:
+                return None
+            job_id = copy_id
+        elif job.copy_id is None:
+            return LatestCopy(job_id, job.has_ended, read_predecessors(json.loads(job.meta or "null")))
+        else:
+            job_id = job.copy_id
 
 
 def follow_replays(connection: Connection, ids: Collection[UUID]) -> set[UUID]:

@@ -12,8 +12,8 @@ from typing import Any, Final, NoReturn
 from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
 from sqlalchemy_brooq.config import Config, find_unknown
 from sqlalchemy_brooq.errors import LifecycleError, Shutdown
-from sqlalchemy_brooq.models import Job, validate_headers, validate_priority, validate_topic
-from sqlalchemy_brooq.states import Lease, Parent
+from sqlalchemy_brooq.models import Job, parse_job_id, validate_headers, validate_priority, validate_topic
+from sqlalchemy_brooq.states import PREDECESSORS, Lease, Parent
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
 from sqlalchemy_brooq.util.uuid7 import new_id
@@ -51,6 +51,7 @@ def _create_claim(given: dict[str, Any]) -> Claim:
     fields |= dict.fromkeys(("created_at", "available_at", "claimed_at"), now)
     defaults = {
         **fields,
+        "original_id": None,
         "headers": {},
         "scheduled_at": None,
         "lease": Lease("test", now + _CONFIG.lease),
@@ -71,7 +72,7 @@ def _create_claim(given: dict[str, Any]) -> Claim:
     worker, until = values["lease"]
     claim = _FakeClaim(**{name: values[name] for name in fields}, worker=worker, until=until)
     state = claim_state(claim)
-    state.meta = _encode_meta(values["headers"], values["scheduled_at"])
+    state.meta = _encode_meta(values["headers"], values["scheduled_at"], values["original_id"])
     state.max_attempts = values["max_attempts"]
     state.cause = values["cause"]
     state.open_steps = lambda _: _FakeSteps(values["parents"])
@@ -90,10 +91,12 @@ def _fill_in_attempts(values: dict[str, Any], given: dict[str, Any]) -> None:
         values["max_attempts"] = used if values["is_last_attempt"] else max(values["max_attempts"], used + 1)
 
 
-def _encode_meta(headers: Any, scheduled_at: Any) -> str:
+def _encode_meta(headers: Any, scheduled_at: Any, original_id: Any) -> str:
     if not isinstance(scheduled_at, datetime | None):
         raise ValueError(f"scheduled_at must be a datetime or None, got {short_repr(scheduled_at)}")  # noqa: TRY004
-    return json.dumps({"headers": validate_headers(headers), "scheduled_at": scheduled_at and scheduled_at.isoformat()})
+    meta = {"headers": validate_headers(headers), "scheduled_at": scheduled_at and scheduled_at.isoformat()}
+    predecessors = [] if original_id is None else [str(parse_job_id(original_id, "original_id"))]
+    return json.dumps({**meta, PREDECESSORS: predecessors})
 
 
 def _reject(method: str) -> NoReturn:
@@ -119,6 +122,7 @@ class _FakeSteps:
     """Implements `Steps` without storing anything. Methods that are not defined here are rejected."""
 
     suspended: Any = None
+    timeouts: Any = ()
 
     def __init__(self, parents: Sequence[Parent]) -> None:
         self._parents = parents

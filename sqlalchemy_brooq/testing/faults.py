@@ -14,7 +14,7 @@ from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
 from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
-from sqlalchemy_brooq.worker.leases import timeout_error
+from sqlalchemy_brooq.worker.leases import time_out
 
 _active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 
@@ -55,8 +55,11 @@ def interrupt(cause: type[Interruption], topic: TopicLike | None = None) -> Abst
         raise TypeError(f"cause must be AttemptTimeout or Shutdown, got {cause!r}")
 
     @contextlib.contextmanager
-    def apply(_worker: InlineWorker, attempt: Attempt) -> Iterator[None]:
-        attempt.interrupt(Shutdown(SHUTDOWN_MESSAGE) if cause is Shutdown else timeout_error(attempt.handler.options))
+    def apply(worker: InlineWorker, attempt: Attempt) -> Iterator[None]:
+        if cause is Shutdown:
+            attempt.interrupt(Shutdown(SHUTDOWN_MESSAGE))
+        else:
+            time_out(attempt, worker.tracker.reporter)
         yield
 
     return activate("interrupt", topic, apply)

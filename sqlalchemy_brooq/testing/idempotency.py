@@ -31,9 +31,9 @@ from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
 from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
+from sqlalchemy_brooq.worker import steps
 from sqlalchemy_brooq.worker.attempt import Attempt
 from sqlalchemy_brooq.worker.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
-from sqlalchemy_brooq.worker.steps import LOAD_MESSAGES, LOAD_STEPS, SAVE_STEP, SAVE_TIMEOUT, SAVE_WAIT
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 # A crash before one of these statements would be no different from a crash before the next one.
@@ -47,11 +47,14 @@ _SKIPPED_STATEMENTS: Final = (
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 _LABELS: Final = {
     **dict.fromkeys(SETTLE_STATEMENTS, "(writing the outcome)"),
-    LOAD_STEPS: "(reading the steps)",
-    SAVE_STEP: "(storing a step)",
-    LOAD_MESSAGES: "(reading the messages)",
-    SAVE_WAIT: "(storing a wait)",
-    SAVE_TIMEOUT: "(storing a timeout)",
+    steps.LOAD_STEPS: "(reading the steps)",
+    steps.SAVE_STEP: "(storing a step)",
+    steps.SAVE_SLEEP: "(storing a sleep)",
+    steps.SAVE_ERROR: "(storing the error of a step)",
+    steps.DELETE_ERRORS: "(forgetting the error of a step)",
+    steps.LOAD_MESSAGES: "(reading the messages)",
+    steps.SAVE_WAIT: "(storing a wait)",
+    steps.SAVE_TIMEOUT: "(storing a timeout)",
     LOAD_CURSOR: "(reading the cursor)",
     SAVE_CURSOR: "(storing the cursor)",
 }

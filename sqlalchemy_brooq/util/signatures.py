@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from types import NoneType, SimpleNamespace, UnionType
 from typing import (
     Annotated,
@@ -57,6 +57,21 @@ def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
         return get_type_hints(holder, getattr(function, "__globals__", {}), {}, include_extras=True)["value"]
     except Exception as error:  # noqa: BLE001 - an annotation can be any expression
         return error
+
+
+def result_annotation(function: Callable[..., Any]) -> Any:
+    """Return the type of what *function* returns, after awaiting it, as `evaluate_annotation` does."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    if isinstance(function, type):
+        return function
+    try:
+        annotation = evaluate_annotation(get_signature(function).return_annotation, function)
+    except (TypeError, ValueError):  # a builtin without a signature
+        return Any
+    if is_subclass(get_origin(annotation), Awaitable):
+        return (Any, *get_args(annotation))[-1]
+    return annotation
 
 
 def union_classes(annotation: Any) -> list[Any]:

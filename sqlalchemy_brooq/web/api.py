@@ -26,6 +26,7 @@ from sqlalchemy_brooq.web.openapi import ApiBlueprint
 
 api: Final = ApiBlueprint()
 
+_DEFAULT_REPLAY: Final = schemas.ReplayJobRequest()
 _NO_REASON: Final = schemas.ReasonRequest()
 
 
@@ -166,7 +167,7 @@ def cancel_jobs(body: schemas.CancelRequest) -> schemas.Changes | schemas.DryRun
 @api.operation("POST", "/jobs/replay")
 def replay_jobs(body: schemas.ReplayRequest) -> schemas.Changes | schemas.DryRun:
     """Replay finished jobs."""
-    return _apply_to_many("replay", body, body.reason)
+    return _apply_to_many("replay", body, body.reason, restart=body.restart)
 
 
 @api.operation("POST", "/jobs/retry")
@@ -182,9 +183,9 @@ def cancel_job(job_id: UUID, body: schemas.ReasonRequest = _NO_REASON) -> schema
 
 
 @api.operation("POST", "/jobs/{id}/replay")
-def replay_job(job_id: UUID, body: schemas.ReasonRequest = _NO_REASON) -> schemas.Changes:
+def replay_job(job_id: UUID, body: schemas.ReplayJobRequest = _DEFAULT_REPLAY) -> schemas.Changes:
     """Replay one finished job."""
-    return _apply_to_one("replay", job_id, body.reason)
+    return _apply_to_one("replay", job_id, body.reason, restart=body.restart)
 
 
 @api.operation("POST", "/jobs/{id}/run")
@@ -194,13 +195,15 @@ def run_job(job_id: UUID) -> JobDetails:
     return show_job(job_id)
 
 
-def _apply_to_many(action: Action, body: schemas.BulkRequest, reason: str = "") -> schemas.Changes | schemas.DryRun:
+def _apply_to_many(
+    action: Action, body: schemas.BulkRequest, reason: str = "", *, restart: bool = False
+) -> schemas.Changes | schemas.DryRun:
     backend, attribution = current_backend(), current_attribution(reason)
     if body.filter is None:
-        return backend.apply(action, body.ids, current_user(), attribution=attribution)
+        return backend.apply(action, body.ids, current_user(), attribution=attribution, restart=restart)
     query = body.filter.to_query()
     if not body.dry_run:
-        return backend.apply(action, query, current_user(), body.expected, attribution)
+        return backend.apply(action, query, current_user(), body.expected, attribution, restart=restart)
     matches = backend.count_jobs(query)
     return schemas.DryRun(
         expected=min(matches.total, MAX_BULK_JOBS),
@@ -212,8 +215,10 @@ def _apply_to_many(action: Action, body: schemas.BulkRequest, reason: str = "") 
     )
 
 
-def _apply_to_one(action: Action, job_id: UUID, reason: str = "") -> schemas.Changes:
-    changes = current_backend().apply_to_job(action, job_id, current_user(), current_attribution(reason))
+def _apply_to_one(action: Action, job_id: UUID, reason: str = "", *, restart: bool = False) -> schemas.Changes:
+    changes = current_backend().apply_to_job(
+        action, job_id, current_user(), current_attribution(reason), restart=restart
+    )
     if skipped := skip_reason(action, changes):
         raise Conflict(SKIP_MESSAGES[skipped])
     return changes

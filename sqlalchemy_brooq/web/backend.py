@@ -184,6 +184,8 @@ class Backend:
         user: str,
         expected: int | None = None,
         attribution: Attribution = ANONYMOUS,
+        *,
+        restart: bool = False,
     ) -> Changes:
         """Cancel, replay or retry jobs, and record it in the audit log.
 
@@ -193,6 +195,7 @@ class Backend:
             user: The name for the audit log.
             expected: The number of matches that the user confirmed.
             attribution: Stored by a cancel or a replay.
+            restart: Whether a replay starts over.
 
         Raises:
             TooManyJobsError: The query matches too many jobs. Nothing was changed.
@@ -215,14 +218,17 @@ class Backend:
                     ids,
                     counts=counts,
                     replays=replays,
+                    restart=restart,
                     attribution=attribution,
                     progress=log_progress,
                 )
         return Changes(**asdict(counts), replays={str(job_id): Replay(*new) for job_id, new in replays.items()})
 
-    def apply_to_job(self, action: Action, job_id: UUID, user: str, attribution: Attribution = ANONYMOUS) -> Changes:
+    def apply_to_job(
+        self, action: Action, job_id: UUID, user: str, attribution: Attribution = ANONYMOUS, *, restart: bool = False
+    ) -> Changes:
         """Cancel, replay or retry one job, or raise `JobNotFound`."""
-        changes = self.apply(action, [job_id], user, attribution=attribution)
+        changes = self.apply(action, [job_id], user, attribution=attribution, restart=restart)
         if changes.missing:
             raise JobNotFound(job_id)
         return changes

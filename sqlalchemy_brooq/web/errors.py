@@ -33,6 +33,7 @@ _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
 }
 SKIP_MESSAGES: Final = {
     "cleared": "The job cannot be replayed because its payload was cleared.",
+    "duplicate": "An unfinished job has the same unique key. Replay this job once that one has ended.",
     "ineligible": "Only done, dead or canceled jobs can be replayed, unless a required parent has failed.",
     "locked": "The job is locked by another transaction. Try again.",
     "not-delayed": "The job is not scheduled or waiting for a retry.",
@@ -45,7 +46,8 @@ def skip_reason(action: Action, changes: Changes) -> str | None:
     """Return the key in `SKIP_MESSAGES` that says why *action* was not possible for a job, if any."""
     if action == "retry" and (changes.already or changes.ineligible):
         return "not-delayed"
-    return next((name for name in ("cleared", "ineligible", "suspended", "locked") if getattr(changes, name)), None)
+    reasons = "cleared", "duplicate", "ineligible", "suspended", "locked"
+    return next((name for name in reasons if getattr(changes, name)), None)
 
 
 def handle_error(error: Exception) -> Response:

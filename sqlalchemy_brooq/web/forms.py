@@ -116,6 +116,7 @@ class BulkForm(SearchForm):
     ids: list[UUID] = Field([], alias="id")
     everything: bool = False
     expected: NonNegativeInt | None = None
+    restart: bool = False
     reason: str = ""
 
     def to_query(self) -> JobQuery:

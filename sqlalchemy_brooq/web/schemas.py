@@ -256,7 +256,15 @@ class CancelRequest(BulkRequest, ReasonRequest):
     filter: CancelFilter | None = None
 
 
-class ReplayRequest(BulkRequest, ReasonRequest):
+class ReplayJobRequest(ReasonRequest):
+    """How to replay a job."""
+
+    restart: bool = Field(
+        default=False, strict=True, description="Start over instead of continuing after the last step."
+    )
+
+
+class ReplayRequest(BulkRequest, ReplayJobRequest):
     """The jobs to replay."""
 
     filter: ReplayFilter | None = None
@@ -409,8 +417,9 @@ class Changes(BulkResult):
     """The result of canceling, replaying or retrying jobs.
 
     Jobs are skipped if they were `already` finished, replayed or ready, their state is `ineligible`, their payload was
-    `cleared`, they are `suspended` (in a sleep, or waiting for a message or their parents), or another transaction had
-    `locked` them. `replays` has the new jobs, by the IDs of the originals.
+    `cleared`, their replay would be a `duplicate` of an unfinished job with the same unique key, they are `suspended`
+    (in a sleep, or waiting for a message or their parents), or another transaction had `locked` them.
+    `replays` has the new jobs, by the IDs of the originals.
     `hooks` is the number of canceled jobs that start an `on_failure` hook.
     """
 

@@ -172,7 +172,9 @@ def bulk_apply() -> ResponseReturnValue:
         raise InvalidQuery("expected: Field required")
     selection = form.to_query() if form.everything else form.ids
     try:
-        counts = current_backend().apply(form.action, selection, current_user(), form.expected, _read_attribution())
+        counts = current_backend().apply(
+            form.action, selection, current_user(), form.expected, _read_attribution(), restart=form.restart
+        )
     except TooManyJobsError as error:
         return _render_confirmation(form, str(error)), HTTPStatus.CONFLICT
     return render_template("bulk_result.html", form=form, counts=counts)
@@ -215,7 +217,8 @@ def replay(job_id: UUID) -> ResponseReturnValue:
         details = current_backend().get_job(job_id, for_page=True)
         if details.state is JobState.DONE and not details.replayed_by:
             return render_template("job_confirm.html", action="replay", job=details)
-    changes = current_backend().apply_to_job("replay", job_id, current_user(), _read_attribution())
+    restart = bool(request.form.get("restart"))
+    changes = current_backend().apply_to_job("replay", job_id, current_user(), _read_attribution(), restart=restart)
     if new_job := changes.replays.get(str(job_id)):
         return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
     return _redirect_to_job(job_id, skip_reason("replay", changes))

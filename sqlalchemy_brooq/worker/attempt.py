@@ -20,7 +20,7 @@ from datetime import timedelta
 from enum import Enum, auto
 from typing import Any, Final, Protocol
 
-from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
 from sqlalchemy_brooq.config import ResolvedOptions
 from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
@@ -382,7 +382,7 @@ class AttemptTracker:
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
         """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
-        outcome = retry.permanent_failure(error) or retry.failure(claim.attempt, claim.requeues, options, error)
+        outcome = retry.permanent_failure(error) or retry.failure(counted_attempts(claim), options, error)
         if min_delay and outcome.delay is not None:
             outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import faulthandler
+import os
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -18,6 +20,10 @@ from sqlalchemy_brooq.worker.service import Service
 
 KILL_MARGIN: Final = 5.0
 """Seconds between the grace period and the kill deadline, for interrupting handlers and writing their outcomes."""
+EXIT_TIMEOUT: Final = 6.0
+"""Seconds that a process has for its lifespans and exit functions once it has abandoned handlers."""
+RELEASE_DELAY: Final = timedelta(seconds=EXIT_TIMEOUT + 1)
+"""How long the jobs of these handlers wait. With a poll, they can start within ten seconds of a prompt exit."""
 
 StopReason = Literal["finished", "recycled"]
 
@@ -32,6 +38,21 @@ class ProcessKiller:
     """Asks for a stop, and for the process to be killed by a monotonic deadline."""
     deadline: float | None = None
     """That deadline, once it was requested."""
+
+
+class ExitTimer:
+    """Ends the process, and with it the threads of abandoned handlers, so that their jobs can start elsewhere."""
+
+    def __init__(self) -> None:
+        self._devnull = os.open(os.devnull, os.O_WRONLY)  # a handler may use up the file descriptors later
+        self._started = threading.Lock()
+
+    def start(self) -> timedelta:
+        """Exit with code 1 in `EXIT_TIMEOUT`, unless an earlier call has. Return when the process has surely ended."""
+        if self._started.acquire(blocking=False):
+            # Unlike a Python thread, this timer works while a handler holds the GIL, and after exit functions begin.
+            faulthandler.dump_traceback_later(EXIT_TIMEOUT, file=self._devnull, exit=True)
+        return RELEASE_DELAY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +80,8 @@ class RunOptions:
     """Tells the worker's owner that it holds no jobs and takes no more. Called repeatedly until it is stopped."""
     killer: ProcessKiller | None = None
     """Without it, time limits are soft."""
+    exit_timer: ExitTimer | None = None
+    """Without it, the process may outlive the worker, so the jobs of abandoned handlers are left to their leases."""
     on_created: Callable[[str], None] = lambda _: None
     """Tells the worker's owner its name, before it claims a job."""
     exited_workers: Callable[[], Collection[str]] = tuple

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import Claim, counted_attempts
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
 from sqlalchemy_brooq.outcomes import RETURNED, SUCCESS, Outcome
@@ -350,4 +350,4 @@ def _simplify_outcome(attempt: Attempt) -> Outcome:
     if simpler := outcome_of(attempt).simplified():
         return simpler
     error = RuntimeError("the database rejected the outcome; see the worker's log")
-    return retry.failure(attempt.claim.attempt, attempt.claim.requeues, attempt.handler.options, error)
+    return retry.failure(counted_attempts(attempt.claim), attempt.handler.options, error)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from typing import Final, TypeVar
+from functools import partial
+from typing import Any, Final, TypeVar
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS
@@ -19,6 +20,7 @@ from sqlalchemy_brooq.telemetry.logs import job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.util.signatures import qualified_name
 from sqlalchemy_brooq.worker.store import ReapedJob
 
 T = TypeVar("T")
@@ -31,6 +33,8 @@ LOG_LEVELS: Final = {
     Event.CANCELED: logging.INFO,
     Event.REQUEUED: logging.INFO,
 }
+SUSPICIOUS_REQUEUES: Final = 3
+"""The number of requeues from which the log names a job."""
 
 
 class EventReporter:
@@ -40,6 +44,7 @@ class EventReporter:
         self._metrics = metrics
         self._capped_topics: set[str] = set()
         self._unkeyed_topics: set[str] = set()
+        self._changed_steps: set[tuple[str, str]] = set()
         self._started: deque[str] = deque()
         self._finished: deque[tuple[str, float]] = deque()
 
@@ -79,6 +84,14 @@ class EventReporter:
             extra = {"event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
             message = "reaper: requeued %d with an expired lease: %s; held by %s"
             log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
+        for job in jobs:
+            if job.state is not JobState.DEAD and job.requeues >= SUSPICIOUS_REQUEUES:
+                extra = {"event": LogEvent.JOB_REQUEUED_OFTEN.value, **job_fields(job.id, job.topic, job.attempts)}
+                message = (
+                    "%s %s has lost its worker %d times, and may be killing it, for example by using too much memory;"
+                    " it is requeued until it reaches the max_requeues of its task, which is unlimited by default"
+                )
+                log.warning(message, job.topic, job.id, job.requeues, extra=extra)
 
     def canceled(self, job: ReapedJob, error: str | None) -> None:
         """Report a waiting job that was canceled, because it has expired or a parent has failed."""
@@ -123,20 +136,33 @@ class EventReporter:
             message = "%s: Snooze(hold='key') delays only this job, because the topic has none of %s; add one"
             log_attempt(logging.WARNING, LogEvent.HOLD_IGNORED, claim, message, ", ".join(KEY_LIMITS))
 
-    def timed_out(self, claim: Claim, cause: AttemptTimeout) -> None:
-        """Report a handler that has reached its ``attempt_timeout``."""
-        log_attempt(logging.WARNING, LogEvent.ATTEMPT_TIMED_OUT, claim, "%s: %s", cause)
+    def step_changed(self, claim: Claim, name: str, function: Callable[..., Any], problem: str) -> None:
+        """Report a step that does not return what its function has returned, once per topic and function."""
+        while isinstance(function, partial):
+            function = function.func
+        source = claim.topic, getattr(function, "__qualname__", type(function).__qualname__)
+        if source not in self._changed_steps:
+            self._changed_steps.add(source)
+            message = "%s: step %r (%s) %s"
+            log_attempt(logging.WARNING, LogEvent.STEP_RESULT_CHANGED, claim, message, name, source[1], problem)
 
-    def hung(self, claim: Claim, seconds: float) -> None:
+    def timed_out(self, claim: Claim, function: Callable[..., Any], cause: AttemptTimeout) -> None:
+        """Report a handler that has reached its ``attempt_timeout``."""
+        message = '%s: %s; to allow more time, set a longer limit on %s, such as attempt_timeout="1h"'
+        log_attempt(logging.WARNING, LogEvent.ATTEMPT_TIMED_OUT, claim, message, cause, qualified_name(function))
+
+    def hung(self, claim: Claim, seconds: float, *, is_ignored: bool) -> None:
         """Report a handler that is still running *seconds* after its interruption."""
         self._metrics.hung.labels(claim.topic).inc()
-        message = "hung: %s is still running %.1f s after its interruption and occupies a slot"
-        log_attempt(logging.ERROR, LogEvent.HANDLER_HUNG, claim, message, seconds)
+        message = "hung: %s is still running %.1f s after its interruption and occupies a slot; its result %s"
+        result = "will be ignored" if is_ignored else "is accepted until its max_execution_timeout"
+        log_attempt(logging.ERROR, LogEvent.HANDLER_HUNG, claim, message, seconds, result)
 
-    def abandoned(self, claim: Claim) -> None:
-        """Report a handler that the stopping worker no longer waits for."""
-        message = "%s ignored the shutdown and was abandoned; the job will run again when its lease expires"
-        log_attempt(logging.ERROR, LogEvent.HANDLER_ABANDONED, claim, message)
+    def abandoned(self, claim: Claim, delay: timedelta | None) -> None:
+        """Report a handler that the stopping worker no longer waits for, and whose job is released after *delay*."""
+        when = "when its lease expires" if delay is None else f"in {delay.total_seconds():.0f} s, after the exit"
+        message = "%s ignored the shutdown and was abandoned; the job will run again %s"
+        log_attempt(logging.ERROR, LogEvent.HANDLER_ABANDONED, claim, message, when)
 
     def handler_started(self, claim: Claim) -> None:
         """Record the start of a handler for the next `flush`."""
@@ -177,7 +203,7 @@ def _requeue_reason(outcome: Outcome) -> str:
         return "batch"
     if outcome.returned:
         return "prefetched"
-    return "shutdown" if outcome.delay is None else "snoozed"
+    return "shutdown" if outcome.delay is None or outcome.abandoned else "snoozed"
 
 
 def claim_fields(claim: Claim) -> dict[str, object]:

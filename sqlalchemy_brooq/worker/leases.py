@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.config import Config, ResolvedOptions, format_timeout
+from sqlalchemy_brooq.claim import claim_state, counted_attempts
+from sqlalchemy_brooq.config import Config, format_timeout
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
 from sqlalchemy_brooq.outcomes import JOB_EXPIRED
@@ -246,9 +246,7 @@ class Watchdog(Service):
                 self._time_out_connecting(attempt, elapsed)
             return self.period
         if attempt.interrupted_at is None:
-            timeout = timeout_error(options)
-            if attempt.interrupt(timeout):
-                self._tracker.reporter.timed_out(attempt.claim, timeout)
+            time_out(attempt, self._tracker.reporter)
         if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
             return remaining
         ignored_for = -remaining if attempt.interrupted_at is None else time.monotonic() - attempt.interrupted_at
@@ -267,7 +265,7 @@ class Watchdog(Service):
         claim, options = attempt.claim, attempt.handler.options
         cause = AttemptTimeout(f"the handler got no database connection in {elapsed:.0f} s; is the pool large enough?")
         if attempt.give_up_if_connecting(cause):
-            self._tracker.settle(attempt, retry.preserved(claim.attempt - claim.requeues, options, cause))
+            self._tracker.settle(attempt, retry.preserved(counted_attempts(claim), options, cause))
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
         if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:
@@ -275,12 +273,15 @@ class Watchdog(Service):
         # The handler may be waiting for a dead server. Disconnecting is safe: its writes are rolled back anyway.
         if not (attempt.given_up and attempt.disconnect()) and not attempt.hung:
             attempt.hung = True
-            self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at)
+            self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.given_up)
         # A lease that ran out during an outage is not a cancel: that handler has until its max_execution_timeout.
         if attempt.hung and attempt.given_up and attempt.interrupted_at < attempt.lease_end:
             self._autostop.kill(attempt)
 
 
-def timeout_error(options: ResolvedOptions) -> AttemptTimeout:
-    """Return the interruption for an attempt that has exceeded its ``attempt_timeout``."""
-    return AttemptTimeout(f"the attempt exceeded its attempt_timeout of {format_timeout(options.attempt_timeout)}")
+def time_out(attempt: Attempt, reporter: EventReporter) -> None:
+    """Interrupt and report an attempt that has exceeded its ``attempt_timeout``."""
+    limit = format_timeout(attempt.handler.options.attempt_timeout)
+    cause = AttemptTimeout(f"the attempt exceeded its attempt_timeout of {limit}")
+    if attempt.interrupt(cause):
+        reporter.timed_out(attempt.claim, attempt.handler.function, cause)

@@ -9,11 +9,15 @@ The messages that are not ``resolved`` are the work list. What happens to one de
   ``job.receiving``, which tells this delay from all others. A locked job is tried again in the next pass.
 - If the job is running and has recorded a wait for it, the attempt may have missed it and be about to end. The message
   stays in the list, and is passed over until then.
-- Otherwise the job will find it: an attempt reads the messages after its claim, and again after it records a wait.
+- If the job was replayed before the message committed, the copy that continues it gets the message, and these rules
+  apply to that job.
+- Otherwise the job will find it: an attempt reads the messages after its claim, and again after it records a wait. It
+  also reads those of the jobs that it continues, because a replay and the resolver may not have seen each other.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 from uuid import UUID
 
@@ -21,6 +25,7 @@ from sqlalchemy import Connection
 
 from sqlalchemy_brooq.db.errors import isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import messages as sql
+from sqlalchemy_brooq.producer.replays import find_latest_copy
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
 BATCH_SIZE: Final = 200
@@ -39,12 +44,15 @@ class MessageResolver:
         """The topics with a job that was made ready."""
         self.rejected: dict[UUID, Exception] = {}
         """The jobs whose update an application's trigger or constraint has rejected."""
+        self._late: set[UUID] = set()
 
     def run(self, cursor: MessageKey | None) -> MessageKey | None:
         """Resolve the messages after *cursor*, and return the next cursor. A pass begins and ends with ``None``."""
         after_id, after_name = cursor or (MIN_ID, "")
         parameters = {"after_id": after_id, "after_name": after_name, "batch": BATCH_SIZE}
-        keys = [(row.job_id, row.name) for row in self._connection.execute(sql.lock_due(), parameters)]
+        due = self._connection.execute(sql.lock_due(), parameters).all()
+        keys = [(row.job_id, row.name) for row in due]
+        self._late = {row.job_id for row in due if row.is_late}
         if not keys:
             return None
         for (job_id, _), error in isolate_rejected_rows([keys], self._resolve):
@@ -52,8 +60,16 @@ class MessageResolver:
         return keys[-1] if len(keys) == BATCH_SIZE else None
 
     def _resolve(self, keys: list[MessageKey]) -> None:
-        job_ids, names = zip(*keys, strict=True)
-        parameters = {"message_job_id": job_ids, "message_name": names}
         with self._connection.begin_nested():
+            job_ids, names = zip(*keys, *self._forward(keys), strict=True)
+            parameters = {"message_job_id": job_ids, "message_name": names}
             self.topics.update(self._connection.scalars(sql.wake_receivers(), parameters))
             self._connection.execute(sql.mark_resolved(), parameters)
+
+    def _forward(self, keys: list[MessageKey]) -> Iterator[MessageKey]:
+        """Pass the messages of replayed jobs on to the copies that continue them, and yield the new keys."""
+        for job_id, name in keys:
+            copy = find_latest_copy(self._connection, job_id) if job_id in self._late else None
+            if copy is not None and job_id in copy.predecessors:
+                self._connection.execute(sql.forward(), {"job_id": job_id, "message": name, "copy_id": copy.id})
+                yield copy.id, name

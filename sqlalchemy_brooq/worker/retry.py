@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
@@ -44,7 +44,6 @@ def backoff(attempt: int, base: timedelta, cap: timedelta, *, rng: Callable[[], 
 
 def decide(
     attempts: int,
-    requeues: int,
     options: ResolvedOptions,
     error: BaseException,
     cause: Interruption | None = None,
@@ -54,44 +53,55 @@ def decide(
     """Return the outcome of an attempt whose handler raised, or ``None`` if its lease is lost.
 
     Args:
-        attempts: How many times the job has been claimed, including this attempt.
-        requeues: How many of those attempts ended with an expired lease.
+        attempts: The `counted_attempts` of the claim.
         options: The handler's options.
         error: The handler's exception.
         cause: Why the worker interrupted the handler. It decides the outcome if *error* is an interruption.
         retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
     """
     if cause is None or not is_interruption(error):
-        if outcome := _outcome_for_signal(attempts, requeues, options, error) or permanent_failure(error):
+        if outcome := _outcome_for_signal(attempts, options, error) or permanent_failure(error):
             return outcome
         # A library may have turned the interruption into an exception of its own.
         if _is_permanent(options, error, exempt=retryable or cause is not None):
             return Outcome(Event.DEAD, error=format_error(error))
-        return failure(attempts, requeues, options, error)
+        return failure(attempts, options, error)
     if isinstance(cause, errors.LeaseLost):
         return None
     if isinstance(cause, errors.Shutdown):
         return RELEASED
-    return failure(attempts, requeues, options, cause)
+    return failure(attempts, options, cause)
 
 
-def failure(
-    attempts: int, requeues: int, options: ResolvedOptions, error: BaseException, delay: timedelta | None = None
-) -> Outcome:
+def failure(attempts: int, options: ResolvedOptions, error: BaseException, delay: timedelta | None = None) -> Outcome:
     """Return ``dead`` if no attempts are left, otherwise ``failed`` with *delay*, by default the handler's backoff."""
-    failures = attempts - requeues
-    if failures >= options.max_attempts:
+    if attempts >= options.max_attempts:
         return Outcome(Event.DEAD, error=format_error(error))
     if delay is None:
-        delay = _retry_delay(failures, options, error)
+        delay = _retry_delay(attempts, options, error)
     return Outcome(Event.FAILED, delay=delay, error=format_error(error))
 
 
 def permanent_failure(error: BaseException) -> Outcome | None:
     """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
-    if (misuse := errors.find_message_timeout(error) or find_misuse(error)) is None:
+    if (misuse := next(iter(errors.find_message_timeouts(error)), None) or find_misuse(error)) is None:
         return None
     return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
+
+
+def list_timeouts(outcome: Outcome, error: BaseException, concurrent: Iterable[BaseException]) -> Outcome:
+    """Name all waits whose timeouts have made the job dead in the error of *outcome*, so that a replay restarts them.
+
+    Args:
+        outcome: The outcome for *error*.
+        error: The handler's exception.
+        concurrent: The timeouts since the handler's last step, sleep or wait began. ``gather`` raises only the first.
+    """
+    if outcome.event is not Event.DEAD or not (timeouts := errors.find_message_timeouts(error)):
+        return outcome
+    text = outcome.error or ""
+    missing = dict.fromkeys(each for each in map(format_error, [*timeouts, *concurrent]) if each not in text)
+    return replace(outcome, error=sanitize_text("; ".join([text, *missing])))
 
 
 def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
@@ -135,7 +145,7 @@ def suspension(error: BaseException) -> errors.Suspended | None:
     return errors.Suspended(min(member.delay for member in members), names)
 
 
-def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+def _outcome_for_signal(attempts: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     if find_exception(error, errors.CancelJob):
         return Outcome(Event.CANCELED, error=_describe_signal(error))
     if find_exception(error, errors.FailJob):
@@ -143,10 +153,10 @@ def _outcome_for_signal(attempts: int, requeues: int, options: ResolvedOptions, 
     if signal := find_exception(error, errors.Snooze) or suspension(error):
         return _outcome_for_requeue(signal)
     if find_exception(error, errors.PreserveAttempt):
-        return preserved(attempts - requeues, options, error)
+        return preserved(attempts, options, error)
     if (request := find_exception(error, errors.RetryLater)) is not None:
         delay = None if request.delay is None else min(request.delay, options.backoff_max)
-        outcome = failure(attempts, requeues, options, error, delay)
+        outcome = failure(attempts, options, error, delay)
         return replace(outcome, error=_state_delay(_describe_signal(error), request.delay, outcome.delay))
     return None
 

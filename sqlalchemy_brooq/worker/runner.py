@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, object_session
 
 from sqlalchemy_brooq import payload, tracing
-from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
+from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
 from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, sqlstate
 from sqlalchemy_brooq.errors import (
     LifecycleError,
@@ -98,6 +98,8 @@ class Runner:
         try:
             outcome = self._execute_in_middleware(attempt) if attempt.handler.middleware else self._execute(attempt)
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            if steps := claim_state(attempt.claim).steps:
+                steps.forget_unhandled(error)
             self._on_error(attempt, error, span)
         else:
             self._on_success(attempt, outcome, span)
@@ -109,6 +111,8 @@ class Runner:
             execute = self._aexecute_in_middleware if attempt.handler.middleware else self._aexecute
             outcome = await execute(attempt)
         except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the loop
+            if steps := claim_state(attempt.claim).steps:
+                await steps.aforget_unhandled(error)
             self._on_error(attempt, error, span)
         else:
             self._on_success(attempt, outcome, span)
@@ -272,12 +276,14 @@ class Runner:
     def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
         claim, options = attempt.claim, attempt.handler.options
         if attempt.connecting and _is_unavailable(error):
-            return retry.preserved(claim.attempt - claim.requeues, options, error)  # the handler was never called
+            return retry.preserved(counted_attempts(claim), options, error)  # the handler was never called
         if self._expects_deployments and (outcome := retry.postpone_for_newer_worker(claim, options, error)):
             return outcome
-        return retry.decide(
-            claim.attempt, claim.requeues, options, error, claim.cause, retryable=attempt.transaction_failed
-        )
+        retryable = attempt.transaction_failed
+        outcome = retry.decide(counted_attempts(claim), options, error, claim.cause, retryable=retryable)
+        if outcome is not None and (steps := claim_state(claim).steps):
+            return retry.list_timeouts(outcome, error, steps.timeouts)
+        return outcome
 
     def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:
         claim, options = attempt.claim, attempt.handler.options
@@ -290,7 +296,7 @@ class Runner:
             deliberate = deliberate or retry.suspension(error) is not None
             delay = delay_of(error)
         except BaseException:  # noqa: BLE001
-            outcome = retry.failure(claim.attempt, claim.requeues, options, error)
+            outcome = retry.failure(counted_attempts(claim), options, error)
             interrupted, deliberate, delay = False, False, None
         expected = deliberate or (interrupted and claim.interrupted)
         trace = None if expected else format_traceback(error, attempt.handler.function)

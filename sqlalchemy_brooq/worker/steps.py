@@ -2,7 +2,8 @@
 
 A sleep is a step whose value is its duration. It ends that long after its row was created, whatever happens to the
 attempt: after a crash, the next attempt sleeps for the time that remains. A wait is a sleep that its message ends
-early; see `worker.messages`.
+early; see `worker.messages`. `worker.steperrors` says which errors of steps are stored, and `db.sql.steps` lists the
+rows.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -21,12 +23,14 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn
 from sqlalchemy import Executable
 from sqlalchemy.exc import DBAPIError
 
+from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.db.connection import Rows, reconnect_delays
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, format_error, is_transient, sqlstate
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
-from sqlalchemy_brooq.db.sql.messages import load_messages, save_timeout, save_wait
-from sqlalchemy_brooq.db.sql.steps import load_steps, save_step
+from sqlalchemy_brooq.db.sql import messages as messages_sql
+from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, RECEIVED_PREFIX, delete_steps, load_steps, save_step
 from sqlalchemy_brooq.errors import (
+    Interruption,
     LeaseLost,
     LifecycleError,
     PayloadError,
@@ -35,18 +39,24 @@ from sqlalchemy_brooq.errors import (
     mark_misuse,
     message_timeout,
 )
-from sqlalchemy_brooq.models import validate_name
+from sqlalchemy_brooq.models import read_predecessors, validate_name
+from sqlalchemy_brooq.payload import StepCodec
 from sqlalchemy_brooq.states import JobState, Parent
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
+from sqlalchemy_brooq.util.signatures import result_annotation
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.eventloop import running_loop
+from sqlalchemy_brooq.worker.steperrors import StepErrors, encode_error, rebuild_error
 from sqlalchemy_brooq.worker.store import JobStore
 
 LOAD_STEPS: Final = load_steps()
-SAVE_STEP: Final = save_step()
-LOAD_MESSAGES: Final = load_messages()
-SAVE_WAIT: Final = save_wait()
-SAVE_TIMEOUT: Final = save_timeout()
+SAVE_STEP: Final = save_step(is_progress=True)
+SAVE_SLEEP: Final = save_step(is_progress=False)
+SAVE_ERROR: Final = save_step(is_progress=False)
+DELETE_ERRORS: Final = delete_steps()
+LOAD_MESSAGES: Final = messages_sql.load_messages()
+SAVE_WAIT: Final = messages_sql.save_wait()
+SAVE_TIMEOUT: Final = messages_sql.save_timeout()
 
 RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 
@@ -63,6 +73,13 @@ class _Key(NamedTuple):
 
     kind: Literal["step", "message"]
     name: str
+
+
+class _Message(NamedTuple):
+    """How a wait has ended."""
+
+    value: str | None
+    """The message as JSON text; ``None`` after a timeout."""
 
 
 class AttemptSteps:
@@ -90,14 +107,18 @@ class AttemptSteps:
         self._store = store
         self._encode = encode
         self._run_blocking = run_blocking
+        self._predecessors = read_predecessors(claim_state(self._claim).read_meta())
         self._stored: dict[str, Any] | None = None
         self._messages: dict[str, Any] | None = None
+        self._errors = StepErrors()
+        self._errors_lock = threading.Lock()  # held while errors are stored or forgotten
         self._used: set[_Key] = set()
         self._failed: set[_Key] = set()
         self._running: set[_Key] = set()
         self._deadlines: dict[_Key, datetime] = {}  # of the unfinished sleeps and waits
-        self._now = attempt.claim.claimed_at  # the latest reading of the database's clock
+        self._now = attempt.claim.claimed_at.astimezone(UTC)  # the latest reading of the database's clock
         self.suspended: Suspended | None = None
+        self.timeouts: list[BaseException] = []
 
     def parents(self) -> list[Parent]:
         """Implement `Claim.parents`."""
@@ -111,50 +132,87 @@ class AttemptSteps:
     def step(self, name: str, function: Callable[[], Any]) -> Any:
         """Implement `Claim.step`."""
         self._check_blocking("step")
-        with self._enter(name):
-            return self._store.decode((self._load().get(name) or self._save_result(name, function())).value)
+        with self._enter(name) as key:
+            self._save_errors(self._errors.unstored())
+            stored = self._load()
+            with self._errors.recording(key.name):
+                if key.name in stored:
+                    return self._load_result(key.name, function, stored[key.name])
+                self._raise_stored_error(key.name, stored)
+                return self._save_result(key.name, function, function())
 
     async def astep(self, name: str, function: Callable[[], Any]) -> Any:
         """Implement `Claim.astep`."""
-        with self._enter(name):
+        with self._enter(name) as key:
+            await self._asave_errors()
             stored = await self._run_blocking(self._load) if self._stored is None else self._stored
-            if (row := stored.get(name)) is None:
+            with self._errors.recording(key.name):
+                if key.name in stored:
+                    return self._load_result(key.name, function, stored[key.name])
+                self._raise_stored_error(key.name, stored)
                 result = function() if inspect.iscoroutinefunction(function) else await self._run_blocking(function)
                 if inspect.isawaitable(result):
                     result = await result
-                row = await self._run_blocking(partial(self._save_result, name, result))
-            return self._store.decode(row.value)
+                return await self._run_blocking(partial(self._save_result, key.name, function, result))
 
     def sleep(self, name: str, duration: DurationLike) -> None:
         """Implement `Claim.sleep`."""
         self._check_blocking("sleep")
         with self._enter(name) as key:
+            self._save_errors(self._errors.unstored())
             if self._update_sleep(key, duration):
                 self._suspend()
 
     async def asleep(self, name: str, duration: DurationLike) -> None:
         """Implement `Claim.asleep`."""
         with self._enter(name) as key:
+            await self._asave_errors()
             update = partial(self._update_sleep, key, duration)
             if not await self._run_blocking(update):
                 return
-        await self._suspend_after_steps(update)
+        await self._suspend_after_steps(key, update)
 
     def receive(self, name: str, duration: DurationLike) -> Any:
         """Implement `Claim.receive`."""
         self._check_blocking("receive")
         with self._enter(name, "message") as key:
-            if (message := self._find_message(key, duration)) is None:
+            self._save_errors(self._errors.unstored())
+            if (message := self._receive(key, duration)) is None:
                 self._suspend()
-        return self._deliver(message)
+        if message.value is None:
+            raise self._time_out(key)
+        return self._store.decode(message.value)
 
     async def areceive(self, name: str, duration: DurationLike) -> Any:
         """Implement `Claim.areceive`."""
         with self._enter(name, "message") as key:
-            message = await self._run_blocking(partial(self._find_message, key, duration))
+            await self._asave_errors()
+            message = await self._run_blocking(partial(self._receive, key, duration))
         if message is None:
-            await self._suspend_after_steps(partial(self._save_wait, key, timedelta(0)))
-        return self._deliver(message)
+            await self._suspend_after_steps(key, partial(self._save_wait, key, timedelta(0)))
+        if message.value is None:
+            timeout = self._time_out(key)
+            # If this makes the job dead, its replay has to restart the waits that are timing out beside it too.
+            while any(each.kind == "message" for each in self._running.copy()):  # noqa: ASYNC110 - in other threads
+                await asyncio.sleep(_POLL_INTERVAL)
+            raise timeout
+        return self._store.decode(message.value)
+
+    def forget_unhandled(self, error: BaseException) -> None:
+        """Delete the stored errors that the task has not handled after all, because its attempt ends with *error*.
+
+        If this fails, the next attempt raises such an error again, and forgets it then.
+        """
+        with self._errors_lock, suppress(Interruption, Exception):
+            claim_state(self._claim).closed = True  # tasks that the handler has left behind must not store them again
+            if names := self._errors.stored & self._errors.unhandled(error):
+                self._save("errors", self._store.execute, DELETE_ERRORS, steps=[ERROR_PREFIX + name for name in names])
+
+    async def aforget_unhandled(self, error: BaseException) -> None:
+        """`forget_unhandled` for an async handler."""
+        if self._errors.unhandled(error):
+            with suppress(asyncio.CancelledError):  # the interruption was meant for the handler, which has ended
+                await self._run_blocking(partial(self.forget_unhandled, error))
 
     def _check_blocking(self, method: str) -> None:
         if self._attempt.handler.is_async and running_loop() is not None:
@@ -174,6 +232,7 @@ class AttemptSteps:
             raise mark_misuse(LifecycleError(message), repeats=key not in self._failed)
         self._used.add(key)
         self._running.add(key)
+        self.timeouts = []
         token = _enclosing_steps.set((*_enclosing_steps.get(), key))
         try:
             yield key
@@ -184,15 +243,45 @@ class AttemptSteps:
             self._running.discard(key)
             _enclosing_steps.reset(token)
 
+    def _raise_stored_error(self, name: str, stored: Mapping[str, Any]) -> None:
+        if (row := stored.get(ERROR_PREFIX + name)) is not None:
+            self._errors.stored.add(name)
+            raise rebuild_error(row.value)
+
+    def _save_errors(self, errors: Mapping[str, Exception]) -> None:
+        for name, error in errors.items():
+            value = encode_error(error)
+            with self._errors_lock:
+                if name not in self._errors.stored and not claim_state(self._claim).closed:
+                    subject = f"the error of step {name!r}"
+                    self._save(subject, self._store.execute, SAVE_ERROR, step=ERROR_PREFIX + name, json=value)
+                    self._errors.stored.add(name)
+
+    async def _asave_errors(self) -> None:
+        if errors := self._errors.unstored():
+            await self._run_blocking(partial(self._save_errors, errors))
+
     def _update_sleep(self, key: _Key, duration: DurationLike) -> bool:
         """Start a sleep, or look up how much of it remains. Return whether the attempt has to end."""
         stored = self._load().get(key.name)
         if stored and not _time_left(stored):
             return False
         value = stored.value if stored else json.dumps({"sleep": _parse_duration(duration).total_seconds()})
-        row = self._save_step(key.name, value)
+        row = self._save(f"sleep {key.name!r}", self._store.execute, SAVE_SLEEP, step=key.name, json=value)
         self._set_deadline(key, row.now, _time_left(row))
         return True
+
+    def _receive(self, key: _Key, duration: DurationLike) -> _Message | None:
+        """Return how a wait has ended, or ``None`` if the attempt has to end. A message is stored like a result."""
+        received = self._load().get(RECEIVED_PREFIX + key.name)
+        if received is not None:
+            return _Message(received.value)
+        message = self._find_message(key, duration)
+        if message is None:
+            return None
+        if message.timed_out:
+            return _Message(None)
+        return _Message(self._save_progress(f"message {key.name!r}", RECEIVED_PREFIX + key.name, message.value).value)
 
     def _find_message(self, key: _Key, duration: DurationLike) -> Any:
         """Return the row of a message or of its timeout, or ``None`` if the attempt has to end."""
@@ -202,40 +291,61 @@ class AttemptSteps:
         if _is_decided(known):
             return known
         wait = self._save_wait(key, timeout)
+        is_due = wait.time_left <= timedelta(0)
+        has_open_sender = is_due and not self._close_predecessors(key)
         message = self._load_messages().get(key.name)  # from now on, the resolver wakes the job for a new one
         if _is_decided(message):
             return message
-        if wait.time_left > timedelta(0):
-            self._set_deadline(key, wait.now, wait.time_left)
-            return None
-        message = self._save(key, self._store.execute_unless_locked, SAVE_TIMEOUT, message=key.name)
-        if message is _LOCKED:
-            self._set_deadline(key, wait.now, _OPEN_SENDER_DELAY)
-            return None
-        return message
+        if is_due and not has_open_sender:
+            subject = f"the timeout of message {key.name!r}"
+            message = self._save(subject, self._store.execute_unless_locked, SAVE_TIMEOUT, message=key.name)
+            if message is not _LOCKED:
+                return message
+        self._set_deadline(key, wait.now, _OPEN_SENDER_DELAY if is_due else wait.time_left)
+        return None
+
+    def _close_predecessors(self, key: _Key) -> bool:
+        """Return False if an open transaction has sent the message to a job that this one continues."""
+        if not self._predecessors:
+            return True
+        parameters = {"message": key.name, "predecessors": self._predecessors}
+        close = partial(self._store.execute_unless_locked, messages_sql.close_predecessors(), **parameters)
+        return bool(self._retry(lambda: close() is not None))
 
     def _save_wait(self, key: _Key, timeout: timedelta) -> Any:
         """Start a wait unless it exists, and return its row."""
-        wait = self._save(key, self._store.execute, SAVE_WAIT, message=key.name, seconds=timeout.total_seconds())
+        subject = f"the wait for message {key.name!r}"
+        wait = self._save(subject, self._store.execute, SAVE_WAIT, message=key.name, seconds=timeout.total_seconds())
         self._now = wait.now.astimezone(UTC)
         return wait
 
-    def _deliver(self, message: Any) -> Any:
-        if message.timed_out:
-            raise message_timeout(message.name)
-        return self._store.decode(message.value)
+    def _time_out(self, key: _Key) -> TimeoutError:
+        error = message_timeout(key.name)
+        self.timeouts.append(error)
+        return error
 
     def _set_deadline(self, key: _Key, now: datetime, time_left: timedelta) -> None:
         self._now = now.astimezone(UTC)
         self._deadlines[key] = self._now + time_left
 
-    async def _suspend_after_steps(self, read_clock: Callable[[], object]) -> NoReturn:
-        """Let concurrent steps finish. They could not be stored once the attempt has ended, and would run again."""
+    async def _suspend_after_steps(self, key: _Key, read_clock: Callable[[], object]) -> NoReturn:
+        """Suspend the job once the rest of the task has come to a stop.
+
+        Concurrent steps could not be stored once the attempt has ended, and would run again. And after a step or a wait
+        has finished, the task may go on to another one, or cancel this one because the other has won a race.
+        """
         self._running.difference_update(_enclosing_steps.get())
-        if self._running:
-            while self._running:  # noqa: ASYNC110 - a step may run in another thread
+        try:
+            while True:
+                was_idle, started = not self._running, len(self._used)
                 await asyncio.sleep(_POLL_INTERVAL)
-            await self._run_blocking(read_clock)
+                if was_idle and len(self._used) == started:
+                    await self._run_blocking(read_clock)
+                    if len(self._used) == started:
+                        break
+        except asyncio.CancelledError:
+            self._deadlines.pop(key, None)
+            raise
         self._suspend()
 
     def _suspend(self) -> NoReturn:
@@ -247,7 +357,11 @@ class AttemptSteps:
     def _load_messages(self) -> dict[str, Any]:
         """Read the job's messages and waits, and return them by name."""
         rows = self._retry(partial(self._store.execute, LOAD_MESSAGES, job_id=self._claim.id))
-        messages = self._messages = {row.name: row for row in rows}
+        messages = {row.name: row for row in rows}
+        if self._predecessors:
+            load = partial(self._store.execute, messages_sql.inherited_messages(), predecessors=self._predecessors)
+            messages |= {row.name: row for row in self._retry(load) if not _is_decided(messages.get(row.name))}
+        self._messages = messages
         return messages
 
     def _load(self) -> dict[str, Any]:
@@ -257,29 +371,44 @@ class AttemptSteps:
             self._stored = {row.name: row for row in rows}
         return self._stored
 
-    def _save_result(self, name: str, result: Any) -> Any:
+    def _load_result(self, name: str, function: Callable[[], Any], row: Any) -> Any:
+        codec = StepCodec(result_annotation(function), self._encode, self._store.decode)
+        value, problem = codec.load(row.value)
+        if problem:
+            self._tracker.reporter.step_changed(self._claim, name, function, problem)
+        return value
+
+    def _save_result(self, name: str, function: Callable[[], Any], result: Any) -> Any:
+        """Store the *result* of a step, and return what later attempts will get."""
         if inspect.iscoroutine(result):
             result.close()
             raise mark_misuse(TypeError(f"the function of step {name!r} is async; use `await claim.astep()`"))
+        codec = StepCodec(result_annotation(function), self._encode, self._store.decode)
         try:
-            value = self._encode(result)
+            encoded = codec.dump(result)
         except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything
             raise _unstorable(name, error) from None
         try:
-            return self._save_step(name, value)
+            row = self._save_progress(f"step {name!r}", name, encoded)
         except DBAPIError as error:
             if (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise _unstorable(name, error) from None
             raise
+        value, problem = codec.load(row.value)
+        if problem := problem or codec.describe_change(result, value):
+            self._tracker.reporter.step_changed(self._claim, name, function, problem)
+        return value
 
-    def _save_step(self, name: str, value: str) -> Any:
-        return self._save(_Key("step", name), self._store.execute, SAVE_STEP, step=name, json=value)
+    def _save_progress(self, subject: str, name: str, value: str) -> Any:
+        row = self._save(subject, self._store.execute, SAVE_STEP, step=name, json=value)
+        claim_state(self._claim).has_progressed = True
+        return row
 
-    def _save(self, key: _Key, execute: Callable[..., Rows | None], statement: Executable, **parameters: Any) -> Any:
+    def _save(self, subject: str, execute: Callable[..., Rows | None], statement: Executable, **parameters: Any) -> Any:
         """Run a *statement* that has the fence, and return its row, or `_LOCKED` if *execute* returns ``None``."""
-        return self._retry(partial(self._try_save, key, partial(execute, statement, **parameters)))
+        return self._retry(partial(self._try_save, subject, partial(execute, statement, **parameters)))
 
-    def _try_save(self, key: _Key, write: Callable[..., Rows | None]) -> Any:
+    def _try_save(self, subject: str, write: Callable[..., Rows | None]) -> Any:
         """Like `_save`, but return ``None`` if another transaction has locked the job."""
         attempt, claim, lease = self._attempt, self._claim, self._store.lease.total_seconds()
         if not attempt.given_up:
@@ -287,12 +416,12 @@ class AttemptSteps:
             now = time.monotonic()
             if attempt.lease_end - now < lease / 2 and any(self._store.renew([claim])):
                 attempt.lease_end = now + lease
-            rows = write(id=claim.id, worker=self._tracker.worker, claimed_at=claim.claimed_at)
+            rows = write(held_id=claim.id, worker=self._tracker.worker, held_claimed_at=claim.claimed_at)
             row = _LOCKED if rows is None else next(iter(rows), None)
             if row is not None or any(self._store.still_held([claim])):
                 return row
         self._tracker.on_lease_lost(attempt)
-        raise claim.cause or LeaseLost(f"the attempt ended before {key.kind} {key.name!r} was stored")
+        raise claim.cause or LeaseLost(f"the attempt ended before {subject} was stored")
 
     def _retry(self, query: Callable[[], Any]) -> Any:
         """Call *query* until it returns a value or the handler is interrupted, so that an outage repeats no step."""
@@ -345,5 +474,5 @@ def _parse_duration(duration: DurationLike) -> timedelta:
 
 
 def _time_left(row: Any) -> timedelta:
-    elapsed: timedelta = row.now - row.created_at
+    elapsed: timedelta = row.now.astimezone(UTC) - row.created_at.astimezone(UTC)  # not in local time
     return max(timedelta(seconds=json.loads(row.value)["sleep"]) - elapsed, timedelta(0))

@@ -142,6 +142,7 @@ class ReapedJob(NamedTuple):
     id: UUID
     topic: str
     attempts: int
+    requeues: int
     state: JobState
     worker: str | None = None
     """The worker whose lease expired."""
@@ -540,7 +541,10 @@ def _is_plain_success(outcome: Outcome) -> bool:
 
 
 def _reaped_jobs(rows: Rows) -> list[ReapedJob]:
-    return [ReapedJob(id_, topic, attempts, JobState(state), *owner) for id_, topic, attempts, state, *owner in rows]
+    return [
+        ReapedJob(id_, topic, attempts, requeues, JobState(state), *owner)
+        for id_, topic, attempts, requeues, state, *owner in rows
+    ]
 
 
 def _stored_traceback(outcome: Outcome) -> str | None:

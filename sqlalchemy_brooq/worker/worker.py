@@ -7,8 +7,9 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.config import Config
@@ -16,13 +17,13 @@ from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, Shutdown
+from sqlalchemy_brooq.outcomes import RELEASED
 from sqlalchemy_brooq.schedules import Declaration
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import describe_topics, forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.autostop import AutoStop, RunOptions
 from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
@@ -41,6 +42,7 @@ from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
 from sqlalchemy_brooq.worker.service import SHARED, Service, ServiceConnection, ServiceHealth, WorkerConnections
+from sqlalchemy_brooq.worker.slotmonitor import SlotMonitor
 from sqlalchemy_brooq.worker.store import JobStore, min_batch_size
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
@@ -108,6 +110,7 @@ class Worker:
         wakeups = DispatcherWakeups(dispatcher_count, min_batch_size(capacity))
         self._resolver_wakeup = Wakeup()
         limited = LimitedTopics(LimitedTopic(name, handler.options) for name, handler in handlers.items())
+        self._limited = limited
         self._tracker = AttemptTracker(self.name, EventReporter(metrics), wakeups, self._resolver_wakeup, limited)
 
         serializer = json_serializer(self._engine.dialect)
@@ -160,6 +163,7 @@ class Worker:
             Retention(maintenance, config, self._count_deleted, temporary_connection=temporary),
             Sampler(maintenance, self._metrics.samples, temporary_connection=temporary),
             self._presence,
+            SlotMonitor(self._store(SHARED), self._executor, self._handlers, self._limited),
             Listener(connections, config, group, heartbeat.wake),
             self._autostop,
             *dispatchers,  # last, so that no job has been claimed if another service fails to start
@@ -187,8 +191,13 @@ class Worker:
             raise
         self._log(LogEvent.WORKER_STARTED, f"serves {describe_topics(self._handlers)}")
 
-    def stop(self) -> StopReport:
-        """Stop claiming, drain the handlers, write the remaining outcomes and stop all services."""
+    def stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport:
+        """Stop claiming, drain the handlers, write the remaining outcomes and stop all services.
+
+        Args:
+            schedule_exit: Makes sure that the process ends, and returns the time after which it will have ended. It is
+                called if handlers ignore the shutdown. Without it, their jobs are left to their leases.
+        """
         running = self._executor.running()
         hung = [attempt for attempt in running if attempt.hung]
         summary = pluralize(len(running), "running handler") + (f", {len(hung)} of them hung" if hung else "")
@@ -202,9 +211,12 @@ class Worker:
                 self._executor.prepare_for_kill()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
         finally:  # a KeyboardInterrupt must not leave the services running
+            time_to_exit = self._autostop.time_to_kill()
+            if schedule_exit and not all(attempt.given_up for attempt in self._executor.running()):
+                time_to_exit = schedule_exit()
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
-            self._fail_hung(hung)
-            self._abandon()
+            self._fail_hung(hung, time_to_exit)
+            self._abandon(time_to_exit)
             abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
             unwritten = self._flush()
             self._presence.withdraw()
@@ -240,8 +252,12 @@ class Worker:
         services = tuple(service.health() for service in self._services.values() if service.essential)
         running, slots = self._executor.running(), self._config.workers
         hung = sum(attempt.hung for attempt in running)
-        healthy = all(service.healthy for service in services) and hung < slots and self._executor.healthy
+        healthy = all(service.healthy for service in services) and not self.is_hung() and self._executor.healthy
         return Health(healthy, self.name, len(self._tracker), slots, hung, services, len(running))
+
+    def is_hung(self) -> bool:
+        """Return whether all slots are occupied by hung handlers whose results will be ignored."""
+        return sum(attempt.hung and attempt.given_up for attempt in self._executor.running()) >= self._config.workers
 
     def check_can_recover(self) -> None:
         """Raise `LifecycleError` if the worker cannot work, and is unlikely to recover without a restart."""
@@ -274,7 +290,7 @@ class Worker:
             self._dispatchers.wakeups.wake()
         return any(left)
 
-    def _fail_hung(self, hung: Iterable[Attempt]) -> None:
+    def _fail_hung(self, hung: Iterable[Attempt], time_to_exit: timedelta | None) -> None:
         """Fail the hung attempts that are still running.
 
         If its lease expired instead, such a job would never use up its attempts and would hang worker after worker.
@@ -282,22 +298,22 @@ class Worker:
         cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
         for attempt in hung:
             if attempt.give_up(cause):
-                self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
+                self._tracker.fail(attempt, cause, time_to_exit)
 
-    def _abandon(self) -> None:
-        """Stop renewing the leases of handlers that ignore the shutdown, or requeue their jobs if a kill follows."""
+    def _abandon(self, time_to_exit: timedelta | None) -> None:
+        """Release the jobs of handlers that ignore the shutdown: after the exit if one follows, else by their lease."""
         cause = Shutdown("the worker stopped without waiting for this handler")
         abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
         for attempt in self._executor.running():
             if attempt.given_up:
                 attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
-        if (delay := self._autostop.time_to_kill()) is not None:
-            for attempt in abandoned:
-                self._tracker.settle(attempt, retry.snooze(delay))
-            return
-        self._dispatchers.abandon(abandoned)
         for attempt in abandoned:
-            self._tracker.reporter.abandoned(attempt.claim)
+            self._tracker.reporter.abandoned(attempt.claim, time_to_exit)
+        if time_to_exit is None:
+            self._dispatchers.abandon(abandoned)
+            return
+        for attempt in abandoned:
+            self._tracker.settle(attempt, replace(RELEASED, delay=time_to_exit, abandoned=True))
 
     def _flush(self) -> int:
         """Wait for the dispatchers to finish, and return the number of outcomes that were not written in time."""
@@ -333,7 +349,8 @@ class StopReport:
     abandoned: int
     """The number of handlers that were still running, including those that had timed out or lost their lease.
 
-    Jobs that they still held run again once their leases expire. The attempt of a hung handler counts as failed.
+    Jobs that they still held run again, at the latest once their leases expire. The attempt of a hung handler counts
+    as failed.
     """
     unwritten: int
     """The number of outcomes that could not be written in time. These jobs run again."""
@@ -351,7 +368,7 @@ class Health:
     """The health of a worker, as reported by ``/healthz``."""
 
     healthy: bool
-    """Whether all services are healthy and at least one slot is not occupied by a hung handler."""
+    """Whether all services are healthy and not all slots have a hung handler whose result will be ignored."""
     worker: str
     """The worker's name, as stored in ``locked_by``."""
     leases: int

@@ -65,7 +65,7 @@ def test_backoff_is_jittered() -> None:
 
 @given(numbers, st.integers(min_value=0, max_value=100), st.integers(min_value=1, max_value=1000))
 def test_job_is_dead_when_failures_reach_max_attempts(attempts: int, requeues: int, limit: int) -> None:
-    outcome = retry.decide(attempts, requeues, options(max_attempts=limit), ValueError("no"))
+    outcome = retry.decide(attempts - requeues, options(max_attempts=limit), ValueError("no"))
 
     assert outcome is not None
     assert (outcome.event is Event.DEAD) == (attempts - requeues >= limit)
@@ -74,7 +74,7 @@ def test_job_is_dead_when_failures_reach_max_attempts(attempts: int, requeues: i
 
 @given(numbers)
 def test_preserved_attempt_is_never_dead(attempts: int) -> None:
-    outcome = retry.decide(attempts, 0, options(max_attempts=1), brooq.PreserveAttempt("later"))
+    outcome = retry.decide(attempts, options(max_attempts=1), brooq.PreserveAttempt("later"))
 
     assert outcome is not None
     assert (outcome.event, outcome.refund) == (Event.FAILED, True)
@@ -82,7 +82,7 @@ def test_preserved_attempt_is_never_dead(attempts: int) -> None:
 
 @pytest.mark.parametrize(("attempts", "requeues", "full"), [(1, 0, 1), (3, 0, 4), (3, 2, 1), (5, 2, 4), (9, 0, 60)])
 def test_preserved_attempt_backoff_ignores_requeues(attempts: int, requeues: int, full: int) -> None:
-    outcome = retry.decide(attempts, requeues, options(), brooq.PreserveAttempt("the shop is closed"))
+    outcome = retry.decide(attempts - requeues, options(), brooq.PreserveAttempt("the shop is closed"))
 
     assert outcome is not None
     assert outcome.delay is not None
@@ -91,7 +91,7 @@ def test_preserved_attempt_backoff_ignores_requeues(attempts: int, requeues: int
 
 
 def test_cancel_job_records_reason() -> None:
-    outcome = retry.decide(1, 0, options(), brooq.CancelJob("the order was withdrawn"))
+    outcome = retry.decide(1, options(), brooq.CancelJob("the order was withdrawn"))
 
     assert outcome == Outcome(Event.CANCELED, error="CancelJob: the order was withdrawn")
 
@@ -99,7 +99,7 @@ def test_cancel_job_records_reason() -> None:
 def test_retry_later_is_capped_and_dead_on_last_attempt() -> None:
     signal = brooq.RetryLater(timedelta(hours=1))
 
-    first, last = retry.decide(1, 0, options(), signal), retry.decide(3, 0, options(), signal)
+    first, last = retry.decide(1, options(), signal), retry.decide(3, options(), signal)
 
     assert first is not None
     assert first.delay == timedelta(minutes=1)
@@ -116,7 +116,7 @@ def chained(signal: BaseException) -> BaseException:
 @pytest.mark.parametrize("wrap", [lambda s: s, chained, lambda s: ExceptionGroup("many", [ValueError("x"), s])])
 def test_signals_are_found_through_causes_and_groups(wrap: object) -> None:
     assert callable(wrap)
-    canceled = retry.decide(1, 0, options(), wrap(brooq.CancelJob("off")))
+    canceled = retry.decide(1, options(), wrap(brooq.CancelJob("off")))
     assert canceled is not None
     assert canceled.event is Event.CANCELED
     assert brooq.delay_of(wrap(brooq.RetryLater(timedelta(seconds=3)))) == timedelta(seconds=3)
@@ -139,7 +139,7 @@ def test_cyclic_exception_chain_terminates() -> None:
 )
 def test_interruption_cause_decides_outcome(cause: brooq.Interruption, event: Event) -> None:
     for error in (cause, asyncio.CancelledError()):
-        outcome = retry.decide(1, 0, options(), error, cause)
+        outcome = retry.decide(1, options(), error, cause)
         assert outcome is not None
         assert outcome.event is event
 
@@ -147,7 +147,7 @@ def test_interruption_cause_decides_outcome(cause: brooq.Interruption, event: Ev
 def test_shutdown_refunds_attempt_without_error() -> None:
     cause = brooq.Shutdown("s")
 
-    assert retry.decide(1, 0, options(), cause, cause) == Outcome(Event.REQUEUED, refund=True)
+    assert retry.decide(1, options(), cause, cause) == Outcome(Event.REQUEUED, refund=True)
 
 
 def test_group_is_interruption_only_if_all_members_are() -> None:
@@ -155,7 +155,7 @@ def test_group_is_interruption_only_if_all_members_are() -> None:
     interruptions = BaseExceptionGroup("all", [cause, asyncio.CancelledError()])
     mixed = BaseExceptionGroup("some", [cause, ValueError("own")])
 
-    requeued, failed = retry.decide(1, 0, options(), interruptions, cause), retry.decide(1, 0, options(), mixed, cause)
+    requeued, failed = retry.decide(1, options(), interruptions, cause), retry.decide(1, options(), mixed, cause)
 
     assert requeued is not None
     assert requeued.event is Event.REQUEUED
@@ -166,18 +166,18 @@ def test_group_is_interruption_only_if_all_members_are() -> None:
 def test_lost_lease_has_no_outcome() -> None:
     cause = brooq.LeaseLost("gone")
 
-    assert retry.decide(1, 0, options(), cause, cause) is None
+    assert retry.decide(1, options(), cause, cause) is None
 
 
 def test_other_exception_after_interruption_is_failure() -> None:
-    outcome = retry.decide(1, 0, options(), ValueError("own"), brooq.Shutdown("s"))
+    outcome = retry.decide(1, options(), ValueError("own"), brooq.Shutdown("s"))
 
     assert outcome is not None
     assert (outcome.event, outcome.error) == (Event.FAILED, "ValueError: own")
 
 
 def test_cancellation_without_cause_is_failure() -> None:
-    outcome = retry.decide(1, 0, options(), asyncio.CancelledError())
+    outcome = retry.decide(1, options(), asyncio.CancelledError())
 
     assert outcome is not None
     assert (outcome.event, outcome.error) == (Event.FAILED, "CancelledError")
@@ -228,13 +228,13 @@ def test_invalid_payload_is_dead_only_with_on_invalid(attempts: int, requeues: i
     error = brooq.PayloadMismatch("number: missing", "total: missing")
     limit = 2**31 - 1
 
-    retried = retry.decide(attempts, requeues, options(max_attempts=limit), error)
-    dead = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), error)
+    retried = retry.decide(attempts - requeues, options(max_attempts=limit), error)
+    dead = retry.decide(attempts - requeues, options(max_attempts=limit, on_invalid="dead"), error)
 
     assert error.problems == ("number: missing", "total: missing")
     assert (retried.event, dead.event) == (Event.FAILED, Event.DEAD)  # type: ignore[union-attr]
     assert dead.error == "PayloadMismatch: number: missing; total: missing"  # type: ignore[union-attr]
-    other = retry.decide(attempts, requeues, options(max_attempts=limit, on_invalid="dead"), ValueError("no"))
+    other = retry.decide(attempts - requeues, options(max_attempts=limit, on_invalid="dead"), ValueError("no"))
     assert other is not None
     assert other.event is Event.FAILED
 
@@ -246,7 +246,7 @@ def test_signal_takes_precedence_over_invalid_payload(signal: brooq.Signal) -> N
     error = brooq.PayloadMismatch("number: missing")
     error.__cause__ = signal
 
-    outcome = retry.decide(1, 0, options(on_invalid="dead"), error)
+    outcome = retry.decide(1, options(on_invalid="dead"), error)
 
     assert outcome is not None
     assert outcome.event is not Event.DEAD

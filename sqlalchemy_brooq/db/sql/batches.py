@@ -14,18 +14,13 @@ from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,
     WORKER,
     AnySelect,
-    among,
     entering,
     held,
-    in_array,
-    job_column,
-    materialized,
     skip_locked,
-    state_literal,
 )
-from sqlalchemy_brooq.db.sql.dependencies import COPIES
+from sqlalchemy_brooq.db.sql.steps import renewed_attempts
 from sqlalchemy_brooq.models import JOB, STEP
-from sqlalchemy_brooq.states import Event, JobState
+from sqlalchemy_brooq.states import Event
 
 _NAME: Final = literal_column("''", Text())  # no step can have it
 IS_CURSOR: Final = STEP.c.name == _NAME
@@ -55,8 +50,7 @@ def requeue_for_next_batch() -> Executable:
         .where(skip_locked(fence))
         .values(
             state=entering(Event.REQUEUED),
-            attempts=0,
-            requeues=0,
+            **renewed_attempts(is_running=False),
             available_at=ended_at,
             locked_by=null(),
             locked_until=null(),
@@ -64,19 +58,3 @@ def requeue_for_next_batch() -> Executable:
             updated_at=ended_at,
         )
     )
-
-
-def with_copied_cursors(new_jobs: AnySelect) -> Executable:
-    """Make *new_jobs*, which inserts `COPIES` and selects their ``id``, also copy the cursors of unsuccessful jobs.
-
-    With two statements in autocommit mode, a worker could claim a copy before it has its cursor, and start over.
-    """
-    cursors = select(COPIES.c.id, STEP.c.name, STEP.c.value).where(
-        IS_CURSOR,
-        STEP.c.job_id == COPIES.c.job_id,
-        in_array(STEP.c.job_id, select(COPIES.c.job_id).correlate(None)),
-        among(COPIES.c.id, select(new_jobs.selected_columns.id)),
-        job_column("state", STEP.c.job_id) != state_literal(JobState.DONE),
-    )
-    copied = insert(STEP).from_select(["job_id", "name", "value"], materialized(cursors))
-    return new_jobs.add_cte(copied.cte("cursors"))

@@ -242,6 +242,14 @@ def first_rows(rows: AnySelect, count: int) -> AnySelect:
     return select(rows.limit(select(limit).scalar_subquery()).correlate_except(JOB).subquery()).limit(limit)
 
 
+def distinct_topics(indexed: ColumnElement[bool], name: str = "topics") -> CTE:
+    """Return the topics in the partial index with the predicate *indexed*, and then a NULL, with one lookup each."""
+    first = select(JOB.c.topic).where(indexed).order_by(JOB.c.topic).limit(literal_column("1"))
+    topics = select(first.scalar_subquery().label("topic")).cte(name, recursive=True)
+    following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
+    return topics.union_all(select(following).where(topics.c.topic.is_not(None)))
+
+
 def to_seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
     """Convert an interval to seconds, or a timestamp to Unix seconds."""
     return func.date_part(literal_column("'epoch'"), time, type_=Double)
@@ -257,9 +265,9 @@ def blocked() -> ColumnElement[bool]:
     return and_(JOB.c.waits_for.is_not(None), ~in_states(TERMINAL))
 
 
-def holds_unique_key() -> ColumnElement[bool]:
+def holds_unique_key(job: FromClause = JOB) -> ColumnElement[bool]:
     """Match unfinished jobs with a unique key, using the predicate of the ``job_unique`` index and of no other."""
-    return and_(JOB.c.unique_key.is_not(None), ~in_states(TERMINAL))
+    return and_(job.c.unique_key.is_not(None), ~in_states(TERMINAL, job))
 
 
 def needs_hook() -> ColumnElement[bool]:
@@ -277,10 +285,10 @@ def state_literal(state: JobState) -> ColumnClause[str]:
     return literal_column(f"'{state}'")
 
 
-def in_states(states: Iterable[JobState]) -> ColumnElement[bool]:
+def in_states(states: Iterable[JobState], job: FromClause = JOB) -> ColumnElement[bool]:
     """Match jobs in *states*, listed in the same order as in the index predicates."""
     selected = frozenset(states)
-    return JOB.c.state.in_([state_literal(state) for state in JobState if state in selected])
+    return job.c.state.in_([state_literal(state) for state in JobState if state in selected])
 
 
 def leaving(event: Event) -> ColumnElement[bool]:

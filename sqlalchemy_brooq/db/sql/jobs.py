@@ -1,4 +1,4 @@
-"""Statements that search for jobs, and that cancel or replay them in batches."""
+"""Statements that search for jobs, and that cancel or retry them in batches."""
 
 from __future__ import annotations
 
@@ -9,20 +9,19 @@ from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
 from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
-from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
+from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Double, Interval, Text
 
-from sqlalchemy_brooq.db.sql.batches import IS_CURSOR, with_copied_cursors
+from sqlalchemy_brooq.db.sql.batches import IS_CURSOR
 from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
     TIMESTAMP,
     AnySelect,
-    attribution,
     blocked,
     cancel_attributed,
     clamp_nullable,
     clamp_timestamp,
+    distinct_topics,
     has_unused_hook,
     holds_unique_key,
     in_array,
@@ -30,26 +29,24 @@ from sqlalchemy_brooq.db.sql.common import (
     job_column,
     json_object,
     leased,
-    materialized,
     result_dropped,
     skip_locked,
     to_seconds,
     update_keeping_timestamp,
 )
-from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
+from sqlalchemy_brooq.db.sql.dependencies import failure
 from sqlalchemy_brooq.db.sql.messages import messages_and_waits
+from sqlalchemy_brooq.db.sql.replays import IS_CLEARED, IS_REPLAY, REPLAY, has_replay, predecessors
+from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, RECEIVED_PREFIX
 from sqlalchemy_brooq.db.sql.workers import worker_gone
-from sqlalchemy_brooq.models import CONFLICT_COLUMNS, DEPENDENCY, JOB, OPTION_COLUMNS, STEP
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, OPTION_COLUMNS, STEP
 from sqlalchemy_brooq.states import (
     CANCEL_ATTRIBUTION,
     CANCELABLE,
     CLAIMABLE,
     HELD,
     HOOK_FOR,
-    INHERITED_META,
-    PAYLOAD_CLEARED,
     REPLAY_ATTRIBUTION,
-    REPLAY_KEY_PREFIX,
     TERMINAL,
     JobState,
 )
@@ -75,9 +72,6 @@ TOO_LARGE: Final = '"(too large to show here)"'
 SLEEP_PATTERN: Final = r'^\{"sleep": ([0-9]{1,10}\.[0-9]+)\}$'
 """Matches the value of a step that is a sleep, in Python and in SQL. The group is the duration in seconds."""
 
-IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(None)
-"""Matches jobs that cannot be replayed, because their payload was removed."""
-
 SHOWN_OPTIONS: Final = tuple(name for name in OPTION_COLUMNS if name not in PRIVATE_FIELDS.values())
 """The columns that the details of a job add for its options."""
 
@@ -86,21 +80,8 @@ _SEARCHED_KEYS: Final[Mapping[str, ColumnElement[bool]]] = {
     "unique_key": holds_unique_key(),
 }
 """The columns in which `match_topics` looks for a key, with the predicates of their indexes."""
-_COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in CONFLICT_COLUMNS))
-_COPIED_META: Final = (*INHERITED_META, HOOK_FOR)
 _STARTS_HOOK: Final = and_(has_unused_hook(), ~in_states(TERMINAL)).label("starts_hook")
 """Whether canceling the job would start a hook."""
-_REPLAY: Final = JOB.alias("replay")
-_REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
-_IS_REPLAY: Final = and_(_REPLAY.c.topic == JOB.c.topic, _REPLAY.c.idempotency_key == _REPLAY_KEY)
-
-
-def distinct_topics(indexed: ColumnElement[bool], name: str = "topics") -> CTE:
-    """Return the topics in the partial index with the predicate *indexed*, and then a NULL, with one lookup each."""
-    first = select(JOB.c.topic).where(indexed).order_by(JOB.c.topic).limit(literal_column("1"))
-    topics = select(first.scalar_subquery().label("topic")).cte(name, recursive=True)
-    following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
-    return topics.union_all(select(following).where(topics.c.topic.is_not(None)))
 
 
 def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
@@ -161,11 +142,6 @@ def error_type() -> ColumnElement[str]:
     return func.btrim(func.split_part(first_line, ":", 1))
 
 
-def has_replay() -> ColumnElement[bool]:
-    """Match jobs that have been replayed."""
-    return exists().where(_IS_REPLAY).correlate(JOB)
-
-
 def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None = None) -> AnySelect:
     """Select a job with its optional columns, its metadata, its replay and its hook."""
     meta = ("chained_by", "replays", "schedule", "scheduled_at", HOOK_FOR)
@@ -173,7 +149,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
     documents |= {
         "canceled": JOB.c.meta[CANCEL_ATTRIBUTION],
         "enqueued": JOB.c.meta[REPLAY_ATTRIBUTION],
-        "replayed": _REPLAY.c.meta[REPLAY_ATTRIBUTION],
+        "replayed": REPLAY.c.meta[REPLAY_ATTRIBUTION],
     }
     # The rest of the cursor is a key from the application's table, which no mask would match.
     batches = json_object(count=STEP.c.value["batches"], rows=STEP.c.value["rows"])
@@ -185,19 +161,32 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         .add_columns(cast(JOB.c.receiving, Text).label("receiving"), is_sleeping().label("is_sleeping"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
+        .add_columns(predecessors()[-1].astext.label("continues"), predecessors()[0].astext.label("original_id"))
         .add_columns(counts.scalar_subquery().label("batch_counts"))
         .add_columns(JOB.c.hook_id, job_column("state", JOB.c.hook_id).label("hook_state"))
-        .outerjoin_from(JOB, _REPLAY, _IS_REPLAY)
+        .outerjoin_from(JOB, REPLAY, IS_REPLAY)
         .where(JOB.c.id == job_id)
     )
 
 
 def latest_steps(job_id: UUID, limit: int) -> AnySelect:
-    """Select a job's steps, newest first: (name, created_at, value, total). ``total`` is the number of all steps."""
-    steps = select(STEP, func.count().over().label("total")).where(STEP.c.job_id == job_id, ~IS_CURSOR)
+    """Select a job's steps, newest first: (name, created_at, value, error, total), where ``total`` counts them all.
+
+    A step has either a ``value`` or the text of a stored ``error``.
+    """
+    is_error = STEP.c.name.startswith(ERROR_PREFIX)
+    name = case((is_error, func.substr(STEP.c.name, len(ERROR_PREFIX) + 1)), else_=STEP.c.name)
+    result = STEP.alias("result")
+    has_result = and_(is_error, exists().where(result.c.job_id == job_id, result.c.name == name))
+    columns = name.label("name"), STEP.c.created_at, STEP.c.value, is_error.label("is_error")
+    steps = select(*columns, func.count().over().label("total")).where(
+        STEP.c.job_id == job_id, ~IS_CURSOR, ~STEP.c.name.startswith(RECEIVED_PREFIX), ~has_result
+    )
     step = steps.order_by(STEP.c.created_at.desc(), STEP.c.name).limit(limit).subquery().c
-    value = _json_text(step.value, MAX_LISTED_BYTES)
-    return select(step.name, clamp_timestamp(step.created_at), value, step.total).order_by(step.created_at.desc())
+    value = case((~step.is_error, _json_text(step.value, MAX_LISTED_BYTES))).label("value")
+    error = case((step.is_error, step.value["error"].astext)).label("error")
+    created_at = clamp_timestamp(step.created_at).label("created_at")
+    return select(step.name, created_at, value, error, step.total).order_by(step.created_at.desc())
 
 
 def latest_messages(job_id: UUID, limit: int) -> AnySelect:
@@ -316,31 +305,16 @@ def cancel_batch(states: Iterable[JobState]) -> Executable:
 
 
 @cache
-def replay_batch() -> Executable:
-    """Insert the `COPIES` of finished jobs, with their parents and cursors; returns (id, topic, waits_for).
-
-    Jobs that have a replay, a cleared payload or a failed parent are skipped. The payload is copied on the server,
-    because decoding it in Python could change a number. The other parameters are ``by`` and ``reason``.
-    """
-    copied = {key: JOB.c.meta[key] for key in _COPIED_META}
-    meta = json_object(replays=JOB.c.id, **copied, **{REPLAY_ATTRIBUTION: attribution()})
-    values: dict[str, Any] = {"id": COPIES.c.id, "idempotency_key": _REPLAY_KEY, "meta": func.jsonb_strip_nulls(meta)}
-    values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
-    # With fifo, the copy must follow the jobs that this transaction has already enqueued.
-    is_plain = and_(JOB.c.concurrency_key.is_(None), ~has_children())
-    created_at = case((is_plain, func.now()), else_=func.statement_timestamp())
-    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values()
-    is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
-    rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
-    replays = insert(JOB).from_select(list(values), materialized(rows), include_defaults=False).on_conflict_do_nothing()
-    return with_copied_cursors(with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for"])))
-
-
-@cache
 def job_statuses() -> AnySelect:
-    """Select (id, topic, state, replay_id, is_cleared, failure) of the jobs in the array ``job_id``."""
-    obstacles = _REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"), failure().label("failure")
-    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, _REPLAY, _IS_REPLAY).where(IN_BATCH)
+    """Select (id, topic, state, replay_id, is_cleared, failure, holder_id) of the jobs in the array ``job_id``.
+
+    ``holder_id`` is the unfinished job that has the same unique key.
+    """
+    holder = JOB.alias("holder")
+    has_key = holder.c.topic == JOB.c.topic, holder.c.unique_key == JOB.c.unique_key, holds_unique_key(holder)
+    holder_id = select(holder.c.id).where(*has_key).limit(literal_column("1")).scalar_subquery().label("holder_id")
+    obstacles = REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"), failure().label("failure"), holder_id
+    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, REPLAY, IS_REPLAY).where(IN_BATCH)
 
 
 def is_worker_gone(job_id: UUID) -> AnySelect:
@@ -354,7 +328,7 @@ def _list_jobs(private: Collection[str]) -> AnySelect:
 
 def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelect:
     timestamps = JOB.c["available_at", "claimed_at", "locked_until", "created_at", "updated_at"]
-    replay = select(_REPLAY.c.id, _REPLAY.c.state).where(_IS_REPLAY).limit(1).correlate(JOB).lateral()
+    replay = select(REPLAY.c.id, REPLAY.c.state).where(IS_REPLAY).limit(1).correlate(JOB).lateral()
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
         *(clamp_nullable(column).label(column.name) for column in timestamps),

@@ -37,7 +37,7 @@ from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import Event
 
-REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.state)
+REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.requeues, JOB.c.state)
 """The columns returned for a requeued or expired job."""
 ONE_JOB: Final = JOB.c.id == JOB_ID
 """Restricts `reap` or `cancel_expired` to the job ``job_id``."""

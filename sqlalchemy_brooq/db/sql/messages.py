@@ -5,7 +5,21 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import and_, bindparam, cast, exists, func, literal_column, null, or_, select, true, tuple_, update
+from sqlalchemy import (
+    and_,
+    any_,
+    bindparam,
+    cast,
+    exists,
+    func,
+    literal_column,
+    null,
+    or_,
+    select,
+    true,
+    tuple_,
+    update,
+)
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
 from sqlalchemy.types import Double, Integer, Text, Uuid
@@ -26,9 +40,12 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.steps import while_held
 from sqlalchemy_brooq.models import JOB, MESSAGE, WAIT
-from sqlalchemy_brooq.states import TERMINAL, JobState
+from sqlalchemy_brooq.states import TERMINAL, UNSUCCESSFUL, JobState
 
 _NAME: Final = bindparam("message", type_=Text)
+_PREDECESSORS: Final = bindparam("predecessors", type_=UUID_ARRAY)
+_CLOSED: Final = literal_column("""'"replayed"'::jsonb""", JSONB)
+"""The value of the timeouts that `close_predecessors` inserts. The job has never seen them, so they are not shown."""
 _KEY: Final = MESSAGE.c.job_id, MESSAGE.c.name
 _DUE_ORDER: Final = MESSAGE.c.name, MESSAGE.c.job_id
 _GIVEN: Final = select(unnest_params("message", {"job_id": UUID_ARRAY, "name": TEXT_ARRAY})).cte("given")
@@ -41,15 +58,31 @@ _GIVEN: Final = select(unnest_params("message", {"job_id": UUID_ARRAY, "name": T
 def send() -> AnySelect:
     """Store the message ``message`` with the JSON text ``json`` for the job ``job_id``, without locking the job.
 
-    Selects whether it was stored, or no row if the job does not exist.
+    It is not stored if that job has this message or its timeout, or if a job in the array ``predecessors`` has the
+    message. Selects whether it was stored, or no row if the job has ended or does not exist.
     """
     # With REPEATABLE READ, ON CONFLICT alone would fail once the resolver has updated the existing message.
     existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == JOB_ID, MESSAGE.c.name == _NAME)
+    inherited = inherited_messages().where(MESSAGE.c.name == _NAME)
+    is_open = JOB.c.id == JOB_ID, ~in_states(TERMINAL)
     row = select(JOB.c.id, _NAME, cast(bindparam("json", type_=Text), JSONB))
-    row = row.where(JOB.c.id == JOB_ID, ~in_states(TERMINAL), ~existing.exists())
+    row = row.where(*is_open, ~existing.exists(), ~inherited.exists())
     message = insert(MESSAGE).from_select(["job_id", "name", "value"], materialized(row)).on_conflict_do_nothing()
     stored = message.returning(MESSAGE.c.name).cte("stored")
-    return select(exists(stored.select())).where(JOB.c.id == JOB_ID)
+    return select(exists(stored.select())).where(*is_open)
+
+
+@cache
+def close_predecessors() -> Executable:
+    """Keep the jobs in the array ``predecessors`` from getting the message ``message`` in the future.
+
+    This waits for the open transactions that have sent it to one of them. Afterwards, `inherited_messages` is final.
+    """
+    job_id = func.unnest(_PREDECESSORS).column_valued("id")
+    existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == job_id, MESSAGE.c.name == _NAME)
+    rows = select(job_id, _NAME, _CLOSED, true(), true()).where(~existing.exists())
+    closed = insert(MESSAGE).from_select(["job_id", "name", "value", "timed_out", "resolved"], materialized(rows))
+    return closed.on_conflict_do_nothing().returning(MESSAGE.c.job_id)
 
 
 # Receiving
@@ -60,7 +93,8 @@ def messages_and_waits(job_id: Any = JOB_ID) -> AnySelect:
 
     Without a message, only ``name`` and ``expires_at`` are set.
     """
-    message = select(MESSAGE).where(MESSAGE.c.job_id == job_id).subquery("message")
+    is_closed = and_(MESSAGE.c.timed_out, MESSAGE.c.value == _CLOSED)
+    message = select(MESSAGE).where(MESSAGE.c.job_id == job_id, ~is_closed).subquery("message")
     wait = select(WAIT).where(WAIT.c.job_id == job_id).subquery("wait")
     name = func.coalesce(message.c.name, wait.c.name).label("name")
     columns = name, *message.c["value", "timed_out", "created_at"], wait.c.expires_at
@@ -71,6 +105,13 @@ def load_messages() -> Executable:
     """Select (name, value, timed_out) of the `messages_and_waits` of the job ``job_id``. The value is JSON text."""
     row = messages_and_waits().subquery().c
     return select(row.name, cast(row.value, Text).label("value"), row.timed_out)
+
+
+@cache
+def inherited_messages() -> AnySelect:
+    """Select the messages of the jobs in the array ``predecessors``, as `load_messages` does, without the timeouts."""
+    messages = select(MESSAGE.c.name, cast(MESSAGE.c.value, Text).label("value"), MESSAGE.c.timed_out)
+    return messages.where(MESSAGE.c.job_id == any_(_PREDECESSORS), ~MESSAGE.c.timed_out)
 
 
 def save_wait() -> Executable:
@@ -106,10 +147,23 @@ def has_due_messages() -> ColumnElement[bool]:
 
 @cache
 def lock_due() -> Executable:
-    """Lock up to ``batch`` due messages after ``after_name`` and ``after_id``; returns their (job_id, name)."""
+    """Lock up to ``batch`` due messages after ``after_name`` and ``after_id``; returns (job_id, name, is_late).
+
+    A message is late if its job has become dead or canceled.
+    """
     after = tuple_(bindparam("after_name", type_=Text), bindparam("after_id", type_=Uuid))
     following = _due().where(tuple_(*_DUE_ORDER) > after).limit(bindparam("batch", type_=Integer))
-    return following.with_for_update(skip_locked=True, key_share=True)
+    is_late = job_column("state", MESSAGE.c.job_id).in_([state_literal(state) for state in sorted(UNSUCCESSFUL)])
+    return following.add_columns(is_late.label("is_late")).with_for_update(skip_locked=True, key_share=True)
+
+
+@cache
+def forward() -> Executable:
+    """Give the job ``copy_id`` the message ``message`` of the job ``job_id``, unless it has one of that name."""
+    row = select(bindparam("copy_id", type_=Uuid), *MESSAGE.c["name", "value", "created_at"])
+    row = row.where(MESSAGE.c.job_id == JOB_ID, MESSAGE.c.name == _NAME, ~MESSAGE.c.timed_out)
+    columns = ["job_id", "name", "value", "created_at"]
+    return insert(MESSAGE).from_select(columns, materialized(row)).on_conflict_do_nothing()
 
 
 @cache

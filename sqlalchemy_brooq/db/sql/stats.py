@@ -20,13 +20,15 @@ from sqlalchemy_brooq.db.sql.common import (
     blocked,
     clamp_nullable,
     clamp_timestamp,
+    distinct_topics,
     in_states,
     leased,
     not_paused_or_held,
     state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
-from sqlalchemy_brooq.db.sql.jobs import distinct_topics, error_type, has_replay, match_states, match_topics
+from sqlalchemy_brooq.db.sql.jobs import error_type, match_states, match_topics
+from sqlalchemy_brooq.db.sql.replays import has_replay
 from sqlalchemy_brooq.db.sql.workers import served_topics, worker_gone
 from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, PRIORITIES, TERMINAL, JobState

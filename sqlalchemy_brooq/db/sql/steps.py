@@ -1,16 +1,34 @@
-"""Statements that store and read the steps of a job."""
+"""Statements for ``brooq_step``, which holds what a job has done so far.
+
+======================== ===================================== ===========
+row                      name                                  is progress
+======================== ===================================== ===========
+the result of a step     the step's name                       yes
+a received message       `RECEIVED_PREFIX` and its name        yes
+the cursor of batches    empty                                 yes
+a sleep                  the sleep's name                      no
+a step's handled error   `ERROR_PREFIX` and the step's name    no
+======================== ===================================== ===========
+
+Progress commits together with `renewed_attempts`. A replay that continues gets a copy of all rows.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
-from sqlalchemy import bindparam, cast, func, select
+from sqlalchemy import any_, bindparam, cast, delete, func, or_, select, update
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TIMESTAMP, WORKER, AnySelect, held, materialized
+from sqlalchemy_brooq.db.sql.common import JOB_ID, TEXT_ARRAY, TIMESTAMP, WORKER, AnySelect, held, materialized
 from sqlalchemy_brooq.models import JOB, STEP
+from sqlalchemy_brooq.states import MAX_NAME_LENGTH
+
+# The padding makes these names too long for a step, so that no version of this library takes such a row for a result.
+ERROR_PREFIX: Final = "error:".ljust(MAX_NAME_LENGTH)
+RECEIVED_PREFIX: Final = "received:".ljust(MAX_NAME_LENGTH)
 
 _COLUMNS = (STEP.c.name, cast(STEP.c.value, Text).label("value"), STEP.c.created_at, func.now().label("now"))
 
@@ -20,25 +38,44 @@ def load_steps() -> Executable:
     return select(*_COLUMNS).where(STEP.c.job_id == JOB_ID)
 
 
-def save_step() -> Executable:
-    """Insert a step unless it exists, and return the stored one as `load_steps` does.
+def save_step(*, is_progress: bool) -> Executable:
+    """Insert a row unless it exists, and return the stored one as `load_steps` does.
 
     Parameters: ``step``, ``json``, and those of `while_held`.
     """
     row = while_held(bindparam("step", type_=Text), cast(bindparam("json", type_=Text), JSONB))
-    return (
+    saved = (
         insert(STEP)
         .from_select(["job_id", "name", "value"], row)
         .on_conflict_do_update(index_elements=["job_id", "name"], set_={"value": STEP.c.value})
-        .returning(*_COLUMNS)
     )
+    if not is_progress:
+        return saved.returning(*_COLUMNS)
+    step = saved.returning(STEP).cte("saved")
+    values = renewed_attempts(is_running=True)
+    would_change = or_(*(JOB.c[name] != value for name, value in values.items()))
+    renewal = update(JOB).where(JOB.c.id == select(step.c.job_id).scalar_subquery(), would_change).values(values)
+    columns = step.c.name, cast(step.c.value, Text).label("value"), step.c.created_at, func.now().label("now")
+    return select(*columns).add_cte(renewal.cte("renewed"))
+
+
+def delete_steps() -> Executable:
+    """Delete the rows with the names in the array ``steps``. Returns the job's ID, with the fence of `while_held`."""
+    job = while_held().cte("job_held")
+    is_given = STEP.c.job_id == select(job).scalar_subquery(), STEP.c.name == any_(bindparam("steps", type_=TEXT_ARRAY))
+    return select(job).add_cte(delete(STEP).where(*is_given).cte("deleted"))
+
+
+def renewed_attempts(*, is_running: bool) -> dict[str, int]:
+    """Return the counters of a job that has made progress. An attempt that is still running counts as the first."""
+    return {"attempts": int(is_running), "requeues": 0}
 
 
 def while_held(*values: ColumnElement[Any]) -> AnySelect:
     """Select a job's ID and *values* for an INSERT, or no row if the lease is lost or the job is locked.
 
-    With a weaker lock than FOR SHARE, the reaper could requeue the job before the row commits. Parameters: ``id``,
-    ``worker`` and ``claimed_at``.
+    The lock keeps the reaper from requeuing the job before the row commits. Parameters: ``held_id``, ``worker`` and
+    ``held_claimed_at``.
     """
-    fence = held(bindparam("id"), WORKER, bindparam("claimed_at", type_=TIMESTAMP))
-    return materialized(select(JOB.c.id, *values).where(fence).with_for_update(read=True, skip_locked=True))
+    fence = held(bindparam("held_id"), WORKER, bindparam("held_claimed_at", type_=TIMESTAMP))
+    return materialized(select(JOB.c.id, *values).where(fence).with_for_update(key_share=True, skip_locked=True))

@@ -1,0 +1,165 @@
+"""Statements that replay jobs, and find their copies.
+
+A copy is found by its idempotency key. A copy that *continues* its original gets that job's steps and messages, and
+lists its *predecessors* in ``meta``: the original, preceded by those of the original.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import (
+    Table,
+    all_,
+    and_,
+    bindparam,
+    case,
+    cast,
+    exists,
+    func,
+    literal,
+    literal_column,
+    or_,
+    select,
+    true,
+)
+from sqlalchemy.dialects.postgresql import JSONB, insert
+from sqlalchemy.sql.expression import CTE, ColumnElement, Executable
+from sqlalchemy.types import Text
+
+from sqlalchemy_brooq.db.sql.common import (
+    JOB_ID,
+    UUID_ARRAY,
+    AnySelect,
+    among,
+    attribution,
+    distinct_topics,
+    in_array,
+    in_states,
+    is_json,
+    job_column,
+    json_object,
+    materialized,
+    state_literal,
+)
+from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
+from sqlalchemy_brooq.errors import describe_timeout
+from sqlalchemy_brooq.models import JOB, MESSAGE, OPTION_COLUMNS, STEP
+from sqlalchemy_brooq.states import (
+    HOOK_FOR,
+    INHERITED_META,
+    PAYLOAD_CLEARED,
+    PREDECESSORS,
+    REPLAY_ATTRIBUTION,
+    REPLAY_KEY_PREFIX,
+    TERMINAL,
+    UNSUCCESSFUL,
+    JobState,
+)
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
+
+IS_CLEARED: Final = func.jsonb_extract_path(JOB.c.meta, PAYLOAD_CLEARED).is_not(None)
+"""Matches jobs that cannot be replayed, because their payload was removed."""
+REPLAY: Final = JOB.alias("replay")
+_REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
+IS_REPLAY: Final = and_(REPLAY.c.topic == JOB.c.topic, REPLAY.c.idempotency_key == _REPLAY_KEY)
+"""Joins a job to its `REPLAY`."""
+
+_MAX_ID: Final = UUID(int=2**128 - 1)
+_DROPPED_COLUMNS: Final = ("idempotency_key", "debounce_key")
+_COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in _DROPPED_COLUMNS))
+_COPIED_META: Final = (*INHERITED_META, HOOK_FOR)
+
+
+def has_replay() -> ColumnElement[bool]:
+    """Match jobs that have been replayed."""
+    return exists().where(IS_REPLAY).correlate(JOB)
+
+
+@cache
+def replay_batch() -> Executable:
+    """Insert the `COPIES` of finished jobs, with their parents, steps and messages; returns (id, topic, waits_for).
+
+    Jobs are skipped if they have a replay, a cleared payload or a failed parent, or if an unfinished job holds their
+    unique key. The payload is copied on the server, because decoding it in Python could change a number. The other
+    parameters are ``by``, ``reason``, and the array ``restart_id`` of the jobs whose copies start over.
+    """
+    copied = {key: JOB.c.meta[key] for key in _COPIED_META}
+    copied |= {REPLAY_ATTRIBUTION: attribution(), PREDECESSORS: _predecessors_of_copy()}
+    meta = json_object(replays=JOB.c.id, **copied)
+    values: dict[str, Any] = {"id": COPIES.c.id, "idempotency_key": _REPLAY_KEY, "meta": func.jsonb_strip_nulls(meta)}
+    values |= {name: JOB.c[name] for name in _COPIED_COLUMNS}
+    # With fifo, the copy must follow the jobs that this transaction has already enqueued.
+    is_plain = and_(JOB.c.concurrency_key.is_(None), ~has_children())
+    created_at = case((is_plain, func.now()), else_=func.statement_timestamp())
+    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values()
+    is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
+    rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
+    replays = insert(JOB).from_select(list(values), materialized(rows), include_defaults=False).on_conflict_do_nothing()
+    continues = predecessors().is_not(None).label("continues")
+    return _with_copied_progress(with_copied_edges(replays.returning(*JOB.c["id", "topic", "waits_for"], continues)))
+
+
+def predecessors() -> ColumnElement[Any]:
+    """Return the JSON array of the jobs that a job continues, oldest first; NULL if there are none."""
+    return func.jsonb_extract_path(JOB.c.meta, literal_column(f"'{PREDECESSORS}'"), type_=JSONB)
+
+
+@cache
+def find_copy() -> AnySelect:
+    """Select (has_ended, copy_id, meta) of the job ``job_id``. ``meta`` is JSON text."""
+    copy_id = select(REPLAY.c.id).where(IS_REPLAY).correlate(JOB).scalar_subquery()
+    has_ended = in_states(TERMINAL)
+    columns = has_ended.label("has_ended"), case((has_ended, copy_id)).label("copy_id")
+    return select(*columns, cast(JOB.c.meta, Text).label("meta")).where(JOB.c.id == JOB_ID)
+
+
+@cache
+def find_copy_of_deleted() -> AnySelect:
+    """Select the ID of any job that replays or continues the job ``job_id``, which may no longer exist.
+
+    No index leads from a deleted job to its later copies. This reads all replays, whose keys are one range of the
+    index in each topic.
+    """
+    job_id = cast(JOB_ID, Text)
+    topics = select(distinct_topics(JOB.c.idempotency_key.is_not(None)))
+    in_range = JOB.c.idempotency_key.between(f"{REPLAY_KEY_PREFIX}{MIN_ID}", f"{REPLAY_KEY_PREFIX}{_MAX_ID}")
+    is_copy = or_(JOB.c.idempotency_key == REPLAY_KEY_PREFIX + job_id, func.jsonb_exists(predecessors(), job_id))
+    return select(JOB.c.id).where(in_array(JOB.c.topic, topics), in_range, is_copy)
+
+
+def _predecessors_of_copy() -> ColumnElement[Any]:
+    continues = and_(in_states(UNSUCCESSFUL).is_(true()), JOB.c.id != all_(bindparam("restart_id", type_=UUID_ARRAY)))
+    earlier = case((is_json(predecessors(), "array"), predecessors()), else_=func.jsonb_build_array())
+    return case((continues, earlier.concat(func.jsonb_build_array(JOB.c.id))))
+
+
+def _with_copied_progress(new_jobs: AnySelect) -> Executable:
+    """Make *new_jobs*, which inserts `COPIES`, also copy the steps and messages for each one that ``continues``.
+
+    With two statements in autocommit mode, a worker could claim a copy before it has these, and start over. Waits are
+    not copied, so each one that has neither a message nor a timeout starts again.
+    """
+    new = new_jobs.selected_columns
+    is_continuing = among(COPIES.c.id, select(new.id).where(new.continues))
+
+    def copy_rows(table: Table, *conditions: ColumnElement[bool]) -> CTE:
+        values = [COPIES.c.id if column is table.c.job_id else column for column in table.c]
+        of_originals = (
+            table.c.job_id == COPIES.c.job_id,
+            in_array(table.c.job_id, select(COPIES.c.job_id).correlate(None)),
+        )
+        rows = select(*values).where(*of_originals, is_continuing, *conditions)
+        return insert(table).from_select(list(table.c), materialized(rows)).cte(f"copied_{table.name}")
+
+    return new_jobs.add_cte(copy_rows(STEP), copy_rows(MESSAGE, _is_fatal_timeout().is_not(true())))
+
+
+def _is_fatal_timeout() -> ColumnElement[bool]:
+    """Match the timeouts that have made their job dead, which its ``last_error`` lists."""
+    before, after = describe_timeout("{}").split("{}")
+    error = func.concat(literal(f"{TimeoutError.__name__}: {before}", Text), MESSAGE.c.name, literal(after, Text))
+    is_dead = job_column("state", MESSAGE.c.job_id) == state_literal(JobState.DEAD)
+    return and_(MESSAGE.c.timed_out, is_dead, func.strpos(job_column("last_error", MESSAGE.c.job_id), error) > 0)
