@@ -522,7 +522,7 @@ class Queue:
 
         A second signal cuts the grace period short. The previous signal handlers are restored afterwards. If the
         server is unreachable, this waits for it; errors such as a wrong password are raised. The worker also stops if
-        hung handlers occupy all slots, so that a supervisor can restart the process.
+        all slots have hung handlers whose results are ignored, so that a supervisor can restart the process.
 
         Args:
             ready: Called once the worker has started.

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import ANY, patch
 
 import pytest
 from sqlalchemy import URL, Engine
@@ -52,7 +52,7 @@ def test_each_job_shows_what_was_done_to_it(engine: Engine, session: Session, da
 
     assert attributions(database_url, original) == {"canceled": ADA, "replayed": BOB}
     assert attributions(database_url, first) == {"enqueued": BOB, "canceled": {"by": None, "reason": "still down"}}
-    assert job_row(engine, second)["meta"] == {"replays": str(first), "headers": {"tenant": "acme"}}
+    assert job_row(engine, second)["meta"] == {"replays": str(first), "continues": ANY, "headers": {"tenant": "acme"}}
     assert job_row(engine, original)["meta"] == {"canceled": ADA, "headers": {"tenant": "acme"}}
     page = client_of(engine).get_page(f"/jobs/{original}")
     for output in (page, invoke("show", str(original), url=database_url).out):

@@ -236,7 +236,6 @@ def test_single_and_bulk_replay_copy_the_same_columns(engine: Engine) -> None:
     copied = {"headers": {"tenant": "a"}, "scheduled_at": "2030-01-01T00:00:00+00:00"}
     meta = json.dumps({**copied, "chained_by": "x", "replays": "y"})
     dropped: dict[str, Any] = {"expires_at": "now()", "debounce_key": "'d'", "errors": "'[]'", "progress": "'{}'"}
-    dropped["unique_key"] = "'u'"
     ids = insert_jobs(engine, "dead", count=2, meta=f"'{meta}'", concurrency_key="'k'", **dropped)
     cleared = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
     with engine.begin() as connection:
@@ -248,7 +247,10 @@ def test_single_and_bulk_replay_copy_the_same_columns(engine: Engine) -> None:
 
     for job_id in ids:
         row = job_row(engine, replays[job_id].id)
-        assert (row["meta"], row["concurrency_key"]) == ({**copied, "replays": str(job_id)}, "k")
+        assert (row["meta"], row["concurrency_key"]) == (
+            {**copied, "replays": str(job_id), "continues": [str(job_id)]},
+            "k",
+        )
         assert [row[name] for name in dropped] == [None] * len(dropped)
         assert row["created_at"] > job_row(engine, earlier.id)["created_at"]
 
@@ -272,7 +274,7 @@ def test_replay_copies_each_finished_job(engine: Engine) -> None:
         with engine.begin() as connection:
             assert brooq.replay(connection, original) == (new, False)  # the same key, the same job
         found, reference = job_row(engine, new), job_row(engine, first.id)
-        assert found["meta"] == {"replays": str(original)}
+        assert found["meta"]["replays"] == str(original)
         assert {**found, **dict.fromkeys(VARYING_COLUMNS)} == {**reference, **dict.fromkeys(VARYING_COLUMNS)}
 
 

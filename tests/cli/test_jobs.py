@@ -574,7 +574,8 @@ def test_replay_by_id_prints_new_id(engine: Engine, database_url: URL) -> None:
     assert first.out == f"replayed 1 job\n{job_id} replayed as {new}\n"
     assert second.out == f"replayed 0 jobs; 1 already replayed\n{job_id} already replayed as {new}\n"
     assert (first.code, second.code) == (0, 0)
-    assert job_row(engine, new)["meta"] == {"replays": str(job_id), "enqueued": {"by": getpass.getuser()}}
+    meta = {"replays": str(job_id), "continues": [str(job_id)], "enqueued": {"by": getpass.getuser()}}
+    assert job_row(engine, new)["meta"] == meta
 
 
 def test_id_may_be_padded(engine: Engine, database_url: URL) -> None:

@@ -118,7 +118,7 @@ def test_replay_copies_finished_job(engine: Engine, session_like: Any, state: st
     assert second == (first.id, False)
     assert (found["topic"], found["priority"], found["state"], found["attempts"]) == ("t", 1, "pending", 0)
     assert found["idempotency_key"] == f"replay:{job_id}"
-    assert found["meta"] == {"replays": str(job_id)}
+    assert found["meta"] == {"replays": str(job_id), **({} if state == "done" else {"continues": [str(job_id)]})}
     with engine.connect() as connection:
         assert set(connection.scalars(text("SELECT payload::text FROM job"))) == {'{"n": 1.00000000000000000001}'}
 

@@ -32,7 +32,11 @@ ROLES: Final[dict[str, tuple[Action, list[str]]]] = {
     "depend": (lambda session, job_id: session.add(Job("t", depends_on=[job_id])), [UPDATE_JOB, DEPENDENCIES]),
     "replay": (
         cancel_and_replay,
-        [UPDATE_JOB, "SELECT, INSERT, UPDATE, DELETE ON brooq_dependency", "SELECT, INSERT ON brooq_step"],
+        [
+            UPDATE_JOB,
+            "SELECT, INSERT, UPDATE, DELETE ON brooq_dependency",
+            "SELECT, INSERT ON brooq_step, brooq_message",
+        ],
     ),
     "send": (lambda session, job_id: brooq.send(session, job_id, "go", 1), ["SELECT, INSERT ON brooq_message"]),
     "override": (

@@ -173,14 +173,11 @@ def test_duplicate_as_parent_and_child(engine: Engine, session: Session, enqueue
         enqueue(session, unique(key="new", depends_on=[unique(key="new")]))
 
 
-def test_replay_drops_the_key(engine: Engine, session: Session) -> None:
+def test_replay_is_a_duplicate_too(engine: Engine, session: Session) -> None:
     (dead_id,) = insert_jobs(engine, "dead", unique_key="'k'")
-    add_jobs(engine, unique())
+    (holder,) = add_jobs(engine, unique())
 
-    replay = brooq.replay(session, dead_id)
-    session.commit()
-
-    assert (replay.created, job_row(engine, replay.id)["unique_key"]) == (True, None)
+    assert brooq.replay(session, dead_id) == (holder, False)
 
 
 # -- a job that ends between the insert and the lookup

@@ -243,7 +243,7 @@ class SteppedWorker:
         for attempt in self.executor.running() if cooperative else ():
             self.run(attempt, Action.RAISE_INTERRUPTION)
         self.dropped |= {key_of(attempt) for attempt in self.executor.running()}
-        self.real._abandon()
+        self.real._abandon(None)
         for _ in range(3):
             self.dispatch()
 

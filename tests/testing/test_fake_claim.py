@@ -21,6 +21,7 @@ THEN = datetime(2030, 1, 1, tzinfo=UTC)
 VALUES: dict[str, Any] = {
     **dict.fromkeys(("created_at", "available_at", "claimed_at", "scheduled_at"), THEN),
     "id": uuid4(),
+    "original_id": uuid4(),
     "topic": "mail",
     "payload": {"to": "Ada"},
     "attempt": 4,

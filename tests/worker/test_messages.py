@@ -139,7 +139,7 @@ def test_lost_lease_records_no_timeout(session: Session, queue: brooq.Queue) -> 
     assert brooq.send(session, job.id, "m")
 
 
-def test_caught_timeout_is_final_and_a_replay_waits_again(session: Session, queue: brooq.Queue) -> None:
+def test_caught_timeout_is_final_until_a_restart(session: Session, queue: brooq.Queue) -> None:
     @queue.handler("t", max_attempts=2, keep_result=True)
     def handle(claim: Claim) -> Any:
         first = claim.receive("first", timeout="1h")
@@ -155,7 +155,7 @@ def test_caught_timeout_is_final_and_a_replay_waits_again(session: Session, queu
     advance(session, "1m")
     assert outcomes(session, queue) == ["dead"]
 
-    replay = brooq.replay(session, job.id).id
+    replay = brooq.replay(session, job.id, restart=True).id
     assert outcomes(session, queue) == ["requeued"]
     assert [brooq.send(session, replay, name, 5) for name in ("first", "second")] == [True, True]
     drain(session, queue)

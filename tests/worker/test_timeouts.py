@@ -200,15 +200,23 @@ def test_max_execution_timeout_on_last_attempt_is_dead(engine: Engine, make_queu
     handler.release.set()
 
 
-def test_all_slots_hung_is_unhealthy(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
+def test_all_slots_hung_is_unhealthy_once_their_results_are_ignored(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    ids = add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
     handler = BlockingHandler(interruptible=False)
     queue = make_queue(engine, workers=2, attempt_timeout="50ms", watchdog_grace="50ms")
     queue.register("t", handler.run_sync)
     queue.start()
 
-    eventually(lambda: (h := queue.health()) is not None and h.hung == 2 and not h.healthy)
-    handler.release.set()
+    try:
+        eventually(lambda: (h := queue.health()) is not None and h.hung == 2 and h.healthy)
+        assert 'BlockingHandler.run_sync, such as attempt_timeout="1h"' in caplog.text
+        with engine.begin() as connection:
+            assert all(brooq.cancel(connection, job_id) for job_id in ids)
+        eventually(lambda: (h := queue.health()) is not None and not h.healthy)
+    finally:
+        handler.release.set()
     eventually(lambda: (h := queue.health()) is not None and h.healthy)
 
 

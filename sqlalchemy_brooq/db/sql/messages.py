@@ -80,8 +80,9 @@ def close_predecessors() -> Executable:
     """
     job_id = func.unnest(_PREDECESSORS).column_valued("id")
     existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == job_id, MESSAGE.c.name == _NAME)
-    rows = select(job_id, _NAME, _CLOSED, true(), true()).where(~existing.exists())
-    closed = insert(MESSAGE).from_select(["job_id", "name", "value", "timed_out", "resolved"], materialized(rows))
+    values = {"job_id": job_id, "name": _NAME, "value": _CLOSED, "timed_out": true(), "resolved": true()}
+    rows = select(*(value.label(name) for name, value in values.items())).where(~existing.exists())
+    closed = insert(MESSAGE).from_select(list(values), materialized(rows))
     return closed.on_conflict_do_nothing().returning(MESSAGE.c.job_id)
 
 

@@ -1,0 +1,98 @@
+"""Stored errors and replays that continue, in the commands, the HTTP API and the dashboard."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from uuid import UUID
+
+import pytest
+from sqlalchemy import URL, Engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job
+from sqlalchemy_brooq.testing import run_job
+from tests.support.commands import invoke
+from tests.support.queues import MakeQueue, add_jobs, count_rows
+from tests.support.web import CSRF_TOKEN, ApiClient, bearer
+
+
+class Declined(Exception):
+    token = ""
+
+
+def charge() -> None:
+    error = Declined("insufficient funds")
+    error.token = "hunter2"  # noqa: S105
+    raise error
+
+
+@pytest.fixture
+def dead_id(engine: Engine, make_queue: MakeQueue) -> UUID:
+    """A dead job with a unique key, a received message, a handled error and a result."""
+    queue = make_queue(engine)
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        claim.receive("paid", timeout=0)
+        with suppress(Declined):
+            claim.step("charge", charge)
+        claim.step("cancel", int)
+        raise brooq.FailJob
+
+    with Session(engine) as session, session.begin():
+        session.add(job := Job("t", unique_key="k"))
+        brooq.send(session, job.id, "paid")
+        return run_job(session, queue, job).job_id
+
+
+def test_copy_shows_the_error_and_its_original(engine: Engine, database_url: URL, dead_id: UUID) -> None:
+    with engine.begin() as connection:
+        second = brooq.replay(connection, dead_id).id
+        brooq.cancel(connection, second)
+        third = brooq.replay(connection, second).id
+    api = ApiClient(engine)
+
+    job, page = api.get(f"jobs/{third}"), api.get_page(f"/jobs/{third}")
+    shown = invoke("show", str(third), url=database_url).out
+
+    assert (job["continues"], job["original_id"], job["step_count"]) == (str(second), str(dead_id), 2)
+    assert {step["name"]: step["error"] for step in job["steps"]} == {
+        "charge": "Declined: insufficient funds",
+        "cancel": None,
+    }
+    for text in (page, shown):
+        assert all(part in text for part in ("handled error", "Declined: insufficient funds", str(dead_id)))
+        assert "continues" in text.lower()
+    assert "hunter2" not in f"{job}{page}{shown}"
+
+
+@pytest.mark.parametrize("mask", ["last_error", "steps", "steps.charge"])
+def test_masks_hide_the_error(engine: Engine, dead_id: UUID, mask: str) -> None:
+    assert "funds" not in str(ApiClient(engine, masks=[mask]).get(f"jobs/{dead_id}"))
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("way", ["command", "api", "bulk api", "page", "bulk page"])
+def test_restart_and_held_key(engine: Engine, database_url: URL, dead_id: UUID, way: str, restart: bool) -> None:
+    api = ApiClient(engine)
+    form = {"csrf": CSRF_TOKEN, **({"restart": "1"} if restart else {})}
+
+    def replay() -> str:
+        if way == "command":
+            return invoke("replay", str(dead_id), *["--restart"] * restart, url=database_url).out
+        path, request = {
+            "api": (f"/api/jobs/{dead_id}/replay", {"json": {"restart": restart}}),
+            "bulk api": ("/api/jobs/replay", {"json": {"ids": [dead_id], "restart": restart}}),
+            "page": (f"/jobs/{dead_id}/replay", {"data": form}),
+            "bulk page": ("/jobs/bulk", {"data": {**form, "action": "replay", "id": dead_id}}),
+        }[way]
+        return api.client.post(path, headers=bearer(), follow_redirects=True, **request).text  # type: ignore[arg-type]
+
+    (holder,) = add_jobs(engine, Job("t", unique_key="k"))
+    assert ('"duplicate": 1' if way == "bulk api" else "has the same unique key") in replay()
+    with engine.begin() as connection:
+        brooq.cancel(connection, holder)
+    replay()
+
+    assert (count_rows(engine, "job"), count_rows(engine, "brooq_step")) == (3, 3 if restart else 6)

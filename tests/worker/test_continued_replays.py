@@ -1,0 +1,242 @@
+"""A replay continues its job: steps, messages, `Claim.original_id` and unique keys."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Claim, Job
+from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, replay_jobs
+from sqlalchemy_brooq.admin.details import get_details
+from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.testing import advance, drain, fake_claim, run_job
+from tests.support.catalogs import run_sql
+from tests.support.graphs import end, resolve
+from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
+from tests.support.waiting import eventually, job_row
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    """A queue whose topic ``receiver`` waits for the message ``m``, with the payload as the timeout."""
+    queue = make_queue(engine, max_attempts=1)
+    queue.register("receiver", lambda claim: claim.receive("m", timeout=claim.payload), keep_result=True)
+    return queue
+
+
+def cancel_and_replay(engine: Engine, job_id: UUID, **options: Any) -> UUID:
+    with engine.begin() as connection:
+        brooq.cancel(connection, job_id)
+        return brooq.replay(connection, job_id, **options).id
+
+
+def send(engine: Engine, job_id: UUID, value: Any) -> bool:
+    with engine.begin() as connection:
+        return brooq.send(connection, job_id, "m", value)
+
+
+def run(engine: Engine, queue: brooq.Queue) -> list[str]:
+    with Session(engine) as session, session.begin():
+        return [record.outcome for record in drain(session, queue)]
+
+
+def test_replay_continues_until_it_restarts(session: Session, queue: brooq.Queue) -> None:
+    keys: list[UUID] = []
+    seen, is_broken = [], [True]
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        claim.step("charge", keys.append, claim.original_id)
+        seen.append(claim.original_id)
+        if is_broken:
+            raise OSError
+
+    def replay(job_id: UUID, **options: Any) -> UUID:
+        return run_job(session, queue, brooq.replay(session, job_id, **options).id).job_id
+
+    first = run_job(session, queue, Job("t")).job_id
+    restarted = replay(replay(replay(first)), restart=True)
+    is_broken.clear()
+    after_success = replay(replay(restarted))
+
+    assert keys == [first, restarted, after_success]
+    assert seen == [first] * 3 + [restarted] * 2 + [after_success]
+
+
+def test_replay_keeps_errors_messages_timeouts_and_the_end_of_sleeps(session: Session, queue: brooq.Queue) -> None:
+    calls: list[str] = []
+
+    @queue.handler("t", keep_result=True)
+    def handle(claim: Claim) -> Any:
+        paid = claim.receive("paid", timeout=0)
+        with suppress(ValueError):
+            claim.step("fail", lambda: calls.append("fail") or int("x"))  # type: ignore[func-returns-value]
+        with suppress(TimeoutError):
+            claim.receive("review", timeout=0)
+        claim.sleep("nap", "3h")
+        return paid, claim.receive("unread", timeout=0)
+
+    session.add(job := Job("t"))
+    for name in ("paid", "unread"):
+        brooq.send(session, job.id, name, name)
+    drain(session, queue)
+    advance(session, "1h")
+    brooq.cancel(session, job.id)
+    copy = session.get_one(Job, brooq.replay(session, job.id).id)
+    session.execute(text("DELETE FROM brooq_message WHERE job_id = :id"), {"id": job.id})
+
+    assert [brooq.send(session, copy.id, name) for name in ("paid", "review", "unread")] == [False] * 3
+    assert [record.delay for record in drain(session, queue)] == [timedelta(hours=2)]
+    advance(session, "2h")
+    drain(session, queue)
+    assert (copy.result, calls) == (["paid", "unread"], ["fail"])
+
+
+@pytest.mark.parametrize("cause", ["cancel", "timeout"])
+def test_wait_starts_again(session: Session, queue: brooq.Queue, cause: str) -> None:
+    run_job(session, queue, job := Job("receiver", "3h"))
+    advance(session, "1h" if cause == "cancel" else "3h")
+    drain(session, queue)
+    brooq.cancel(session, job.id)
+    assert not brooq.send(session, job.id, "m", 0)
+    copy = session.get_one(Job, brooq.replay(session, job.id).id)
+
+    assert [record.delay for record in drain(session, queue)] == [timedelta(hours=3)]
+    assert brooq.send(session, job.id, "m", 1)
+    drain(session, queue)
+    assert copy.result == 1
+
+
+@pytest.mark.parametrize("style", ["gather", "group"])
+def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue, style: str) -> None:
+    names = ["a", "it's \\ b"]
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        with suppress(TimeoutError):
+            await claim.areceive("handled", timeout=0)
+        waits = [claim.areceive(name, timeout=0) for name in names]
+        if style == "gather":
+            await asyncio.gather(*waits)
+        async with asyncio.TaskGroup() as group:
+            for wait in waits:
+                group.create_task(wait)
+
+    assert run_job(session, queue, job := Job("t")).outcome == "dead"
+    brooq.replay(session, job.id)
+    assert [brooq.send(session, job.id, name) for name in ("handled", *names)] == [False, True, True]
+
+
+def test_send_finds_the_latest_copy_after_retention(engine: Engine, queue: brooq.Queue) -> None:
+    (first,) = add_jobs(engine, Job("receiver", "1h"))
+    last = cancel_and_replay(engine, cancel_and_replay(engine, cancel_and_replay(engine, first)))
+    run_sql(engine, "DELETE FROM job WHERE state = 'canceled'")
+
+    assert [send(engine, first, value) for value in (1, 2)] == [True, False]
+    assert (run(engine, queue), job_row(engine, last)["result"]) == (["done"], 1)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_message_commits_after_two_replays(engine: Engine, session: Session, queue: brooq.Queue, restart: bool) -> None:
+    (first,) = add_jobs(engine, Job("receiver", "1h"))
+    assert brooq.send(session, first, "m", 1)
+    last = cancel_and_replay(engine, cancel_and_replay(engine, first, restart=restart))
+    assert run(engine, queue) == ["requeued"]
+    session.commit()
+
+    assert run(engine, queue) == ([] if restart else ["done"])
+    assert job_row(engine, last)["result"] == (None if restart else 1)
+
+
+def test_message_is_resolved_while_the_replay_is_open(engine: Engine, session: Session, queue: brooq.Queue) -> None:
+    (first,) = add_jobs(engine, Job("receiver", "1h"))
+    with engine.connect() as sender:
+        assert brooq.send(sender, first, "m", 1)
+        end(engine, "dead", first)
+        copy = brooq.replay(session, first).id
+        sender.commit()
+    resolve(engine)
+    session.commit()
+
+    assert not send(engine, copy, 2)
+    assert (run(engine, queue), job_row(engine, copy)["result"]) == (["done"], 1)
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_open_sender_postpones_the_timeout_of_the_copy(
+    engine: Engine, session: Session, queue: brooq.Queue, commits: bool
+) -> None:
+    (first,) = add_jobs(engine, Job("receiver", "0"))
+    assert brooq.send(session, first, "m", 1)
+    copy = cancel_and_replay(engine, first)
+    queue.start()
+    eventually(lambda: job_row(engine, copy)["receiving"])
+    (session.commit if commits else session.rollback)()
+
+    eventually(lambda: job_row(engine, copy)["state"] == ("done" if commits else "dead"))
+    details = get_details(transactions_on(engine), first, Redactor(), timeout=timedelta(0))
+    assert [message.state for message in details.messages] == ["sent"] * commits
+
+
+def test_first_of_two_senders_wins_across_a_replay(engine: Engine, session: Session, queue: brooq.Queue) -> None:
+    (first,) = add_jobs(engine, Job("receiver", "1h"))
+    assert brooq.send(session, first, "m", 1)
+    copy = cancel_and_replay(engine, cancel_and_replay(engine, first))
+    assert run(engine, queue) == ["requeued"]
+    with ThreadPoolExecutor() as pool:
+        second = pool.submit(send, engine, copy, 2)
+        waiting = "pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        eventually(lambda: second.done() or count_rows(engine, waiting))
+        session.commit()
+        assert not second.result()
+
+    assert (run(engine, queue), job_row(engine, copy)["result"]) == (["done"], 1)
+
+
+def test_restart_spares_the_descendants(engine: Engine, queue: brooq.Queue) -> None:
+    queue.register("parent", lambda _: None)
+    (parent,) = add_jobs(engine, Job("parent"))
+    (child,) = add_jobs(engine, Job("receiver", "0", depends_on=[parent]))
+    assert send(engine, child, 1)
+    end(engine, "dead", parent)
+    resolve(engine)
+
+    cancel_and_replay(engine, parent, restart=True)
+    assert run(engine, queue) == ["done", "done"]
+
+
+def test_replay_keeps_its_unique_key(engine: Engine, session: Session) -> None:
+    dead = []
+    for _ in range(3):
+        dead += add_jobs(engine, Job("t", unique_key="k"))
+        end(engine, "dead", dead[-1])
+    counts = BulkResult()
+
+    replay_jobs(transactions_on(engine), IdList(dead), counts=counts)
+
+    assert counts == BulkResult(changed=1, duplicate=2)
+    holder = brooq.replay(session, dead[0]).id
+    assert brooq.replay(session, dead[1]) == brooq.enqueue(session, Job("t", unique_key="k")) == (holder, False)
+    brooq.cancel(session, holder)
+    assert brooq.replay(session, dead[1]).created
+
+
+def test_copy_with_two_keys_can_be_merged(engine: Engine, session: Session) -> None:
+    (job_id,) = add_jobs(engine, Job("t", unique_key="k"))
+    with Session(engine) as other:
+        copy = other.get_one(Job, cancel_and_replay(engine, job_id))
+    assert session.merge(copy).unique_key == "k"
+
+
+def test_fake_claim_has_an_original_id() -> None:
+    with fake_claim() as claim, fake_claim(original_id=UUID(int=1)) as copy:
+        assert (claim.original_id, copy.original_id) == (claim.id, UUID(int=1))

@@ -1,0 +1,73 @@
+"""The log lines that tell a user which setting to change."""
+
+from __future__ import annotations
+
+import pytest
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.testing import advance, drain, interrupt, run_job
+from sqlalchemy_brooq.worker import slotmonitor
+from tests.support.faults import crash_before_settle
+from tests.support.handlers import BlockingHandler
+from tests.support.queues import MakeQueue, add_jobs
+from tests.support.waiting import eventually
+
+
+def test_third_requeue_names_the_job(
+    engine: Engine, session: Session, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue, job, counts = make_queue(engine), Job("t"), []
+    queue.register("t", lambda _: None)
+
+    for _ in range(4):
+        with crash_before_settle():
+            run_job(session, queue, job)
+        advance(session, "1h")
+        drain(session, queue, topics=[])
+        counts.append(sum(str(job.id) in message and "max_requeues" in message for message in caplog.messages))
+    assert counts == [0, 0, 1, 2]
+
+
+def test_simulated_timeout_is_logged_too(
+    engine: Engine, session: Session, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = make_queue(engine)
+
+    @queue.task("other.name")
+    def summarize() -> None: ...
+
+    with interrupt(brooq.AttemptTimeout):
+        run_job(session, queue, summarize.job())
+    assert "summarize, such as attempt_timeout=" in caplog.text
+
+
+def test_busy_slots_are_logged_once_if_jobs_wait(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slotmonitor, "BUSY_TIME", 0.05)
+    monkeypatch.setattr(slotmonitor.SlotMonitor, "period", 0.01)
+    iterations, run_once = [], slotmonitor.SlotMonitor.run_once
+    monkeypatch.setattr(slotmonitor.SlotMonitor, "run_once", lambda self: iterations.append(1) or run_once(self))  # type: ignore[func-returns-value]
+
+    def count_warnings() -> int:
+        goal = len(iterations) + 10
+        eventually(lambda: len(iterations) > goal)
+        return caplog.text.count("--workers may be too low")
+
+    handler, queue = BlockingHandler(), make_queue(engine, workers=1)
+    queue.register("t", handler.run_sync)
+    queue.register("limited", handler.run_sync, global_concurrency=1)
+    add_jobs(engine, Job("t"), Job("t", delay="1h"), Job("unserved"))
+    queue.start()
+    try:
+        eventually(lambda: (health := queue.health()) and health.busy)
+        add_jobs(engine, Job("limited"))
+        assert count_warnings() == 0
+        add_jobs(engine, Job("t"))
+        eventually(count_warnings)
+        assert count_warnings() == 1
+    finally:
+        handler.release.set()
