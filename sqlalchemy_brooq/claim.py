@@ -429,7 +429,7 @@ class ClaimState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
-        attempts = {"max_attempts": self.max_attempts, "has_progressed": self.has_progressed}
+        attempts: dict[str, Any] = {"max_attempts": self.max_attempts, "has_progressed": self.has_progressed}
         create = partial(ClaimState, cause=self.cause, closed=True, **attempts)
         return create, (self.worker, self.locked_until, self.meta)
 

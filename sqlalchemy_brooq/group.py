@@ -179,7 +179,7 @@ class QueueGroup:
 
         current_queue_name.set(self._log_name(queue))  # for the lines about abandoned handlers
         try:
-            return queue.stop(exit_timer and partial(schedule_exit, exit_timer)) or queue.last_report
+            return queue.stop(partial(schedule_exit, exit_timer) if exit_timer else None) or queue.last_report
         finally:
             waited[queue].set()
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Container
+from collections.abc import Collection
 from datetime import UTC, timedelta
 from typing import Final
 
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.executor import Executor
+from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import JobStore
 
@@ -30,7 +31,7 @@ class SlotMonitor(Service):
     period = 1.0
     essential = False
 
-    def __init__(self, store: JobStore, executor: Executor, topics: Collection[str], limited: Container[str]) -> None:
+    def __init__(self, store: JobStore, executor: Executor, topics: Collection[str], limited: LimitedTopics) -> None:
         super().__init__()
         self._store = store
         self._executor = executor

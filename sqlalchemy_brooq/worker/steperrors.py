@@ -138,7 +138,7 @@ def _rebuild(stored: Mapping[str, Any], classes: Mapping[str, type[Exception]]) 
     return error
 
 
-def _allocate(cls: type[Exception], message: str, members: list[Exception]) -> Exception | None:
+def _allocate(cls: type, message: str, members: list[Exception]) -> Exception | None:
     """Return an uninitialized instance of a subclass of *cls*, or ``None`` if the class does not allow one."""
     allocate: Any = next(base.__new__ for base in cls.__mro__ if inspect.isbuiltin(vars(base).get("__new__")))
     # Exception groups and pydantic's ValidationError cannot exist without a title and a list.
@@ -150,7 +150,7 @@ def _allocate(cls: type[Exception], message: str, members: list[Exception]) -> E
 
 
 @lru_cache
-def _rebuilt_class(cls: type[Exception]) -> type[Exception]:
+def _rebuilt_class(cls: type) -> type:
     """Return a subclass whose text is the stored message. That of *cls* may need attributes that were not stored."""
     namespace = {
         "__module__": cls.__module__,

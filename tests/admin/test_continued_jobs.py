@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import run_job
+from sqlalchemy_brooq.web import auth
 from tests.support.commands import invoke
 from tests.support.queues import MakeQueue, add_jobs, count_rows
 from tests.support.web import CSRF_TOKEN, ApiClient, bearer
@@ -75,19 +76,21 @@ def test_masks_hide_the_error(engine: Engine, dead_id: UUID, mask: str) -> None:
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("way", ["command", "api", "bulk api", "page", "bulk page"])
 def test_restart_and_held_key(engine: Engine, database_url: URL, dead_id: UUID, way: str, restart: bool) -> None:
-    api = ApiClient(engine)
-    form = {"csrf": CSRF_TOKEN, **({"restart": "1"} if restart else {})}
+    client = ApiClient(engine).app.test_client()
+    client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
+    form = {"csrf_token": CSRF_TOKEN, **({"restart": "1"} if restart else {})}
 
     def replay() -> str:
         if way == "command":
             return invoke("replay", str(dead_id), *["--restart"] * restart, url=database_url).out
-        path, request = {
+        requests: dict[str, tuple[str, Any]] = {
             "api": (f"/api/jobs/{dead_id}/replay", {"json": {"restart": restart}}),
             "bulk api": ("/api/jobs/replay", {"json": {"ids": [dead_id], "restart": restart}}),
             "page": (f"/jobs/{dead_id}/replay", {"data": form}),
             "bulk page": ("/jobs/bulk", {"data": {**form, "action": "replay", "id": dead_id}}),
-        }[way]
-        return api.client.post(path, headers=bearer(), follow_redirects=True, **request).text  # type: ignore[arg-type]
+        }
+        path, request = requests[way]
+        return client.post(path, headers=bearer(), follow_redirects=True, **request).text
 
     (holder,) = add_jobs(engine, Job("t", unique_key="k"))
     assert ('"duplicate": 1' if way == "bulk api" else "has the same unique key") in replay()

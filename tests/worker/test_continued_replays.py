@@ -131,7 +131,8 @@ def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue
             for wait in waits:
                 group.create_task(wait)
 
-    assert run_job(session, queue, job := Job("t")).outcome == "dead"
+    job = Job("t")
+    assert run_job(session, queue, job).outcome == "dead"
     brooq.replay(session, job.id)
     assert [brooq.send(session, job.id, name) for name in ("handled", *names)] == [False, True, True]
 

@@ -219,7 +219,8 @@ def play(session: Session, queue: brooq.Queue, run: Run, data: st.DataObject) ->
     session.add(job)
     first_id = run.original_id = job.id
     for _ in range(data.draw(st.integers(3, 12), label="attempts")):
-        if waits and data.draw(st.booleans(), label="send"):
+        sends: bool = data.draw(st.booleans(), label="send")
+        if waits and sends:
             name, value = data.draw(st.sampled_from(waits)), next(run.numbers)
             if brooq.send(session, first_id, name, value):
                 run.require(name not in run.sent and name not in run.outcomes, f"{name} was decided, but got a message")

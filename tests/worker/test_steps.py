@@ -33,7 +33,7 @@ def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
 
 def test_retry_gets_stored_json(session: Session, queue: brooq.Queue) -> None:
     calls: list[str] = []
-    results = []
+    results: list[Any] = []
 
     @queue.handler("t", max_attempts=2)
     def handle(claim: Claim) -> None:
