@@ -24,8 +24,8 @@ from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, job_row
 from tests.support.web import ApiClient
 
-ADA = {"by": "ada", "reason": "duplicate order"}
-BOB = {"by": "bob", "reason": "the gateway is back"}
+ADA: dict[str, Any] = {"by": "ada", "reason": "duplicate order"}
+BOB: dict[str, Any] = {"by": "bob", "reason": "the gateway is back"}
 
 
 def client_of(engine: Engine, user: str = "ada", **options: Any) -> ApiClient:
@@ -199,7 +199,7 @@ def test_pause_is_explained_in_full_where_it_shows(engine: Engine, session: Sess
 @pytest.mark.slow
 def test_escaping_and_masks(engine: Engine, session: Session, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "pending")
-    attack = {"by": "<i>\x1b[2J", "reason": "<script>s3cret\nstate"}
+    attack: dict[str, Any] = {"by": "<i>\x1b[2J", "reason": "<script>s3cret\nstate"}
     brooq.cancel(session, job_id, **attack)
     brooq.replay(session, job_id, **attack)
     brooq.pause(session, "t", **attack)

@@ -53,7 +53,7 @@ def confirm(client: FlaskClient, page: TestResponse) -> TestResponse:
 def test_locked_job_message(engine: Engine, client: FlaskClient, action: str, state: str) -> None:
     (job_id,) = insert_jobs(engine, state)
     with engine.connect() as connection:
-        {"cancel": brooq.cancel, "replay": brooq.replay}[action](connection, job_id)
+        getattr(brooq, action)(connection, job_id)
 
         assert LOCKED_MESSAGE in submit(client, job_id, action)[1]
         connection.rollback()
