@@ -114,13 +114,13 @@ class NowPlus(FunctionElement[datetime]):
     type = sa.DateTime(timezone=True)
 
     def __init__(self, delay: timedelta) -> None:
-        super().__init__(sa.literal(delay, sa.Interval()))
+        super().__init__(sa.literal(delay.total_seconds(), sa.Double()))  # a day could have 23 hours
         self.delay = delay
 
 
 @compiles(NowPlus)
 def _compile_now_plus(element: NowPlus, compiler: SQLCompiler, **options: Any) -> str:
-    return f"statement_timestamp() + {compiler.process(element.clauses, **options)}"
+    return f"statement_timestamp() + make_interval(secs => {compiler.process(element.clauses, **options)})"
 
 
 class AfterParents(dict["Job | UUID", bool]):

@@ -138,9 +138,12 @@ class ThreadFuture(Future[T]):
 async def run_in_thread(function: Callable[[], T]) -> T:
     """Run *function* like ``asyncio.to_thread``, but without leaving an idle thread behind."""
     future = ThreadFuture(function, "blocking")
+    result = asyncio.wrap_future(future)
+    # If the caller is canceled, asyncio would log an exception as never retrieved.
+    result.add_done_callback(lambda done: done.cancelled() or done.exception())
     try:
         # A thread cannot be canceled, so the function runs to completion even if the caller is.
-        return await asyncio.shield(asyncio.wrap_future(future))
+        return await asyncio.shield(result)
     finally:
         if future.done():
             future.thread.join()

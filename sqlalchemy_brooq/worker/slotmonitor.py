@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from datetime import UTC, timedelta
+from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.util.log import LogEvent, log
@@ -59,5 +59,5 @@ class SlotMonitor(Service):
 
     def _has_waiting_jobs(self) -> bool:
         found = self._store.search([topic for topic in self._topics if topic not in self._limited])
-        cutoff = found.as_of.astimezone(UTC) - timedelta(seconds=BUSY_TIME)
+        cutoff = found.as_of - timedelta(seconds=BUSY_TIME)
         return any(available_at <= cutoff for available_at, _ in found.backlogs.values())

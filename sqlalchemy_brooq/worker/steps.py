@@ -316,7 +316,7 @@ class AttemptSteps:
         """Start a wait unless it exists, and return its row."""
         subject = f"the wait for message {key.name!r}"
         wait = self._save(subject, self._store.execute, SAVE_WAIT, message=key.name, seconds=timeout.total_seconds())
-        self._now = wait.now.astimezone(UTC)
+        self._now = wait.now
         return wait
 
     def _time_out(self, key: _Key) -> TimeoutError:
@@ -325,7 +325,7 @@ class AttemptSteps:
         return error
 
     def _set_deadline(self, key: _Key, now: datetime, time_left: timedelta) -> None:
-        self._now = now.astimezone(UTC)
+        self._now = now
         self._deadlines[key] = self._now + time_left
 
     async def _suspend_after_steps(self, key: _Key, read_clock: Callable[[], object]) -> NoReturn:
@@ -474,5 +474,5 @@ def _parse_duration(duration: DurationLike) -> timedelta:
 
 
 def _time_left(row: Any) -> timedelta:
-    elapsed: timedelta = row.now.astimezone(UTC) - row.created_at.astimezone(UTC)  # not in local time
+    elapsed: timedelta = row.now - row.created_at
     return max(timedelta(seconds=json.loads(row.value)["sleep"]) - elapsed, timedelta(0))

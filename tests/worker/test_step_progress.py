@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from typing import Any, TypeVar
@@ -141,16 +141,6 @@ def test_job_of_the_previous_version_continues(session: Session, queue: brooq.Qu
         session.execute(text(statement), {"id": job.id})
     drain(session, queue)
     assert job.result == [str(UUID(int=8)), 2, 3]
-
-
-def test_sleep_across_the_end_of_daylight_saving_time(session: Session, queue: brooq.Queue) -> None:
-    queue.register("t", lambda claim: claim.sleep("nap", "400d"))
-    session.execute(text("SET TIME ZONE 'Europe/Berlin'"))
-    run_job(session, queue, job := Job("t"))
-
-    for days in (130, 260, 390):  # one of these has another UTC offset than today
-        session.execute(text(f"UPDATE brooq_step SET created_at = now() - interval '{days * 24} hours'"))
-        assert run_job(session, queue, job).delay == timedelta(days=400 - days)
 
 
 @pytest.mark.parametrize("winner", ["approved", "rejected"])

@@ -37,6 +37,7 @@ from sqlalchemy_brooq.db.sql.common import (
     JOB_ID,
     LEASE,
     MIN_TIMESTAMP,
+    NOW,
     SECOND,
     TIMESTAMP,
     TOPIC_ARRAY,
@@ -49,6 +50,7 @@ from sqlalchemy_brooq.db.sql.common import (
     clamp_timestamp,
     elapsed_seconds,
     entering,
+    exact_interval,
     first_rows,
     has_mark,
     held,
@@ -297,7 +299,7 @@ def search() -> AnySelect:
     arrays = (func.array_agg(column).label(name) for name, column in columns.items())
     rows = level.join(sample, true()).join(topic, true()).join(first, true())
     overrides = overrides_array(served).label("overrides")
-    times = func.now().label("as_of"), elapsed_seconds().label("seconds"), next_topic_free(served).label("hold_ends_in")
+    times = NOW.label("as_of"), elapsed_seconds().label("seconds"), next_topic_free(served).label("hold_ends_in")
     result = select(*arrays, overrides, *times).select_from(rows)
     # This locks nothing, but fails on a read-only server. After a failover, that one may never get another job.
     no_jobs = select(JOB.c.id).where(false()).with_for_update(key_share=True)
@@ -369,7 +371,7 @@ def claim_cte(ids: AnySelect, returning: Sequence[Any] = CLAIMED) -> CTE:
             state=entering(Event.CLAIMED),
             attempts=func.least(JOB.c.attempts, literal_column(str(MAX_INTEGER - 1), Integer())) + _ONE,
             locked_by=WORKER,
-            locked_until=func.now() + LEASE,
+            locked_until=func.now() + exact_interval(LEASE),
             receiving=null(),
             # Part of the fence, so it must differ between claims; now() can be equal in two transactions.
             claimed_at=select(clock).scalar_subquery(),

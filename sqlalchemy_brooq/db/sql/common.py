@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from itertools import chain
 from operator import attrgetter
@@ -78,6 +78,17 @@ class PackedArray(TypeDecorator[Sequence[Any]]):
         return cast(bindparam, ARRAY(self.item))
 
 
+class UtcTimestamp(TypeDecorator[datetime]):
+    """A timestamp that is read in UTC. Drivers use the session's zone, in which Python would subtract local times."""
+
+    impl = DateTime(timezone=True)
+    cache_ok = True
+
+    def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:  # noqa: ARG002
+        """Convert *value* to UTC."""
+        return value and value.astimezone(UTC)
+
+
 def _quote(text: str | None) -> str:
     return "NULL" if text is None else '"' + text.replace("\\", r"\\").replace('"', r"\"") + '"'
 
@@ -94,6 +105,8 @@ CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": 
 """The columns that, together with the worker, identify a claim."""
 
 MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
+NOW: Final = func.now(type_=UtcTimestamp())
+"""The start of the transaction, to be selected."""
 UTC_ZONE: Final = literal_column("'UTC'", Text())
 SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
@@ -255,6 +268,11 @@ def to_seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
     return func.date_part(literal_column("'epoch'"), time, type_=Double)
 
 
+def exact_interval(duration: timedelta | ColumnElement[Any]) -> ColumnElement[timedelta]:
+    """Return *duration* in seconds. PostgreSQL adds days in the session's time zone, where one may have 23 hours."""
+    return SECOND.op("*", return_type=Interval)(to_seconds(cast(duration, Interval))).self_group()
+
+
 def elapsed_seconds() -> ColumnElement[float]:
     """Return how long the statement has been executing. Unlike the client's timer, this excludes all waiting."""
     return to_seconds(func.clock_timestamp() - func.statement_timestamp())
@@ -344,7 +362,7 @@ IN_BATCH: Final = in_array(JOB.c.id, JOB_IDS)
 def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:
     """Clamp a non-NULL timestamp to the range of ``datetime``. Plain SQL can write values such as ``-infinity``."""
     first, last = (cast(literal_column(f"'{year}-06-01Z'"), TIMESTAMP) for year in ("0001", "9999"))
-    return func.greatest(func.least(timestamp, last, type_=TIMESTAMP), first, type_=TIMESTAMP)
+    return func.greatest(func.least(timestamp, last, type_=TIMESTAMP), first, type_=UtcTimestamp())
 
 
 def clamp_nullable(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:

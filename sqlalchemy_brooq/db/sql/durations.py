@@ -10,9 +10,9 @@ from typing import Any
 
 from sqlalchemy import cast, func, literal_column, select, true
 from sqlalchemy.sql.expression import ColumnElement
-from sqlalchemy.types import Float, Interval
+from sqlalchemy.types import Float
 
-from sqlalchemy_brooq.db.sql.common import AnySelect, in_states, state_literal
+from sqlalchemy_brooq.db.sql.common import AnySelect, exact_interval, in_states, state_literal
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import TERMINAL, JobState
 
@@ -30,7 +30,7 @@ def percentiles(topic: str, start: datetime, width: timedelta, buckets: int, job
     *jobs_per_bucket* jobs of a bucket are read.
     """
     numbers = select(func.generate_series(0, buckets - 1).label("bucket")).subquery()
-    interval = cast(width, Interval)
+    interval = exact_interval(width)
     bucket_start = cast(start, JOB.c.updated_at.type) + interval.op("*")(numbers.c.bucket)
     in_bucket = JOB.c.updated_at >= bucket_start, JOB.c.updated_at < bucket_start + interval
     latest = select(*JOB.c["topic", "state", "available_at", "claimed_at", "updated_at"])

@@ -17,6 +17,7 @@ from sqlalchemy.types import BigInteger, Double, Integer, Text
 
 from sqlalchemy_brooq.db.sql.common import (
     HASH_ARRAY,
+    NOW,
     SECOND,
     AnySelect,
     PackedArray,
@@ -151,7 +152,7 @@ def active(topics: Collection[str] | None = None) -> AnySelect:
         clamp_nullable(until.filter(~hold.c.is_key)).label("topic_until"),
         func.count(hold.c.key_hash.distinct()).label("held_keys"),
         clamp_nullable(until.filter(hold.c.is_key)).label("keys_until"),
-        func.now().label("as_of"),
+        NOW.label("as_of"),
     )
     statement = statement.group_by(hold.c.topic).order_by(hold.c.topic)
     return statement if topics is None else statement.where(hold.c.topic.in_(topics))

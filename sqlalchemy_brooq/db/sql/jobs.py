@@ -10,11 +10,12 @@ from uuid import UUID
 
 from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
-from sqlalchemy.types import Double, Interval, Text
+from sqlalchemy.types import Double, Text
 
 from sqlalchemy_brooq.db.sql.batches import IS_CURSOR
 from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
+    NOW,
     TIMESTAMP,
     AnySelect,
     blocked,
@@ -22,6 +23,7 @@ from sqlalchemy_brooq.db.sql.common import (
     clamp_nullable,
     clamp_timestamp,
     distinct_topics,
+    exact_interval,
     has_unused_hook,
     holds_unique_key,
     in_array,
@@ -120,7 +122,7 @@ def match_waiting(waiting: Waiting) -> ColumnElement[bool]:
 def match_range(name: str, since: TimeBound | None, until: TimeBound | None, now: datetime | None) -> Conditions:
     """Match jobs whose column *name* lies in [*since*, *until*). Ages count back from *now*, by default ``now()``."""
     origin = func.now() if now is None else bindparam(None, now, TIMESTAMP)
-    start, end = (origin - cast(bound, Interval) if isinstance(bound, timedelta) else bound for bound in (since, until))
+    start, end = (origin - exact_interval(bound) if isinstance(bound, timedelta) else bound for bound in (since, until))
     conditions = [] if start is None else [JOB.c[name] >= start]
     return conditions if end is None else [*conditions, JOB.c[name] < end]
 
@@ -332,7 +334,7 @@ def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelec
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
         *(clamp_nullable(column).label(column.name) for column in timestamps),
-        func.now().label("as_of"),
+        NOW.label("as_of"),
         blocked().label("is_blocked"),
         replay.c.id.label("replay_id"),
         replay.c.state.label("replay_state"),

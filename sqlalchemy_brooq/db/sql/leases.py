@@ -24,6 +24,7 @@ from sqlalchemy_brooq.db.sql.common import (
     append_error,
     cancel_where,
     entering,
+    exact_interval,
     in_array,
     leased,
     leaving,
@@ -53,7 +54,7 @@ def renew() -> Executable:
     ``claim_claimed_at``, sorted by ID.
     """
     locked = lock_held(unnest_params("claim", CLAIM_KEY, numbered=True), _unexpired())
-    renewal = update_joined(locked).values(locked_until=func.now() + LEASE, updated_at=func.now())
+    renewal = update_joined(locked).values(locked_until=func.now() + exact_interval(LEASE), updated_at=func.now())
     return renewal.returning(locked.c.n, JOB.c.locked_until)
 
 

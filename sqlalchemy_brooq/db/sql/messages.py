@@ -26,6 +26,7 @@ from sqlalchemy.types import Double, Integer, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
     JOB_ID,
+    NOW,
     SECOND,
     TEXT_ARRAY,
     UUID_ARRAY,
@@ -124,7 +125,7 @@ def save_wait() -> Executable:
     wait = insert(WAIT).from_select(["job_id", "name", "expires_at"], row)
     wait = wait.on_conflict_do_update(index_elements=["job_id", "name"], set_={"expires_at": WAIT.c.expires_at})
     saved = wait.returning(WAIT.c.expires_at).cte("saved")
-    return select((saved.c.expires_at - func.now()).label("time_left"), func.now().label("now"))
+    return select((saved.c.expires_at - func.now()).label("time_left"), NOW.label("now"))
 
 
 def save_timeout() -> Executable:

@@ -16,6 +16,7 @@ from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,
     AnySelect,
     clamp_timestamp,
+    exact_interval,
     in_array,
     in_states,
     job_column,
@@ -93,7 +94,7 @@ def _due(states: Iterable[JobState]) -> ColumnElement[bool]:
     selected = frozenset(states)
     if not selected <= TERMINAL:
         raise ValueError(f"retention deletes terminal rows only, not {sorted(selected - TERMINAL)}")
-    is_old = JOB.c.updated_at < func.now() - bindparam("ttl", type_=Interval)
+    is_old = JOB.c.updated_at < func.now() - exact_interval(bindparam("ttl", type_=Interval))
     return and_(in_states(selected), is_old, _has_no_original(), ~is_needed())
 
 

@@ -12,7 +12,7 @@ from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Float, Text, Uuid
 
 from sqlalchemy_brooq.db.sql import common
-from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_timestamp, unnest_params
+from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, clamp_timestamp, unnest_params
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.schedules import ARGUMENTS, IS_DECLARED, MARK_PLANNED, SCHEDULE, TIMING
 from sqlalchemy_brooq.states import TERMINAL
@@ -29,7 +29,7 @@ _IS_EDITED: Final = and_(
 _DEFINITION: Final[tuple[ColumnElement[Any], ...]] = (
     *_C["name", "topic", "cron", "timezone", "priority", "missed", "overlap", "paused", "last_job_id", "last_error"],
     *(cast(func.extract("epoch", _C[name]), Float).label(f"{name}_seconds") for name in ("every", "catch_up")),
-    func.now().label("as_of"),
+    NOW.label("as_of"),
 )
 
 

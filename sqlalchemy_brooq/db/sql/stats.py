@@ -16,11 +16,14 @@ from sqlalchemy.sql.visitors import replacement_traverse
 from sqlalchemy.types import Float, Text
 
 from sqlalchemy_brooq.db.sql.common import (
+    NOW,
     AnySelect,
+    UtcTimestamp,
     blocked,
     clamp_nullable,
     clamp_timestamp,
     distinct_topics,
+    exact_interval,
     in_states,
     leased,
     not_paused_or_held,
@@ -66,7 +69,7 @@ def in_flight(topics: Collection[str] = ()) -> AnySelect:
 def finished(topics: Collection[str], period: timedelta) -> AnySelect:
     """Count jobs that finished within the last *period*: (topic, done, dead, canceled)."""
     counts = _by_topic(topics, *map(_count_state, FINISHED_STATES))
-    return counts.where(in_states(TERMINAL), JOB.c.updated_at > func.now() - period)
+    return counts.where(in_states(TERMINAL), JOB.c.updated_at > func.now() - exact_interval(period))
 
 
 def replayed_last_hour(topics: Collection[str]) -> AnySelect:
@@ -125,7 +128,7 @@ def backlog_ages() -> AnySelect:
 
 def paused(topics: Collection[str] = ()) -> AnySelect:
     """Select the paused topics in order: (topic, paused, paused_by, reason, paused_at, as_of)."""
-    times = clamp_timestamp(PAUSE.c.paused_at).label("paused_at"), func.now().label("as_of")
+    times = clamp_timestamp(PAUSE.c.paused_at).label("paused_at"), NOW.label("as_of")
     statement = select(PAUSE.c.topic, true().label("paused"), *PAUSE.c["paused_by", "reason"], *times)
     statement = statement.order_by(PAUSE.c.topic)
     return statement.where(PAUSE.c.topic.in_(topics)) if topics else statement
@@ -164,7 +167,9 @@ def failure_groups(
     jobs = select(*JOB.c["topic", "state", "updated_at"], error_type().label("error_type"), line)
     jobs = jobs.where(*match_topics(topics)).limit(max_jobs)
     failed = jobs.add_columns(false().label("is_replayed")).where(in_states({JobState.FAILED}))
-    died = jobs.add_columns(has_replay()).where(in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - period)
+    died = jobs.add_columns(has_replay()).where(
+        in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - exact_interval(period)
+    )
     both = union_all(failed, died.order_by(JOB.c.updated_at.desc())).subquery()
     prefix = func.rtrim(func.substring(func.concat(both.c.line, " "), _FIXED_START), ": ").label("prefix")
     job = select(both, prefix).subquery().c
@@ -179,7 +184,7 @@ def failure_groups(
         func.count(job.prefix.distinct()).label("messages"),
         lines[1].label("sample"),
         clamp_timestamp(func.max(job.updated_at)).label("latest"),
-        func.now().label("as_of"),
+        NOW.label("as_of"),
     )
     order = func.count().filter(~job.is_replayed).desc(), func.count().desc(), *group
     return groups.where(job.error_type != "").group_by(*group).order_by(*order).limit(limit)
@@ -216,7 +221,7 @@ def lease_holders(topics: Collection[str] = ()) -> AnySelect:
         clamp_timestamp(func.min(JOB.c.locked_until)).label("until"),
         func.count().filter(JOB.c.locked_until < func.now()).label("expired"),
         func.bool_or(worker_gone()).label("is_gone"),
-        func.now().label("as_of"),
+        NOW.label("as_of"),
     )
     return summary.where(leased(), *match_topics(topics)).group_by(JOB.c.locked_by).order_by(JOB.c.locked_by)
 
@@ -229,7 +234,7 @@ def abandoned_job(topic: str) -> AnySelect:
 def expired_leases(grace: timedelta) -> AnySelect:
     """Count leases that expired more than *grace* ago: (topic, jobs, seconds since the earliest expiry)."""
     counts = _by_topic((), func.count().label("jobs"), _age(func.min(JOB.c.locked_until)))
-    return counts.where(leased(), JOB.c.locked_until < func.now() - grace).order_by(JOB.c.topic)
+    return counts.where(leased(), JOB.c.locked_until < func.now() - exact_interval(grace)).order_by(JOB.c.topic)
 
 
 def oldest_finished() -> AnySelect:
@@ -239,7 +244,11 @@ def oldest_finished() -> AnySelect:
 
 def due_for_deletion(state: JobState, ttl: timedelta, limit: int) -> AnySelect:
     """Count up to *limit* jobs that have been in *state* for longer than *ttl*."""
-    due = select(JOB.c.id).where(in_states({state}), JOB.c.updated_at < func.now() - ttl, ~is_needed()).limit(limit)
+    due = (
+        select(JOB.c.id)
+        .where(in_states({state}), JOB.c.updated_at < func.now() - exact_interval(ttl), ~is_needed())
+        .limit(limit)
+    )
     return select(func.count()).select_from(due.subquery())
 
 
@@ -262,4 +271,4 @@ def _age(timestamp: ColumnElement[Any]) -> ColumnElement[Any]:
 
 def _bucket(timestamp: ColumnElement[datetime], width: timedelta) -> ColumnElement[datetime]:
     # A fixed origin keeps the bucket boundaries from moving as time passes.
-    return func.date_bin(width, timestamp, literal_column("'2000-01-01T00:00:00Z'::timestamptz"))
+    return func.date_bin(width, timestamp, literal_column("'2000-01-01T00:00:00Z'::timestamptz"), type_=UtcTimestamp())

@@ -17,12 +17,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import any_, bindparam, cast, delete, func, or_, select, update
+from sqlalchemy import any_, bindparam, cast, delete, or_, select, update
 from sqlalchemy.dialects.postgresql import JSONB, insert
-from sqlalchemy.sql.expression import ColumnElement, Executable
+from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
 from sqlalchemy.types import Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, TEXT_ARRAY, TIMESTAMP, WORKER, AnySelect, held, materialized
+from sqlalchemy_brooq.db.sql.common import JOB_ID, NOW, TEXT_ARRAY, TIMESTAMP, WORKER, AnySelect, held, materialized
 from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
 
@@ -30,12 +30,10 @@ from sqlalchemy_brooq.states import MAX_NAME_LENGTH
 ERROR_PREFIX: Final = "error:".ljust(MAX_NAME_LENGTH)
 RECEIVED_PREFIX: Final = "received:".ljust(MAX_NAME_LENGTH)
 
-_COLUMNS = (STEP.c.name, cast(STEP.c.value, Text).label("value"), STEP.c.created_at, func.now().label("now"))
-
 
 def load_steps() -> Executable:
     """Select (name, value, created_at, now) of the steps of the job ``job_id``. The value is JSON text."""
-    return select(*_COLUMNS).where(STEP.c.job_id == JOB_ID)
+    return select(*_columns(STEP)).where(STEP.c.job_id == JOB_ID)
 
 
 def save_step(*, is_progress: bool) -> Executable:
@@ -50,13 +48,12 @@ def save_step(*, is_progress: bool) -> Executable:
         .on_conflict_do_update(index_elements=["job_id", "name"], set_={"value": STEP.c.value})
     )
     if not is_progress:
-        return saved.returning(*_COLUMNS)
+        return saved.returning(*_columns(STEP))
     step = saved.returning(STEP).cte("saved")
     values = renewed_attempts(is_running=True)
     would_change = or_(*(JOB.c[name] != value for name, value in values.items()))
     renewal = update(JOB).where(JOB.c.id == select(step.c.job_id).scalar_subquery(), would_change).values(values)
-    columns = step.c.name, cast(step.c.value, Text).label("value"), step.c.created_at, func.now().label("now")
-    return select(*columns).add_cte(renewal.cte("renewed"))
+    return select(*_columns(step)).add_cte(renewal.cte("renewed"))
 
 
 def delete_steps() -> Executable:
@@ -79,3 +76,7 @@ def while_held(*values: ColumnElement[Any]) -> AnySelect:
     """
     fence = held(bindparam("held_id"), WORKER, bindparam("held_claimed_at", type_=TIMESTAMP))
     return materialized(select(JOB.c.id, *values).where(fence).with_for_update(key_share=True, skip_locked=True))
+
+
+def _columns(step: FromClause) -> tuple[ColumnElement[Any], ...]:
+    return step.c.name, cast(step.c.value, Text).label("value"), step.c.created_at, NOW.label("now")

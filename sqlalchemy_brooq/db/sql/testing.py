@@ -14,6 +14,7 @@ from sqlalchemy_brooq.db.sql.common import (
     JOB_ID,
     TIMESTAMP,
     AnySelect,
+    exact_interval,
     leaving,
     per_row,
     processing,
@@ -23,6 +24,7 @@ from sqlalchemy_brooq.db.sql.common import (
 from sqlalchemy_brooq.models import HOLD, JOB, KEY, STEP, WAIT
 from sqlalchemy_brooq.states import Event
 
+_BY: Final = exact_interval(bindparam("by", type_=Interval))
 _MICROSECOND: Final = literal(timedelta(microseconds=1), Interval())
 
 
@@ -44,8 +46,7 @@ def advance_time() -> Executable:
     A test's clock is ``now()``, which stands still in its transaction. Durations count from the statement that wrote
     the row, so they also lose the time that the test had taken until then.
     """
-    by = bindparam("by", type_=Interval)
-    timestamps = {name: JOB.c[name] - by for name in ("available_at", "created_at", "updated_at", "expires_at")}
+    timestamps = {name: JOB.c[name] - _BY for name in ("available_at", "created_at", "updated_at", "expires_at")}
     elapsed = func.greatest(JOB.c.updated_at, func.now(), type_=TIMESTAMP) - func.now()
     timestamps["updated_at"] -= elapsed
     # max_delay counts from created_at, which otherwise has to keep the FIFO order.
@@ -60,20 +61,20 @@ def advance_time() -> Executable:
         (JOB.c.available_at > func.now(), timestamps["available_at"] - elapsed),
         else_=timestamps["available_at"],
     )
-    timestamps["claimed_at"] = case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - by)
-    timestamps["locked_until"] = JOB.c.locked_until - by - _MICROSECOND
+    timestamps["claimed_at"] = case((processing(), JOB.c.claimed_at), else_=JOB.c.claimed_at - _BY)
+    timestamps["locked_until"] = JOB.c.locked_until - _BY - _MICROSECOND
     values = {name: per_row(value) for name, value in timestamps.items()}
     return update(JOB).where(skip_locked()).values(values)
 
 
 def advance_steps() -> Update:
     """Subtract the interval ``by`` from the timestamps of all steps, from which sleeps are measured."""
-    return update(STEP).values(created_at=per_row(STEP.c.created_at - bindparam("by", type_=Interval)))
+    return update(STEP).values(created_at=per_row(STEP.c.created_at - _BY))
 
 
 def advance_waits() -> Update:
     """Subtract the interval ``by`` from the deadlines of all waits for messages."""
-    return update(WAIT).values(expires_at=per_row(WAIT.c.expires_at - bindparam("by", type_=Interval)))
+    return update(WAIT).values(expires_at=per_row(WAIT.c.expires_at - _BY))
 
 
 def advance_holds() -> Iterator[Executable]:
@@ -81,7 +82,7 @@ def advance_holds() -> Iterator[Executable]:
     for holds, end in ((HOLD, "held_until"), (KEY, "free_at")):
         # The end is part of the primary key, so an UPDATE could collide with a row that it has yet to move.
         old = delete(holds).returning(holds).cte("old_holds")
-        values = (each - bindparam("by", type_=Interval) if each.name == end else each for each in old.c)
+        values = (each - _BY if each.name == end else each for each in old.c)
         yield insert(holds).from_select(list(holds.c), select(*values).order_by(old.c[end]))
 
 

@@ -10,7 +10,7 @@ from sqlalchemy import and_, delete, exists, func, select
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import ColumnElement, Executable
 
-from sqlalchemy_brooq.db.sql.common import AnySelect, leased
+from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, leased
 from sqlalchemy_brooq.models import JOB, WORKERS
 
 STOPPING: Final[Mapping[str, Any]] = {"topics": [], "limits": {}, "slots": 0}
@@ -39,7 +39,7 @@ def live(topic: str | None = None) -> AnySelect:
     leases = select(JOB.c.locked_by, func.count().label("jobs")).where(leased()).group_by(JOB.c.locked_by).subquery()
     busy = func.least(func.coalesce(leases.c.jobs, 0), WORKERS.c.slots)  # the other leases are prefetched jobs
     columns = WORKERS.c["name", "host", "version", "topics", "limits", "slots", "started_at", "seen_at"]
-    workers = select(*columns, busy.label("busy"), func.now().label("as_of")).where(_IS_LIVE)
+    workers = select(*columns, busy.label("busy"), NOW.label("as_of")).where(_IS_LIVE)
     workers = workers.outerjoin_from(WORKERS, leases, leases.c.locked_by == WORKERS.c.name).order_by(WORKERS.c.name)
     return workers if topic is None else workers.where(WORKERS.c.topics.contains([topic]))
 
