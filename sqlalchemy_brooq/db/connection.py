@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import random
-import re
 import selectors
 import socket
 import threading
@@ -19,7 +18,7 @@ from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.config import MAX_INTEGER
-from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, format_error, is_row_rejected, sqlstate, standard_errors
+from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, may_connect_later, standard_errors
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import CLIENT_CHECK_INTERVAL, MARK_VARIABLE, limit_statements
 from sqlalchemy_brooq.util.compat import has_application_listener, invalidate_pool, socket_of, wrap_connection
@@ -39,17 +38,6 @@ IS_SIMULATED: Final = "brooq_is_simulated"
 """The key in a connection's ``info`` that is set if its transactions are savepoints of the test helpers."""
 SERVER_TIMEOUT_SHARE: Final = 0.9
 """The part of a call's timeout after which the server cancels a statement. The client aborts only if that fails."""
-_TRANSIENT_REJECTION: Final = re.compile(
-    "the database system is|shutting down|recovery|too many (clients|connections)|connection slots|terminating conn"
-    "|no more connections|server login has been failing"
-)
-"""Matches the messages with which a server or PgBouncer temporarily rejects connections."""
-_PERMANENT_FAILURE: Final = re.compile(
-    "FATAL|fe_sendauth|authentication method|channel binding|(SSL was|encryption) required|sslmode|certificate"
-    "|private key|unknown ca|invalid (?!socket|response)|bad value|definition of service|service file|could not match"
-    "|requirepeer|require_auth|is too long|must be an integer"
-)
-"""Matches other rejections, and the client's complaints about its credentials, TLS and options."""
 _GENERIC_PLAN_SETTINGS: Final = {"plan_cache_mode": "force_generic_plan", "enable_seqscan": "off", "jit": "off"}
 """A plan that is made while the table is empty must not scan it, because the plan is still used when it has grown."""
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
@@ -323,7 +311,7 @@ class LoginHistory:
         except OperationalError as error:
             now, earlier = time.monotonic(), self._rejection
             since = now if earlier is None else earlier[1]
-            self._rejection = None if _may_connect_later(error) else (error, since, now)
+            self._rejection = None if may_connect_later(error) else (error, since, now)
             raise
         self._rejection = None
 
@@ -564,7 +552,7 @@ def wait_for_database(
                 check(connection)
                 return
         except Exception as error:
-            if not (should_retry(error) or (isinstance(error, OperationalError) and _may_connect_later(error))):
+            if not (should_retry(error) or may_connect_later(error)):
                 raise
             delay, text = next(delays), format_error(error).partition("\n")[0]
             log.error("cannot reach %s, retrying in %.1f s: %s", name, delay, text)
@@ -577,12 +565,3 @@ def reconnect_delays() -> Iterator[float]:
     while True:
         yield delay * random.uniform(0.75, 1.25)  # noqa: S311 - jitter
         delay = min(delay * 2, MAX_RECONNECT_DELAY)
-
-
-def _may_connect_later(error: OperationalError) -> bool:
-    """Return whether a retry may succeed. For a rejected connection, libpq has no SQLSTATE, only a message."""
-    state = sqlstate(error)
-    if state is not None:
-        return state.startswith(OUTAGE_CLASSES)
-    text = re.sub(r"\"[^\"\n]*\"|'[^'\n]*'", "", str(error.orig))  # names of hosts and roles must not match
-    return bool(_TRANSIENT_REJECTION.search(text)) or not _PERMANENT_FAILURE.search(text)

@@ -31,6 +31,8 @@ LOCK_NOT_AVAILABLE: Final = "55P03"
 """Also raised by ``lock_timeout``."""
 QUERY_CANCELED: Final = "57014"
 """Also raised by ``statement_timeout``."""
+INTERNAL_ERROR: Final = "XX000"
+"""Also sent by some poolers, such as Supavisor, when they have no connection to spare."""
 
 OUTAGE_CLASSES: Final = ("08", "53", "55", "57", "58")
 """Connection exception, insufficient resources, object state, operator intervention and system error."""
@@ -43,6 +45,26 @@ _TRANSIENT_CLASSES: Final = (*OUTAGE_CLASSES, "25", "40")
 
 LOCK_ERRORS: Final = frozenset({LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED})
 """Conflicts with another transaction, after which a retry may succeed."""
+
+_LOGIN_CLASSES: Final = ("28", "3D")
+"""Invalid authorization and unknown database."""
+
+_REFUSAL: Final = re.compile(r"\b(?:FATAL|ERROR)\w* ?: (.*)")
+"""Matches the reason for which a server or a pooler has refused a connection."""
+_PERMANENT_REFUSAL: Final = re.compile(
+    r"authentication failed|passwor[dt]|mot de passe|senha|lösenord|パスワード"  # a server may translate its messages
+    r"|does not exist|no such (user|database)|user not found"
+    r"|not permitted to log in|permission denied for|pg_hba\.conf|login rejected|certificate|SSL.* required"
+    r"|(configuration|startup) parameter|value for parameter|command-line argument",
+    re.IGNORECASE,
+)
+"""Matches the refusals that waiting cannot fix. Each pooler has its own words for the others, so they have no list."""
+_CLIENT_COMPLAINT: Final = re.compile(
+    "fe_sendauth|authentication method|channel binding|(SSL was|encryption) required|sslmode|certificate"
+    "|private key|unknown ca|invalid (?!socket|response)|bad value|definition of service|service file|could not match"
+    "|requirepeer|require_auth|is too long|must be an integer"
+)
+"""Matches libpq's own errors about its credentials, TLS and options."""
 
 _CITUS_CONTEXT: Final = "while executing command on "
 """Citus appends this line, untranslated, to the context of every error from a node."""
@@ -90,6 +112,28 @@ def is_transient(error: DBAPIError) -> bool:
     """Return whether a statement failed because of an outage or a conflict, so that a retry may succeed."""
     state = sqlstate(error)
     return isinstance(error, OperationalError) if state is None else state.startswith(_TRANSIENT_CLASSES)
+
+
+def may_connect_later(error: BaseException) -> bool:
+    """Return whether a failure to connect is an outage: any that is not known to be permanent.
+
+    For a refused connection, libpq has no SQLSTATE, only a message.
+    """
+    state = sqlstate(error)
+    if not isinstance(error, OperationalError):
+        return state == INTERNAL_ERROR
+    if state is not None:
+        return not state.startswith(_LOGIN_CLASSES)
+    text = re.sub(r"\"[^\"\n]*\"|'[^'\n]*'", "", str(error.orig))  # names of hosts and roles must not match
+    # There is one refusal for each host, and for each try with and without TLS.
+    if refusals := _REFUSAL.findall(text):
+        return not all(map(_is_permanent_refusal, refusals))
+    return not _CLIENT_COMPLAINT.search(text)
+
+
+def _is_permanent_refusal(reason: str) -> bool:
+    # After these words, PgBouncer quotes an earlier error of its own login to the server.
+    return bool(_PERMANENT_REFUSAL.search(reason.partition("cached error")[0]))
 
 
 def is_from_function(error: BaseException) -> bool:

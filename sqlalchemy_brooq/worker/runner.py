@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session, object_session
 
 from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
-from sqlalchemy_brooq.db.errors import OUTAGE_CLASSES, sqlstate
+from sqlalchemy_brooq.db.errors import INTERNAL_ERROR, OUTAGE_CLASSES, sqlstate
 from sqlalchemy_brooq.errors import (
     LifecycleError,
     PayloadError,
@@ -327,5 +327,5 @@ class Runner:
 
 def _is_unavailable(error: BaseException) -> bool:
     """Return whether the pool or the database is unavailable. SQLAlchemy does not wrap all errors of asyncpg."""
-    is_outage = (sqlstate(error) or "").startswith(OUTAGE_CLASSES)
+    is_outage = (sqlstate(error) or "").startswith((*OUTAGE_CLASSES, INTERNAL_ERROR))
     return is_outage or isinstance(error, OperationalError | PoolTimeoutError | OSError)

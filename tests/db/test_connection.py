@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import psycopg
 import pytest
@@ -19,6 +19,7 @@ from sqlalchemy.util import greenlet_spawn
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection, wait_for_database
 from sqlalchemy_brooq.db.engines import create_psycopg_engine
+from sqlalchemy_brooq.util.compat import wrap_error
 from tests.support.proxies import without_tls
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.sync_async import MakeHarness, write_effect
@@ -94,10 +95,11 @@ def test_connect_error_is_wrapped() -> None:
         (psycopg.errors.AdminShutdown, "FATAL:  die Verbindung wird auf Anweisung des Administrators abgebrochen"),
         (psycopg.errors.CannotConnectNow, "FATAL:  das Datenbanksystem startet"),
         (psycopg.errors.TooManyConnections, "FATAL:  tut mir leid, schon zu viele Verbindungen"),
+        (psycopg.errors.InternalError_, "FATAL:  Unable to check out process from the pool due to timeout"),
     ],
 )
 def test_wait_retries_by_sqlstate_in_any_language(
-    database_url: URL, monkeypatch: pytest.MonkeyPatch, error_class: type[psycopg.OperationalError], text: str
+    database_url: URL, monkeypatch: pytest.MonkeyPatch, error_class: type[psycopg.Error], text: str
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.db.connection.MIN_RECONNECT_DELAY", 0.01)
     engine = create_engine(database_url)
@@ -106,7 +108,7 @@ def test_wait_retries_by_sqlstate_in_any_language(
     def check(_: object) -> None:
         calls.append(1)
         if len(calls) == 1:
-            raise OperationalError("SELECT", None, error_class(text))
+            raise wrap_error(error_class(text), engine.dialect)
 
     wait_for_database(engine, check, threading.Event())
 
@@ -114,24 +116,53 @@ def test_wait_retries_by_sqlstate_in_any_language(
     engine.dispose()
 
 
+def is_rejected_login(message: str) -> bool:
+    def refuse() -> None:
+        raise psycopg.OperationalError(f'connection failed: connection to server at "password" failed: {message}')
+
+    with closing(PrivateConnection(create_engine("postgresql+psycopg://", creator=refuse))) as connection:
+        with pytest.raises(OperationalError):
+            connection.fetch_all(select(1), {}, timeout=TIMEOUT)
+        return connection.logins.rejected_for(0) is not None
+
+
 @pytest.mark.parametrize(
     "message",
     [
-        "no more connections allowed (max_client_conn)",
-        "server login has been failing, try again later (server_login_retry)",
+        "FATAL:  no more connections allowed (max_client_conn)",
+        "FATAL:  server login has been failing, try again later (server_login_retry)",
+        "FATAL:  server login has been failing, cached error: password authentication failed (server_login_retry)",
+        "FATAL:  Max client connections reached",
+        "FATAL:  client_login_timeout (server down)",
+        "FATAL:  Authentication query failed: Connection to database not available",
+        "FATAL:  invalid server state",
+        "FATAL:  das Datenbanksystem startet",
+        'FATAL:  database "shop" is not currently accepting connections',
+        "FATAL:  Max client connections reached\nconnection to server failed: FATAL:  SSL connection is required",
     ],
 )
-def test_unavailable_pooler_is_not_a_rejected_login(message: str) -> None:
-    def refuse() -> None:
-        raise psycopg.OperationalError(f"connection failed: FATAL:  {message}")
+def test_unknown_refusal_is_an_outage(message: str) -> None:
+    assert not is_rejected_login(message)
 
-    connection = PrivateConnection(create_engine("postgresql+psycopg://", creator=refuse))
 
-    with pytest.raises(OperationalError):
-        connection.fetch_all(select(1), {}, timeout=TIMEOUT)
-
-    assert connection.logins.rejected_for(0) is None
-    connection.close()
+@pytest.mark.parametrize(
+    "message",
+    [
+        'FATAL:  password authentication failed for user "shop"',
+        "ERROR:  password authentication failed for user 'shop'",
+        "FATAL:  Passwort-Authentifizierung für Benutzer »shop« fehlgeschlagen",
+        "FATAL:  SASL authentication failed",
+        'FATAL:  role "shop" does not exist',
+        'FATAL:  role "shop" is not permitted to log in',
+        'FATAL:  database "shop" does not exist',
+        "FATAL:  no such database: shop",
+        "FATAL:  Tenant or user not found",
+        "Connection refused\nconnection to server failed: FATAL:  Wrong password",
+        'FATAL:  password authentication failed\nconnection failed: FATAL:  no pg_hba.conf entry for host "::1"',
+    ],
+)
+def test_known_refusal_is_a_rejected_login(message: str) -> None:
+    assert is_rejected_login(message)
 
 
 def test_wait_raises_permanent_error(database_url: URL) -> None:

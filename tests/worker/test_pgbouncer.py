@@ -8,6 +8,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -17,12 +18,14 @@ from uuid import uuid4
 import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, NullPool, create_engine, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker import search
+from tests.support.cli_app import insert_job, wait_for_result, write_app
 from tests.support.commands import RunningWorker, render_url, run_every_feature
 from tests.support.doc_pages import PageRunner
 from tests.support.pgbouncer import POOL_SIZE, PooledServer, needs_pgbouncer, pgbouncer
@@ -392,3 +395,42 @@ def test_every_feature(tmp_path: Path) -> None:
 
         assert_no_session_state(pooled, begin)
         assert "ERROR:" not in pooled.server.log.read_text()[begin:]
+
+
+FULL_POOLER_APP = """
+import sqlalchemy_brooq as brooq
+
+queue = brooq.Queue(config=brooq.Config(wakeup="poll", poll_interval="100ms", lease="3s", retention_period="1s"))
+queue.task("t")(lambda: 1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--processes=1"]], ids=["standalone", "supervised"])
+def test_full_pooler_is_an_outage(tmp_path: Path, options: list[str]) -> None:
+    write_app(tmp_path, FULL_POOLER_APP)
+    with pgbouncer(clients=8, log_statements=False) as pooled, ExitStack() as others:
+        migrate(pooled.direct)
+        direct, clients = (create_engine(url, poolclass=NullPool) for url in (pooled.direct, pooled.url))
+
+        def fill() -> None:
+            with suppress(OperationalError):
+                while True:
+                    others.enter_context(clients.connect())
+
+        fill()
+        with RunningWorker("shop:queue", *options, cwd=tmp_path, DATABASE_URL=render_url(pooled.url)) as worker:
+            eventually(lambda: worker.err.count("max_client_conn") > 1)
+            others.close()
+            worker.announcement()
+            assert wait_for_result(direct, insert_job(direct, "t")) == 1
+
+            def retention_is_refused() -> bool:
+                fill()  # takes the place that retention gives up between its runs
+                return "retention failed" in worker.err
+
+            eventually(retention_is_refused)
+            two_leases_later = time.monotonic() + 6
+            while time.monotonic() < two_leases_later:
+                assert wait_for_result(direct, insert_job(direct, "t")) == 1
+            assert worker.end() == 0
