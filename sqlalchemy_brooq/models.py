@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
+from typing import Any, ClassVar, Final, TypeVar, cast
 from uuid import UUID
 
 import sqlalchemy as sa
@@ -93,9 +93,7 @@ _TIMED_CHILD_MESSAGE: Final = (
 )
 _MAX_SCHEMA_BYTES: Final = 63
 _MAX_HEADER_CHARS: Final = 8192
-
-StateName: TypeAlias = Literal["pending", "processing", "failed", "done", "dead", "canceled"]
-"""The values of `JobState`, as they are read from the database. They compare equal to its members."""
+_STATES: Final = {state.value: state for state in JobState}
 
 _Hook = TypeVar("_Hook", bound=Callable[["Job"], object])
 _enqueue_hooks: Final[list[Callable[[Job], object]]] = []
@@ -197,6 +195,16 @@ def _state_in(states: frozenset[JobState]) -> str:
     return f"state IN ({literals})"
 
 
+class _StateText(sa.TypeDecorator[JobState]):
+    """Text that is read as a `JobState`. Unlike ``Enum``, it lets expressions on the column have any other value."""
+
+    impl = sa.Text
+    cache_ok = True
+
+    def process_result_value(self, value: Any, dialect: Dialect) -> Any:  # noqa: ARG002
+        return _STATES.get(value, value)
+
+
 class Job(Base):
     """A job: a row of the ``job`` table.
 
@@ -259,7 +267,7 @@ class Job(Base):
     topic: Mapped[str]
     priority: Mapped[int] = mapped_column(sa.SmallInteger, server_default=text("0"))
     payload: Mapped[Any] = mapped_column(JSONB(none_as_null=False), nullable=False, server_default=text("'{}'::jsonb"))
-    state: Mapped[StateName | JobState] = mapped_column(sa.Text, server_default=text("'pending'::text"))
+    state: Mapped[JobState] = mapped_column(_StateText, server_default=text("'pending'::text"))
     attempts: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
     requeues: Mapped[int] = mapped_column(sa.Integer, server_default=text("0"))
     available_at: Mapped[datetime] = MergedIfChanged(

@@ -16,7 +16,6 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import migrations, testing, web
-from sqlalchemy_brooq.models import StateName
 from tests.support.queues import MakeQueue
 
 INTERNAL_CONSTRUCTORS = (brooq.JobFactory, brooq.Metrics, brooq.Claim, brooq.Suspended)
@@ -98,7 +97,18 @@ def test_choices_are_literals() -> None:
     keywords = get_type_hints(brooq.HandlerKeywords)
 
     assert {get_origin(keywords[name]) for name in ("interrupt", "on_invalid", "missed", "overlap")} == {Literal}
-    assert get_args(StateName) == tuple(brooq.JobState)
+
+
+def test_state_of_a_job_is_a_job_state(session: Session) -> None:
+    session.add(job := brooq.Job("t"))
+    session.flush()
+    states = [job.state]
+    brooq.cancel(session, job.id)
+    states.append(job.state)
+    session.expire(job)
+    states.append(job.state)
+
+    assert [state.name for state in states] == ["PENDING", "CANCELED", "CANCELED"]
 
 
 def test_task_stands_for_its_topic(engine: Engine, session: Session, make_queue: MakeQueue) -> None:

@@ -16,7 +16,8 @@ BASE: Final = "base"
 HEAD: Final = "head"
 
 
-def upgrade(op: Op, to: str, since: str | None = None) -> None:
+# ty does not accept a module for a protocol with methods.
+def upgrade(op: Op | ModuleType, to: str, since: str | None = None) -> None:
     """Upgrade the library's tables to the revision *to*, as part of your own alembic revision.
 
     With alembic's ``--sql``, the database can't be read, so pass *since* if the tables already exist.
@@ -46,7 +47,7 @@ def upgrade(op: Op, to: str, since: str | None = None) -> None:
         module.upgrade()
 
 
-def downgrade(op: Op, to: str | None = None, since: str | None = None) -> None:
+def downgrade(op: Op | ModuleType, to: str | None = None, since: str | None = None) -> None:
     """Undo an `upgrade`, in the ``downgrade()`` function of the revision that called it.
 
     Args:

@@ -194,7 +194,7 @@ def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
         row = canceled or connection.execute(find_job(), {"job_id": job_id}).one_or_none()
         if row is None:
             raise JobNotFound(job_id)
-        state = JobState.CANCELED.value if canceled else row.state
+        state = JobState.CANCELED if canceled else row.state
         if state in TERMINAL:
             if isinstance(target, Session):
                 orm.synchronize(target, job_id, shard, state=state, updated_at=row.updated_at)

@@ -19,7 +19,7 @@ from sqlalchemy_brooq.util.compat import INSTANCE_STATE, add_quietly, original_v
 _COLUMNS: Final = frozenset(JOB.c.keys())
 _NON_KEY_COLUMNS: Final = list(_COLUMNS.difference(("id", "topic", *LOOKUP_KEYS)))
 _NULL_DEFAULTS: Final = {column.name: None for column in JOB.c if column.nullable}
-_SERVER_DEFAULTS: Final = {**_NULL_DEFAULTS, "state": JobState.PENDING.value, "attempts": 0, "requeues": 0}
+_SERVER_DEFAULTS: Final = {**_NULL_DEFAULTS, "state": JobState.PENDING, "attempts": 0, "requeues": 0}
 
 
 def mark_inserted(session: Session, job: Job, result: InsertResult) -> None:

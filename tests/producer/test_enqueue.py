@@ -125,7 +125,7 @@ def test_all_entry_points_insert_same_row(session: Session) -> None:
 def test_extra_columns_are_inserted(engine: Engine, session: Session) -> None:
     history = [Job("t"), Job("t", idempotency_key="k")]
     for job in history:
-        job.state = "done"
+        job.state = brooq.JobState("done")
         job.attempts = 3
         job.result = {"sum": 1}
         job.created_at = datetime(2020, 1, 1, tzinfo=UTC)

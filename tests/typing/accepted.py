@@ -1,4 +1,4 @@
-"""Application code that mypy and pyright must accept. A test also registers all of these handlers."""
+"""Application code that mypy, pyright and ty must accept. A test also registers all of these handlers."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import Any, assert_type
 
 import msgspec
 import pydantic
+from alembic import op
+from alembic.operations import Operations
 from prometheus_client import CollectorRegistry
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -130,3 +132,14 @@ def settings() -> None:
     assert_type(config.reaper_period, timedelta)
     assert_type(config.max_requeues, int | None)
     assert_type(brooq.HandlerOptions(backoff_max="1m", keep_result=True).backoff_max, timedelta | None)
+
+
+def is_finished(job: brooq.Job) -> bool:
+    assert_type(job.state, brooq.JobState)
+    return job.state == "done" or job.state is brooq.JobState.DEAD
+
+
+def revision(operations: Operations) -> None:
+    brooq.migrations.upgrade(op, to="brooq0003", since="base" if op.get_context().as_sql else None)
+    brooq.migrations.downgrade(op, to="base", since="brooq0003")
+    brooq.migrations.upgrade(operations, to="brooq0003")
