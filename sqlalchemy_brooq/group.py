@@ -114,7 +114,7 @@ class QueueGroup:
 
         name = f"the database of {self.queues[queue]}" if self._has_several else "the database"
         check = partial(check_startup, queue_name=self._log_name(queue))
-        with untraced(), queue.database.explain_connect_errors():
+        with queue.app_context(), untraced(), queue.database.explain_connect_errors():
             wait_for_database(queue.worker_engine(), check, self._stopping, name, should_retry)
 
     def _start(self, queues: Collection[QueueState], options: RunOptions, signals: StopSignals) -> None:

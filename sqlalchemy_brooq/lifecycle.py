@@ -32,6 +32,7 @@ from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop, running_loop
 from sqlalchemy_brooq.worker.executor import in_handler_of
+from sqlalchemy_brooq.worker.service import AppContext
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
 if TYPE_CHECKING:
@@ -62,6 +63,8 @@ class QueueState:
         self.is_closed = False
         self.last_report = StopReport(0, 0)
         """The report of the last worker that was stopped."""
+        self.app_context: AppContext = contextlib.nullcontext
+        """Is entered by each thread of the worker that connects, for listeners that need a framework's context."""
         self._database: Database | None = None
         self._session_factory = session_factory
         self._worker_engine = worker_engine
@@ -138,6 +141,7 @@ class QueueState:
         canceled = canceled or threading.Event()
         with self._starting(canceled):
             with (
+                self.app_context(),
                 untraced(),
                 self.database.explain_connect_errors(),
                 short_transaction(self.worker_engine()) as connection,
@@ -227,7 +231,7 @@ class QueueState:
             options=options,
             schedules=self.registry.schedules,
         )
-        worker.start()
+        worker.start(self.app_context)
         self.worker, self._loop = worker, loop
         self.metrics.workers.inc(self.config.workers)
         self.metrics.init_topics(frozenset(self.registry.handlers))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import textwrap
+import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
@@ -66,7 +67,10 @@ def init_command(config: Path | None) -> None:
     except alembic.util.CommandError as error:
         raise CommandError(str(error)) from None
     except Exception as error:  # noqa: BLE001 - alembic runs the application's revisions and hooks
-        raise CommandError(f"the alembic project raised {type(error).__name__}: {first_line(error)}") from None
+        problem = f"the alembic project raised {type(error).__name__}: {first_line(error)}"
+        if "outside of application context" in "".join(traceback.format_exception(error)):
+            problem = f"{problem.rstrip('.')}; run `flask brooq init`, which loads your Flask application first"
+        raise CommandError(problem) from None
     if config is None:
         raise CommandError(
             "found no alembic.ini: pass your configuration with -c, or run `brooq-worker migrate` without alembic. "
@@ -202,7 +206,7 @@ def _check_table(
 def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | None) -> Iterator[Engine]:
     if queues and queues[0].is_bound and url is None:
         state = queue_state(queues[0])
-        with closing(state.database):
+        with state.app_context(), closing(state.database):
             yield with_schema(state.worker_engine(), schema)
     else:
         with database_engine(url, schema) as engine:

@@ -11,6 +11,7 @@ from flask import Flask, current_app
 from flask.cli import with_appcontext
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 
 if TYPE_CHECKING:
     from flask_sqlalchemy import SQLAlchemy
@@ -24,6 +25,7 @@ def init_app(queue: brooq.Queue, app: Flask, db: SQLAlchemy, **options: Any) -> 
     """Bind *queue* to the database of *app*, run its jobs in an application context, and add ``flask brooq``.
 
     Call it after ``db.init_app(app)``. Another call, as with one application per test, replaces the application.
+    The worker uses its own connections in an application context too, so engine listeners can read ``current_app``.
 
     Args:
         queue: A queue that is not running. Its other middleware runs inside the application context too.
@@ -42,6 +44,7 @@ def init_app(queue: brooq.Queue, app: Flask, db: SQLAlchemy, **options: Any) -> 
     if queue not in _apps:
         queue.middleware(app_context, outermost=True)
     _apps[queue] = app
+    queue_state(queue).app_context = app.app_context
     app.extensions["brooq"] = queue
     app.cli.add_command(_command)
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, Executable, NullPool, PoolProxiedConnection, QueuePool, event, func, select
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, may_connect_later, standard_errors
@@ -78,7 +79,9 @@ class PrivateConnection:
         self._use_lock = threading.Lock()
         self._next_user_lock = threading.Lock()
         self._pool = engine.pool.recreate()
+        event.listen(self._pool, "connect", self._on_connect, insert=True)
         self._connection: Connection | None = None
+        self._pool_entry: ConnectionPoolEntry | None = None
         self._driver: Any = None
         self._socket = SocketHandle(None)
         self._state_lock = threading.Lock()
@@ -211,6 +214,9 @@ class PrivateConnection:
                 connection.invalidate()
             with contextlib.suppress(Exception):
                 connection.close()
+        entry, self._pool_entry = self._pool_entry, None
+        if entry is not None and entry.dbapi_connection is not None:  # SQLAlchemy may leave it open if a listener fails
+            entry.dbapi_connection.close()
 
     def _acquire(self, timeout: float) -> bool:
         """Acquire ``_use_lock``. Locks are not fair, so a second one keeps a thread from taking it twice in a row."""
@@ -240,7 +246,7 @@ class PrivateConnection:
                 self.sent_at = time.monotonic()
                 yield connection
         except BaseException as error:
-            if not is_row_rejected(error):  # a rejected row leaves the connection usable
+            if self._connection is None or not is_row_rejected(error):  # a rejected row leaves the connection usable
                 self._disconnect()
             raise
         finally:
@@ -254,7 +260,11 @@ class PrivateConnection:
         if self._closed:
             raise RuntimeError("the connection is closed")
         pooled = self._check_out()
-        connection = wrap_connection(self._engine, pooled)
+        try:
+            connection = wrap_connection(self._engine, pooled)
+        except BaseException:  # from an engine_connect listener
+            pooled.invalidate()
+            raise
         with self._state_lock:
             self._connection, self._driver = connection, pooled.driver_connection
             self._socket = SocketHandle(self._driver)
@@ -281,6 +291,9 @@ class PrivateConnection:
         """Switch to autocommit mode, if it can be used: see `_connect`."""
         if self._autocommit:
             connection.execution_options(isolation_level="AUTOCOMMIT")
+
+    def _on_connect(self, _driver_connection: Any, entry: ConnectionPoolEntry) -> None:
+        self._pool_entry = entry
 
     def _check_out(self) -> PoolProxiedConnection:
         with self.logins.recording(), standard_errors(self._engine.dialect), limit_connect():

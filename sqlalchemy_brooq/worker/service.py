@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -34,6 +34,9 @@ TRANSACTION_TIMEOUT: Final = 10.0
 """Seconds that a service's transaction may occupy the shared connection."""
 SUCCESSES_PER_DOUBLING: Final = 20
 """The number of batches after which a reduced `BatchSize` doubles."""
+
+AppContext = Callable[[], AbstractContextManager[object]]
+"""Returns a context of the application's framework, which the listeners of its engine may need."""
 
 
 class BatchSize:
@@ -105,6 +108,7 @@ class Service(ABC):
         self._wakeup = wakeup or Wakeup()
         self._temporary_connection = temporary_connection
         self._queue_name: str | None = None
+        self._app_context: AppContext = nullcontext
         self._stopping = threading.Event()
         self._failures = 0
         self._last_error = ""
@@ -125,9 +129,12 @@ class Service(ABC):
     def close(self) -> None:  # noqa: B027 - optional hook
         """Release resources after the worker has stopped."""
 
-    def start(self, queue_name: str | None = None) -> None:
-        """Start the thread. *queue_name* identifies the queue in the log, if the process serves several."""
-        self._queue_name = queue_name
+    def start(self, queue_name: str | None = None, app_context: AppContext = nullcontext) -> None:
+        """Start the thread, which runs in *app_context*.
+
+        *queue_name* identifies the queue in the log, if the process serves several.
+        """
+        self._queue_name, self._app_context = queue_name, app_context
         self._succeeded_at = time.monotonic()
         self._thread.name = f"brooq-{self.name}"
         self._thread.start()
@@ -162,6 +169,10 @@ class Service(ABC):
 
     def _run(self) -> None:
         current_queue_name.set(self._queue_name)
+        with self._app_context():
+            self._run_until_stopped()
+
+    def _run_until_stopped(self) -> None:
         while not self._stopping.is_set():
             # Reset first, so that a wake() during the iteration is not lost.
             if self._wakeup.consume():

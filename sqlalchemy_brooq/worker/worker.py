@@ -41,7 +41,14 @@ from sqlalchemy_brooq.worker.presence import Presence
 from sqlalchemy_brooq.worker.resolver import Resolver
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.scheduler import Scheduler
-from sqlalchemy_brooq.worker.service import SHARED, Service, ServiceConnection, ServiceHealth, WorkerConnections
+from sqlalchemy_brooq.worker.service import (
+    SHARED,
+    AppContext,
+    Service,
+    ServiceConnection,
+    ServiceHealth,
+    WorkerConnections,
+)
 from sqlalchemy_brooq.worker.slotmonitor import SlotMonitor
 from sqlalchemy_brooq.worker.store import JobStore, min_batch_size
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
@@ -180,12 +187,12 @@ class Worker:
     def _timeout(self, maximum: float = MAX_STATEMENT_TIMEOUT) -> float:
         return min(max(self._config.lease.total_seconds() / RENEWALS_PER_LEASE, MIN_STATEMENT_TIMEOUT), maximum)
 
-    def start(self) -> None:
-        """Start all services."""
+    def start(self, app_context: AppContext) -> None:
+        """Start all services, each in an *app_context* of its own."""
         try:
             self._executor.start()
             for service in self._services.values():
-                service.start(self._queue_name)
+                service.start(self._queue_name, app_context)
         except BaseException:
             self._close(ABANDONED_JOIN_TIMEOUT)
             raise

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
 from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, NullPool
+from sqlalchemy import Engine, NullPool, event
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.flask import init_app
 from sqlalchemy_brooq.testing import drain, rolled_back
-from tests.support.commands import environment, render_url
+from tests.support.commands import environment, invoke, render_url
+from tests.support.processes import ROOT
 from tests.support.queues import add_jobs, count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
 from tests.support.waiting import WAIT_TIMEOUT
@@ -59,6 +62,19 @@ def test_each_test_can_have_its_own_app(engine: Engine) -> None:
     assert count_rows(engine, "job") == 0
 
 
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_engine_listeners_can_use_the_app(engine: Engine, driver: str) -> None:
+    queue = brooq.Queue()
+    task = queue.task("mail")(lambda: brooq.current_claim().step("send", lambda: "sent"))
+    with create_app(queue, engine.url.set(drivername=f"postgresql+{driver}")).app_context():
+        for name in ("do_connect", "connect", "checkout", "begin", "before_cursor_execute"):
+            event.listen(db.engine, name, lambda *_: current_app.config.get("UNSET"))
+    (job_id,) = add_jobs(engine, task.job())
+
+    with queue:
+        assert brooq.Queue(engine).result(job_id) == "sent"
+
+
 @pytest.mark.usefixtures("clean_environment")
 def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) -> None:
     runner = create_app(brooq.Queue(config=brooq.Config(workers=37)), empty_engine.url).test_cli_runner()
@@ -85,6 +101,23 @@ def test_commands_leave_the_queue_usable(engine: Engine, command: str) -> None:
     with queue:
         queue.enqueue(job := task.job())
         assert queue.result(job.id) == "sent"
+
+
+@pytest.mark.usefixtures("clean_environment")
+def test_init_with_a_revision_that_needs_the_app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    versions = tmp_path / "migrations/versions"
+    versions.mkdir(parents=True)
+    shutil.copy(ROOT / "alembic/script.py.mako", versions.parent)
+    (versions.parent / "env.py").touch()
+    (versions.parent / "alembic.ini").write_text("[alembic]\n")
+    (versions / "a1.py").write_text("import flask\nrevision, down_revision, app = 'a1', None, flask.current_app.name")
+
+    assert "run `flask brooq init`" in invoke("init", cwd=tmp_path).error
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    result = create_app(brooq.Queue(), "sqlite://").test_cli_runner().invoke(args="brooq init")
+    assert "added a revision" in result.output
 
 
 def test_app_starts_on_sqlite() -> None:

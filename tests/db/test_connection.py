@@ -78,6 +78,23 @@ def test_connection_survives_error_in_database_function(connection: PrivateConne
     assert connection.fetch_all(backend_pid, {}, timeout=TIMEOUT) == before
 
 
+@pytest.mark.parametrize("name", ["connect", "checkout", "engine_connect", "begin"])
+def test_connection_is_closed_if_its_setup_fails(database_url: URL, name: str) -> None:
+    def fail(*_: object) -> None:
+        raise RuntimeError("no application context")
+
+    engine = create_engine(database_url)
+    opened: list[psycopg.Connection] = []
+    event.listen(engine, "connect", lambda driver, _: opened.append(driver))
+    event.listen(engine, name, fail)
+
+    with closing(PrivateConnection(engine)) as connection:
+        with pytest.raises(RuntimeError):
+            connection.fetch_all(select(1), {}, timeout=TIMEOUT)
+
+        assert [driver.closed for driver in opened] == [True]
+
+
 def test_connect_error_is_wrapped() -> None:
     engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
     connection = PrivateConnection(engine)
