@@ -11,9 +11,21 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, Executable, NullPool, PoolProxiedConnection, QueuePool, event, func, select
+from sqlalchemy import (
+    Connection,
+    Dialect,
+    Engine,
+    Executable,
+    NullPool,
+    PoolProxiedConnection,
+    QueuePool,
+    event,
+    func,
+    select,
+)
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import ConnectionPoolEntry
@@ -47,8 +59,9 @@ _limited_options: Final[ContextVar[list[dict[str, Any]]]] = ContextVar("limited_
 Rows = Sequence[Any]
 Transactions = Callable[[], AbstractContextManager[Connection]]
 """Returns a context manager that yields a connection in a new transaction."""
-Guard = Callable[[Connection], AbstractContextManager[object]]
-"""Returns a context manager to enter around the use of a connection."""
+Guard = Callable[["SocketHandle"], AbstractContextManager[object]]
+"""Returns a context manager that aborts the socket if the block, which uses its connection, takes too long."""
+_ping_guard: Final[ContextVar[Guard | None]] = ContextVar("brooq_ping_guard", default=None)
 
 
 class PrivateConnection:
@@ -356,11 +369,25 @@ def _apply_connect_limit(_dialect: Any, _record: Any, _arguments: Any, options: 
         limited.append(options)
 
 
-def check_out(engine: Engine, guard: Guard = contextlib.nullcontext) -> Connection:
-    """Return a live connection from the pool of *engine*, outside a transaction. *guard* is entered around a ping."""
+def check_out(engine: Engine, guard: Guard | None = None) -> Connection:
+    """Return a live connection from the pool of *engine*, outside a transaction.
+
+    *guard* is entered around each ping, because a connection that a firewall has dropped never responds.
+    """
+    if guard is not None and "do_ping" not in vars(engine.dialect):
+        # With pool_pre_ping, the pool pings before any event or caller gets to see the connection.
+        vars(engine.dialect)["do_ping"] = partial(_guarded_ping, engine.dialect)
+    token = _ping_guard.set(guard)
+    try:
+        return _check_out(engine)
+    finally:
+        _ping_guard.reset(token)
+
+
+def _check_out(engine: Engine) -> Connection:
     connection = _connect(engine)
     try:
-        if isinstance(engine.pool, QueuePool) and _may_be_dead(connection.connection) and not _ping(connection, guard):
+        if isinstance(engine.pool, QueuePool) and _may_be_dead(connection.connection) and not _ping(connection):
             invalidate_pool(connection)
             connection.close()
             connection = _connect(engine)
@@ -433,12 +460,30 @@ def _may_be_dead(pooled: PoolProxiedConnection) -> bool:
     return True
 
 
-def _ping(connection: Connection, guard: Guard) -> bool:
+def _ping(connection: Connection) -> bool:
     dbapi_connection: Any = connection.connection.dbapi_connection
-    with guard(connection), contextlib.suppress(Exception):  # asyncpg also raises errors that are not the DBAPI's
+    with contextlib.suppress(Exception):  # asyncpg also raises errors that are not the DBAPI's
         dbapi_connection.commit()  # a ping switches to autocommit mode
         return connection.dialect.do_ping(dbapi_connection)
     return False
+
+
+def _guarded_ping(dialect: Dialect, dbapi_connection: Any) -> bool:
+    """Replace ``Dialect.do_ping``. Outside `check_out`, there is no guard, and this only calls the original."""
+    with _guarding(dialect.get_driver_connection(dbapi_connection), _ping_guard.get()):
+        return type(dialect).do_ping(dialect, dbapi_connection)
+
+
+@contextlib.contextmanager
+def _guarding(driver_connection: Any, guard: Guard | None) -> Iterator[None]:
+    if guard is None:
+        yield
+        return
+    sock = None
+    with contextlib.suppress(AttributeError):  # it is closed, or the driver hides its socket
+        sock = socket_of(driver_connection)
+    with contextlib.closing(SocketHandle(sock)) as handle, guard(handle):
+        yield
 
 
 class SocketHandle:
@@ -483,7 +528,7 @@ class SocketHandle:
 
 
 @contextlib.contextmanager
-def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> Iterator[Connection]:
+def short_transaction(engine: Engine, guard: Guard | None = None) -> Iterator[Connection]:
     """Yield a connection from the pool of *engine*, in a READ COMMITTED transaction that commits at the end.
 
     After a database error the connection is closed instead of going back to the pool: it could still have settings from
@@ -493,7 +538,11 @@ def short_transaction(engine: Engine, guard: Guard = contextlib.nullcontext) -> 
         engine: The engine.
         guard: Entered around the transaction, and left before the connection goes back to the pool.
     """
-    with standard_errors(engine.dialect), check_out(engine, guard) as connection, guard(connection):
+    with (
+        standard_errors(engine.dialect),
+        check_out(engine, guard) as connection,
+        _guarding(connection.connection.driver_connection, guard),
+    ):
         connection.execution_options(isolation_level=READ_COMMITTED)
         try:
             with standard_errors(engine.dialect), connection.begin():

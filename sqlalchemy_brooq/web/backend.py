@@ -8,7 +8,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -356,18 +356,17 @@ class Backend:
             yield connection
 
     @contextmanager
-    def _client_timeout(self, timeout: timedelta, connection: Connection) -> Iterator[None]:
-        """Abort *connection* if the block takes too long. A frozen server does not enforce its statement timeout."""
+    def _client_timeout(self, timeout: timedelta, handle: SocketHandle) -> Iterator[None]:
+        """Abort the connection if the block takes too long. A frozen server does not enforce its statement timeout."""
         seconds = (timeout + CLIENT_TIMEOUT_MARGIN).total_seconds()
-        with closing(SocketHandle(connection.connection.driver_connection)) as handle:
-            timer = threading.Timer(seconds, handle.abort)
-            timer.name, timer.daemon = "brooq-web-timeout", True
-            timer.start()
-            try:
-                yield
-            finally:
-                timer.cancel()
-                timer.join()
+        timer = threading.Timer(seconds, handle.abort)
+        timer.name, timer.daemon = "brooq-web-timeout", True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
 
 
 class Cache:

@@ -73,7 +73,7 @@ class Stage(Enum):
 class Abortable(Protocol):
     """The connection of an attempt's transaction."""
 
-    def abort(self) -> None:
+    def abort(self) -> object:
         """Break the connection. May be called from any thread."""
 
 
@@ -117,6 +117,7 @@ class Attempt:
     _handler_connection: Abortable | None = None
     _watched_connection: Abortable | None = None
     _watched_since: float = 0.0
+    _max_wait: float = math.inf
 
     def __post_init__(self) -> None:
         state = claim_state(self.claim)
@@ -265,14 +266,14 @@ class Attempt:
         with _lock:
             self._handler_connection, self._watched_connection = connection, None
 
-    def watch_connection(self, connection: Abortable) -> None:
+    def watch_connection(self, connection: Abortable, max_wait: float = math.inf) -> None:
         """Note that the worker waits for a response on *connection*, which `abort_if_stalled` may then abort.
 
         This disables `disconnect`, because the pool may soon hand the connection to another thread.
         """
         with _lock:
             self._handler_connection, self._watched_connection = None, connection
-            self._watched_since = time.monotonic()
+            self._watched_since, self._max_wait = time.monotonic(), max_wait
 
     def forget_connection(self) -> None:
         """Note that there is no connection to abort."""
@@ -285,9 +286,10 @@ class Attempt:
         return self._watched_connection is not None
 
     def abort_if_stalled(self, timeout: float) -> None:
-        """Abort the watched connection if the server has not responded for *timeout* seconds."""
+        """Abort the watched connection if the server has not responded for *timeout* seconds, or its ``max_wait``."""
         with _lock:
-            if self._watched_connection is not None and time.monotonic() >= self._watched_since + timeout:
+            deadline = self._watched_since + min(timeout, self._max_wait)
+            if self._watched_connection is not None and time.monotonic() >= deadline:
                 self._watched_connection.abort()
                 self._watched_connection = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
@@ -59,6 +60,7 @@ class GuardedSession:
         self.session = session
         self._transaction: Transaction | None = None
         self._socket: SocketHandle | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._checked_out: Connection | None = None
         self._state_unknown = False
         self._misuse: str | None = None
@@ -78,18 +80,12 @@ class GuardedSession:
             if isinstance(bind := self.session.get_bind(**arguments), Engine):
                 # The session then uses this connection whenever it needs one from that engine.
                 arguments["bind"] = self._checked_out = check_out(bind, watch_ping)
-        self.attach(self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED}))
-        self._session_transaction = self.session.get_transaction()
-        self._transaction = self.connection.get_transaction()
-
-    def attach(self, connection: Connection) -> None:
-        """Make *connection* the one that `abort` breaks."""
-        self.connection = connection
-        self._driver_connection: Any = connection.connection.driver_connection
-        if self._socket is not None:
-            self._socket.close()
+        self.connection = self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED})
+        self._driver_connection: Any = self.connection.connection.driver_connection
         self._socket = SocketHandle(self._driver_connection)
         self._loop = running_loop()
+        self._session_transaction = self.session.get_transaction()
+        self._transaction = self.connection.get_transaction()
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:

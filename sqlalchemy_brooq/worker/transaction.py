@@ -12,13 +12,13 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, SocketHandle
 from sqlalchemy_brooq.db.errors import (
     LOCK_ERRORS,
     is_row_rejected,
@@ -174,9 +174,8 @@ class AttemptTransaction:
             self._claim.check()  # raises the reason why the attempt was given up
 
     @contextlib.contextmanager
-    def _watch_ping(self, connection: Connection) -> Iterator[None]:
-        self._guarded.attach(connection)
-        self._attempt.watch_connection(self._guarded)
+    def _watch_ping(self, socket: SocketHandle) -> Iterator[None]:
+        self._attempt.watch_connection(socket, max_wait=CONNECT_TIMEOUT)  # after that, a new connection is quicker
         try:
             yield
         finally:

@@ -33,6 +33,23 @@ def muted(url: URL) -> Iterator[tuple[URL, threading.Event]]:
 
 
 @contextmanager
+def firewall(url: URL) -> Iterator[tuple[URL, Callable[[], None]]]:
+    """Yield a proxy's URL, and a function after which the connections that exist get no more responses."""
+    connections: list[threading.Event] = []
+
+    def relay(client: socket.socket, upstream: socket.socket) -> None:
+        connections.append(dropped := threading.Event())
+        _mute(dropped, client, upstream)
+
+    def drop() -> None:
+        for dropped in connections:
+            dropped.set()
+
+    with _proxy(url, relay) as proxy_url:
+        yield proxy_url, drop
+
+
+@contextmanager
 def _proxy(url: URL, relay: Callable[[socket.socket, socket.socket], None]) -> Iterator[URL]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=_accept, args=(listener, url, relay), daemon=True).start()
@@ -81,6 +98,8 @@ def _mute(silent: threading.Event, client: socket.socket, upstream: socket.socke
         while data := upstream.recv(1 << 16):
             if not silent.is_set():
                 client.sendall(data)
+        if not silent.is_set():
+            client.shutdown(socket.SHUT_WR)  # asyncpg waits for this when it closes
 
 
 @contextmanager

@@ -15,17 +15,18 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
+from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker.guard import GuardedSession
 from tests.support.local_postgres import LocalPostgres
-from tests.support.proxies import muted
-from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
+from tests.support.proxies import firewall, muted
+from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.sync_async import LEVELS, MakeHarness, only_async, write_effect
 from tests.support.waiting import eventually, job_row
 
@@ -219,6 +220,38 @@ def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: Make
         eventually(all_settled(engine))
         eventually(finished.is_set)
     assert job_row(engine, job_id)["last_error"].startswith("MaxExecutionExceeded: ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pre_ping", [False, True])
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+def test_silently_dropped_connection_is_replaced(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, driver: str, *, pre_ping: bool
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.transaction.CONNECT_TIMEOUT", 1)
+    monkeypatch.setattr("sqlalchemy_brooq.db.connection.PING_AFTER", 0)
+
+    async def async_handler(claim: brooq.Claim, session: AsyncSession) -> None:
+        pass
+
+    async def main(url: URL, drop: Callable[[], None]) -> None:
+        pooled: Any = (create_async_engine if "async" in driver else create_engine)(url, pool_pre_ping=pre_ping)
+        queue = make_queue(pooled, options={"worker_engine": engine}, lease="10m", attempt_timeout="5m")
+        queue.register("t", async_handler if "async" in driver else lambda claim, session: None, transactional=True)
+        async with queue:
+            for count in (1, 2):
+                drop()
+                add_jobs(engine, brooq.Job("t"))
+                await asyncio.to_thread(eventually, lambda: all_settled(engine)() and not pooled.pool.checkedout())
+                assert count_by_state(engine) == {"done": count}
+        await greenlet_spawn(getattr(pooled, "sync_engine", pooled).dispose)
+
+    with firewall(engine.url) as (url, drop):
+        port = int(str(url.query["port"]))
+        query = {"ssl": "disable"} if driver == "asyncpg" else {"sslmode": "disable"}
+        asyncio.run(main(url.set(drivername=f"postgresql+{driver}", host="127.0.0.1", port=port, query=query), drop))
+    with engine.connect() as connection:
+        assert connection.scalars(text("SELECT last_error FROM job")).all() == [None, None]
 
 
 def test_connection_is_not_aborted_after_returning_to_pool(
