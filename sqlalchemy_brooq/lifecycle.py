@@ -15,6 +15,7 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from sqlalchemy_brooq.admin.checks import check_startup
+from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.engines import Database, is_factory_of, sync_engine
@@ -27,6 +28,7 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.tracing import untraced
+from sqlalchemy_brooq.util.compat import in_greenlet
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.autostop import RunOptions
@@ -90,6 +92,31 @@ class QueueState:
     def worker_engine(self) -> Engine:
         """Return the psycopg engine that the worker connects with."""
         return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
+
+    def engine_for_sync_call(self, name: str) -> Engine:
+        """Return the engine for the blocking queue method *name*, or raise `LifecycleError`.
+
+        The pool of an ``AsyncEngine`` belongs to one event loop, so a worker's other threads use the worker's engine.
+        """
+        engine = self.database.engine
+        if isinstance(engine, Engine):
+            return engine
+        in_task = running_claim.get() is not None
+        if in_task and self.database.is_simulated and (running_loop() is None or in_greenlet()):
+            return engine.sync_engine  # the worker's engine would commit outside the test's transaction
+        if running_loop() is None and (in_task or self.worker is not None):
+            return self.worker_engine()
+        raise LifecycleError(
+            f"with an AsyncEngine, queue.{name}() works only in a sync task: in async code, await a{name}()"
+        )
+
+    def engine_for_async_call(self) -> Engine | AsyncEngine:
+        """Return the engine for an async queue method, which a sync task may call in an event loop of its own."""
+        claim = running_claim.get()
+        handler = self.registry.handlers.get(claim.topic) if claim and self.worker else None
+        if handler and not handler.is_async and isinstance(self.database.engine, AsyncEngine):
+            return self.worker_engine()
+        return self.database.engine
 
     def needs_async_engine(self) -> bool:
         """Return whether the handlers or the session factory require an ``AsyncEngine``."""

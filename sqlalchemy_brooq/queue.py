@@ -374,9 +374,9 @@ class Queue:
         queue's ``session_factory``, if it has one.
 
         Raises:
-            LifecycleError: The queue has an ``AsyncEngine``: use `abegin`.
+            LifecycleError: The queue has an ``AsyncEngine``, and the caller is not a sync task: use `abegin`.
         """
-        return self._state.database.begin()
+        return self._state.database.begin(self._state.engine_for_sync_call("begin"))
 
     def abegin(self) -> AbstractAsyncContextManager[AsyncSession]:
         """`begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others."""
@@ -389,9 +389,9 @@ class Queue:
 
         Raises:
             InvalidJob: The job is invalid; no SQL was sent.
-            LifecycleError: The queue has an ``AsyncEngine``: use `aenqueue`.
+            LifecycleError: The queue has an ``AsyncEngine``, and the caller is not a sync task: use `aenqueue`.
         """
-        return _enqueue(self._state.database.require_sync("enqueue", "aenqueue"), job)
+        return _enqueue(self._state.engine_for_sync_call("enqueue"), job)
 
     def cancel(self, job_id: UUID | str) -> bool:
         """Cancel the job *job_id* in its own transaction.
@@ -402,18 +402,18 @@ class Queue:
         Raises:
             JobNotFound: There is no such job.
             InvalidJob: *job_id* is not a UUID or a UUID string.
-            LifecycleError: The queue has an ``AsyncEngine``: use `acancel`.
+            LifecycleError: The queue has an ``AsyncEngine``, and the caller is not a sync task: use `acancel`.
         """
-        return _cancel(self._state.database.require_sync("cancel", "acancel"), job_id)
+        return _cancel(self._state.engine_for_sync_call("cancel"), job_id)
 
     async def aenqueue(self, job: Job) -> Enqueued:
         """Like `enqueue`, without blocking the event loop, for either kind of engine."""
-        engine = self._state.database.engine
+        engine = self._state.engine_for_async_call()
         return await _run_blocking(engine, partial(_enqueue, sync_engine(engine), job))
 
     async def acancel(self, job_id: UUID | str) -> bool:
         """Like `cancel`, without blocking the event loop, for either kind of engine."""
-        engine = self._state.database.engine
+        engine = self._state.engine_for_async_call()
         return await _run_blocking(engine, partial(_cancel, sync_engine(engine), job_id))
 
     def result(self, job_id: UUID | str, timeout: DurationLike | float = "30s") -> Any:
@@ -430,16 +430,16 @@ class Queue:
             ResultUnavailable: The job is done, but its return value could not be stored.
             JobNotFound: There is no such job, or it is not committed yet.
             TimeoutError: The job has not ended in time. It is not canceled.
-            LifecycleError: The queue has an ``AsyncEngine``: use `aresult`.
+            LifecycleError: The queue has an ``AsyncEngine``, and the caller is not a sync task: use `aresult`.
         """
-        poller = api.ResultPoller(self._state.database.require_sync("result", "aresult"), job_id, timeout)
+        poller = api.ResultPoller(self._state.engine_for_sync_call("result"), job_id, timeout)
         while (delay := poller.poll()) is not None:
             time.sleep(delay)
         return poller.result
 
     async def aresult(self, job_id: UUID | str, timeout: DurationLike | float = "30s") -> Any:  # noqa: ASYNC109
         """Like `result`, without blocking the event loop, for either kind of engine."""
-        engine = self._state.database.engine
+        engine = self._state.engine_for_async_call()
         poller = api.ResultPoller(sync_engine(engine), job_id, timeout)
         while (delay := await _run_blocking(engine, poller.poll)) is not None:  # noqa: ASYNC110
             await asyncio.sleep(delay)

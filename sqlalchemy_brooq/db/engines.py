@@ -73,24 +73,21 @@ class Database:
         self._derived: Engine | None = None
         self._derived_from: object = None
 
-    def require_sync(self, name: str, alternative: str) -> Engine:
-        """Return the ``Engine`` for the queue method *name*, or raise `LifecycleError` suggesting *alternative*."""
-        if isinstance(self.engine, AsyncEngine):
-            raise LifecycleError(
-                f"queue.{name}() needs an Engine; this queue has an AsyncEngine: await {alternative}()"
-            )
-        return self.engine
+    @property
+    def is_simulated(self) -> bool:
+        """Whether the test helpers have routed the engine to the connection of a test."""
+        return hasattr(sync_engine(self.engine).pool, "original")
 
     def require_async(self, name: str, alternative: str) -> AsyncEngine:
-        """Like `require_sync`, for a method that needs an ``AsyncEngine``."""
+        """Return the engine for the queue method *name*, or raise `LifecycleError` suggesting *alternative*."""
         if not isinstance(self.engine, AsyncEngine):
             raise LifecycleError(f"queue.{name}() needs an AsyncEngine; this queue has an Engine: use {alternative}()")
         return self.engine
 
     @contextlib.contextmanager
-    def begin(self) -> Iterator[Session]:
-        """Yield a session in a transaction, which commits at the end."""
-        with self.sessions(self.require_sync("begin", "abegin"))() as session:
+    def begin(self, fallback: Engine) -> Iterator[Session]:
+        """Yield a session in a transaction, which commits at the end. *fallback* is as for `sessions`."""
+        with self.sessions(fallback)() as session:
             _ensure_transaction(session)
             try:
                 yield session

@@ -12,8 +12,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.producer import notify
-from tests.support.queues import MakeQueue
+from sqlalchemy_brooq.testing import adrain, arolled_back, drain, rolled_back
+from tests.support.queues import MakeQueue, count_by_state
 from tests.support.recording import capture_statements
+from tests.support.sync_async import MakeHarness, only_async
 
 isolation_levels = pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"])
 
@@ -153,6 +155,60 @@ def test_wrong_engine_type_error_names_right_method(database_url: URL, make_queu
         make_queue(async_engine).enqueue(brooq.Job("t"))
     with pytest.raises(brooq.LifecycleError, match=r"use begin\(\)"):
         asyncio.run(make_queue(engine).abegin().__aenter__())
+
+
+def declare_sync_producer(queue: brooq.Queue) -> brooq.Task[[], None]:
+    @queue.task
+    def produce() -> None:
+        assert queue.cancel(queue.enqueue(brooq.Job("other")).id)
+        with queue.begin() as session:
+            session.add(brooq.Job("other"))
+
+    return produce
+
+
+@only_async
+def test_sync_task_does_not_use_the_async_pool(make_harness: MakeHarness) -> None:
+    harness = make_harness(max_attempts=1)
+    queue, produce = harness.queue, declare_sync_producer(harness.queue)
+
+    @queue.task
+    def produce_in_own_loop() -> None:
+        asyncio.run(queue.aenqueue(brooq.Job("other")))
+
+    harness.start()
+    for job_id in harness.add(produce.job(), produce_in_own_loop.job()):
+        assert harness.wait_for_state(job_id, "done", "dead")["last_error"] is None
+
+    assert sorted(job.state for job in harness.jobs("other")) == ["canceled", "pending", "pending"]
+    assert harness.sync_engine.pool.checkedin() == 0  # type: ignore[attr-defined]
+
+
+def test_sync_task_enqueues_in_the_transaction_of_a_test(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(create_async_engine(engine.url))
+    produce = declare_sync_producer(queue)
+
+    with rolled_back(queue) as session:
+        session.add(produce.job())
+        assert [record.outcome for record in drain(session, queue)] == ["done"]
+
+    async def main() -> None:
+        async with arolled_back(queue) as session:
+            session.add(produce.job())
+            assert [record.outcome for record in await adrain(session, queue)] == ["done"]
+
+    asyncio.run(main())
+    assert count_by_state(engine) == {}
+
+
+@only_async
+def test_sync_methods_do_not_block_the_event_loop(make_harness: MakeHarness) -> None:
+    harness = make_harness(max_attempts=1)
+    harness.ordinary("t", lambda _: harness.queue.enqueue(brooq.Job("other")))
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+
+    assert "await aenqueue()" in harness.wait_for_state(job_id, "dead")["last_error"]
 
 
 def test_async_methods_use_sync_engine_outside_event_loop(engine: Engine, make_queue: MakeQueue) -> None:
