@@ -7,7 +7,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import Final, Literal
 
-from sqlalchemy_brooq.states import TRANSITIONS, Event, JobState, Progress
+from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, TRANSITIONS, Event, JobState, Progress
 
 
 class OutcomeLabel(StrEnum):
@@ -55,9 +55,18 @@ class Outcome:
 
     def simplified(self) -> Outcome | None:
         """Return this outcome without the least important data that the database may reject, if it has any."""
+        if (escaped := self._escaped()) != self:  # the database's encoding may lack a character
+            return escaped
         if self.traceback or self.progress:
             return replace(self, traceback=None, progress=None)
         return None if self.result is None else replace(self, result=None, result_dropped=True)
+
+    def _escaped(self) -> Outcome:
+        progress = self.progress
+        if progress and progress.message:
+            progress = progress._replace(message=_to_ascii(progress.message))
+        error = self.error and _to_ascii(self.error)[:MAX_ERROR_LENGTH]
+        return replace(self, error=error, traceback=self.traceback and _to_ascii(self.traceback), progress=progress)
 
     @property
     def state(self) -> JobState:
@@ -70,6 +79,10 @@ class Outcome:
         if self.event is Event.REQUEUED:
             return OutcomeLabel.REQUEUED
         return OutcomeLabel.PRESERVED if self.refund and self.event is Event.FAILED else OutcomeLabel(self.state.value)
+
+
+def _to_ascii(text: str) -> str:
+    return text.encode("ascii", "backslashreplace").decode()
 
 
 SUCCESS: Final = Outcome(Event.DONE)

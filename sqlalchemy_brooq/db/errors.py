@@ -145,7 +145,9 @@ def is_from_function(error: BaseException) -> bool:
 
 
 def is_row_rejected(error: BaseException) -> bool:
-    """Return whether a statement failed because a data type, constraint or trigger rejected one of its rows."""
+    """Return whether a statement failed because an encoding, data type, constraint or trigger rejected a row."""
+    if isinstance(error, UnicodeEncodeError):  # the driver has found out before the server
+        return True
     return (sqlstate(error) or "").startswith(_REJECTION_CLASSES) or is_from_function(error)
 
 

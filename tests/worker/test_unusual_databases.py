@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 from psycopg import sql
-from sqlalchemy import URL, create_engine, event, text
+from sqlalchemy import URL, NullPool, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import invoke
 from tests.support.databases import Admin, fresh_database
-from tests.support.queues import MakeQueue, count_by_state
+from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually
 
@@ -63,3 +64,34 @@ def test_unusual_date_style_and_encoding_are_supported(unusual_url: URL, make_qu
     for command in ("jobs", "stats", "check"):
         result = invoke(command, url=unusual_url)
         assert result.code == 0, result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client_encoding", ["latin1", "utf8"])
+@pytest.mark.parametrize("transactional", [False, True])
+def test_text_that_the_encoding_lacks_does_not_change_an_outcome(
+    admin: Admin, server_url: URL, make_queue: MakeQueue, client_encoding: str, *, transactional: bool
+) -> None:
+    def handle(claim: brooq.Claim, session: object = None) -> str:
+        claim.progress(1, 2, message="5 €")
+        if claim.payload != "return":
+            raise {"cancel": brooq.CancelJob, "fail": brooq.FailJob, "error": ValueError}[claim.payload]("5 €")
+        return "5 €"
+
+    with fresh_database(admin, server_url, template="template0") as url:
+        name = sql.Identifier(url.database or "")
+        admin.execute(sql.SQL("DROP DATABASE {}").format(name))
+        admin.execute(sql.SQL("CREATE DATABASE {} TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'").format(name))
+        migrate(url)
+        engine = create_engine(url.update_query_dict({"client_encoding": client_encoding}), poolclass=NullPool)
+        queue = make_queue(engine)
+        queue.register("t", handle, transactional=transactional, keep_result=True, backoff=["1h"])
+        add_jobs(engine, *(brooq.Job("t", payload) for payload in ("cancel", "fail", "error", "return")))
+
+        with queue:
+            eventually(lambda: count_by_state(engine) == {"canceled": 1, "dead": 1, "failed": 1, "done": 1})
+
+        with engine.connect() as connection:
+            rows = connection.execute(text("SELECT last_error, attempts, progress ->> 'message' FROM job ORDER BY id"))
+            errors = [rf"{name}: 5 \u20ac" for name in ("CancelJob", "FailJob", "ValueError")]
+            assert list(map(tuple, rows)) == [(error, 1, r"5 \u20ac") for error in (*errors, None)]
