@@ -18,7 +18,7 @@ from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from tests.support.cli_app import insert_job, wait_for_result, write_app
-from tests.support.commands import COMMAND, RunningWorker, brooq_worker, http_get, invoke, render_url
+from tests.support.commands import COMMAND, RunningWorker, Terminal, brooq_worker, http_get, invoke, render_url
 from tests.support.processes import IS_ROOT, checkout_environment, python_for_nobody
 from tests.support.queues import count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -96,6 +96,42 @@ def test_reload_survives_syntax_errors(tmp_path: Path, engine: Engine) -> None:
         write_app(tmp_path, APP.replace("return 1", "return 2"))
         assert wait_for_result(engine, job_id) == 2
         assert worker.end(signal.SIGINT) == 0
+
+
+TERMINAL_TASKS = """
+import subprocess
+
+@queue.task
+def convert():
+    return subprocess.run(["stty", "sane"]).returncode
+
+@queue.task
+def debug():
+    answer = 6
+    breakpoint()
+    return answer
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["dev", "run --processes=1"])
+def test_tasks_can_use_the_terminal(tmp_path: Path, engine: Engine, command: str) -> None:
+    write_app(tmp_path, APP + TERMINAL_TASKS)
+    with Terminal(*command.split(), "shop:queue", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as terminal:
+        terminal.wait_for("process serves")
+        if command == "dev":
+            engine = create_engine((tmp_path / ".brooq/url").read_text().strip(), poolclass=NullPool)
+        assert wait_for_result(engine, insert_job(engine, "convert")) == 0
+
+        job_id = insert_job(engine, "debug")
+        terminal.wait_for("(Pdb)")
+        terminal.send("p f'<{answer * 7}>'\n")
+        terminal.wait_for("<42>")
+        terminal.send("continue\n")
+        assert wait_for_result(engine, job_id) == 6
+
+        terminal.send("\N{END OF TEXT}")  # Ctrl-C
+        assert terminal.wait() == 0
 
 
 @pytest.mark.slow

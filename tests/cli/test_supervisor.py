@@ -252,6 +252,23 @@ def test_workers_have_own_process_groups(tmp_path: Path) -> None:
         assert group not in {os.getpgid(pid) for pid in supervisor.pids()}
 
 
+@pytest.mark.parametrize("code", [0, 1])
+def test_subprocesses_do_not_outlive_their_worker(tmp_path: Path, code: int) -> None:
+    worker = f"""
+    if settings()["first"]:
+        ready()
+        if pid := os.fork():
+            record("subprocess", pid)
+            os._exit({code})
+        time.sleep(60)
+    serve()
+    """
+    with RunningSupervisor(tmp_path, worker, 1) as supervisor:
+        (pid,) = supervisor.pids("subprocess", 1)
+
+        eventually(lambda: all_exited(pid))
+
+
 def test_orphans_are_reaped(tmp_path: Path) -> None:
     code = """
     if not os.fork():

@@ -198,7 +198,7 @@ class SupervisedWorker:
             time.sleep(0.01)
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(self._shutdown_grace + EXIT_TIMEOUT)
-        os._exit(1)
+        os.killpg(os.getpid(), signal.SIGKILL)  # as the supervisor would have
 
 
 def _set_parent_death_signal() -> None:

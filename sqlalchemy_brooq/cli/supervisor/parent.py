@@ -339,6 +339,7 @@ class Supervisor:
             if not pid:
                 return
             if process := self._processes.pop(pid, None):
+                process.kill()  # the subprocesses of its handlers must not run beside the next attempts
                 self._close(process)
                 if status and process.worker_names:
                     self._expire_leases(process)

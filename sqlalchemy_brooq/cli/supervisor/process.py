@@ -35,6 +35,7 @@ import math
 import os
 import signal
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -88,14 +89,15 @@ class WorkerProcess:
         self.channel = Channel(parent_socket)
         with child_socket:
             child_socket.set_inheritable(True)
-            self.pid = os.posix_spawn(
-                command[0],
-                list(command),
-                {**os.environ, SUPERVISOR_VARIABLE: f"{os.getpid()}:{child_socket.fileno()}"},
-                setpgroup=0,  # Ctrl-C in a terminal must reach only the supervisor, which forwards it
-                setsigmask=[],
-                setsigdef=(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGPIPE),
+            # In a session of its own, the worker gets no Ctrl-C, which the supervisor forwards. Unlike a background
+            # process group in the terminal's session, it can also use the terminal without being stopped.
+            self._popen = subprocess.Popen(  # noqa: S603
+                command,
+                env={**os.environ, SUPERVISOR_VARIABLE: f"{os.getpid()}:{child_socket.fileno()}"},
+                close_fds=False,
+                start_new_session=True,
             )
+        self.pid = self._popen.pid
 
     def __repr__(self) -> str:
         name = "standby process" if self.index == STANDBY_INDEX else f"process {self.index}"
@@ -115,9 +117,9 @@ class WorkerProcess:
     def kill(self) -> None:
         """Send SIGKILL to the process, and to the subprocesses of its handlers."""
         self.kill_at = self.max_silence = math.inf
+        # The ID of a group is not reused while it has a member, and its leader cannot leave it.
         with suppress(OSError):
             os.killpg(self.pid, signal.SIGKILL)
-        self._send_signal(signal.SIGKILL)
 
     def request(self, name: str) -> Future[Any]:
         """Send a request unless an identical one is pending, and return its future response."""
@@ -134,7 +136,8 @@ class WorkerProcess:
                 future.set_result(value)
 
     def close(self) -> None:
-        """Close the channel, and complete all pending requests with ``None``."""
+        """Close the channel of a process that was reaped, and complete all pending requests with ``None``."""
+        self._popen.poll()  # or it would wait for that process ID again later
         self.channel.socket.close()
         for name in self.pending_requests.copy():
             self.resolve(name, None)
