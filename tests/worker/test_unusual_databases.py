@@ -94,4 +94,4 @@ def test_text_that_the_encoding_lacks_does_not_change_an_outcome(
         with engine.connect() as connection:
             rows = connection.execute(text("SELECT last_error, attempts, progress ->> 'message' FROM job ORDER BY id"))
             errors = [rf"{name}: 5 \u20ac" for name in ("CancelJob", "FailJob", "ValueError")]
-            assert list(map(tuple, rows)) == [(error, 1, r"5 \u20ac") for error in (*errors, None)]
+            assert list(map(tuple, rows)) == [*((error, 1, r"5 \u20ac") for error in errors), (None, 1, None)]
