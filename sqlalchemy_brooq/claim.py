@@ -215,12 +215,14 @@ class Claim:
         follow, the job becomes ``pending`` with new attempts, and the handler is called again. Otherwise it is
         ``done``. Such a handler cannot use `chain` or `on_success`.
 
+        If the query waits for a lock for half a second, it raises `PreserveAttempt`, and the batch is retried later.
         The errors below make the job ``dead``. Any error of this method fails the attempt, even if it is caught.
 
         Args:
             session: The session that was passed to the handler.
             statement: A ``select`` that has the primary key of its first table once per row. It must not have
-                ``ORDER BY``, ``LIMIT``, ``OFFSET`` or ``SKIP LOCKED``.
+                ``ORDER BY``, ``LIMIT``, ``OFFSET`` or ``SKIP LOCKED``. What combines rows of different keys, such as a
+                window function, must be in a subquery.
             size: The number of rows in a batch. Concurrent changes can make one shorter or longer.
 
         Returns:

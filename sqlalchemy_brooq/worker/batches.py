@@ -7,7 +7,8 @@ passed the fence, so it commits with the handler's writes or not at all.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -17,10 +18,11 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.db.errors import LOCK_ERRORS, sqlstate
 from sqlalchemy_brooq.db.sql.batches import load_cursor, save_cursor
-from sqlalchemy_brooq.db.sql.common import AnySelect
+from sqlalchemy_brooq.db.sql.common import AnySelect, set_lock_timeout
 from sqlalchemy_brooq.db.sql.keyset import Key, Keyset, set_merge_joins
-from sqlalchemy_brooq.errors import LifecycleError, mark_misuse
+from sqlalchemy_brooq.errors import LifecycleError, PreserveAttempt, mark_misuse
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.outcomes import NEXT_BATCH, Outcome
 from sqlalchemy_brooq.producer import api
@@ -34,6 +36,8 @@ SAVE_CURSOR: Final = save_cursor()
 SET_MERGE_JOINS: Final = set_merge_joins()
 _MAX_KEY_CHECKS: Final = 10
 """How often the keys of a batch are read again. With a condition such as ``random() < 0.1``, they always differ."""
+_LOCK_TIMEOUT: Final = "500ms"
+"""How long the query of a batch waits for a lock. Behind another waiter, a row takes two locks and twice as long."""
 
 
 class BatchCursor(NamedTuple):
@@ -130,17 +134,19 @@ class AttemptBatch:
         bind = self._session.get_bind(mapper=keyset.mapper, clause=statement)
         require_postgresql(bind.dialect)
         execute = partial(self._session.execute, bind_arguments={"bind": bind})
-        merge_joins = execute(SET_MERGE_JOINS, {"enabled": "off"}).scalar()
-        types = execute(keyset.types()).one()
-        keys = _find_keys(execute, keyset, after, types, limit)
-        # After waiting for a lock, PostgreSQL returns a changed key in the place of the old one. Keys that are found
-        # twice were locked the first time, so they are in order.
-        for _ in range(_MAX_KEY_CHECKS if keyset.locks_rows else 0):
-            previous, keys = keys, _find_keys(execute, keyset, after, types, limit)
-            if keys == previous:
-                break
-        rows = keyset.read_rows(execute(keyset.between(keys[0], keys[:size][-1], types))) if keys else []
-        execute(SET_MERGE_JOINS, {"enabled": merge_joins})
+        if self._session.autoflush:
+            self._session.flush()  # now, so that the handler's writes keep their own lock timeout
+        with _batch_settings(execute):
+            keyset.check_bounds(execute)
+            types = execute(keyset.types()).one()
+            keys = _find_keys(execute, keyset, after, types, limit)
+            # After waiting for a lock, PostgreSQL returns a changed key in the place of the old one. Keys that are
+            # found twice were locked the first time, so they are in order.
+            for _ in range(_MAX_KEY_CHECKS if keyset.locks_rows else 0):
+                previous, keys = keys, _find_keys(execute, keyset, after, types, limit)
+                if keys == previous:
+                    break
+            rows = keyset.read_rows(execute(keyset.between(keys[0], keys[:size][-1], types))) if keys else []
         return keys, rows
 
     def _load_cursor(self, key: str) -> BatchCursor:
@@ -152,6 +158,22 @@ class AttemptBatch:
                 " restore the statement and replay the job, or enqueue a new job to start over"
             )
         return cursor
+
+
+@contextmanager
+def _batch_settings(execute: Callable[..., Any]) -> Iterator[None]:
+    """Apply the settings for the queries of a batch. After an error, the attempt's rollback restores them."""
+    merge_joins = execute(SET_MERGE_JOINS, {"enabled": "off"}).scalar()
+    lock_timeout = execute(set_lock_timeout(), {"limit": _LOCK_TIMEOUT}).scalar()
+    try:
+        yield
+    except Exception as error:
+        if sqlstate(error) not in LOCK_ERRORS:
+            raise
+        # While the batch waits, the application would wait for the rows that it has locked so far.
+        raise PreserveAttempt("the batch needs a row or table that another transaction has locked") from error
+    execute(set_lock_timeout(), {"limit": lock_timeout})
+    execute(SET_MERGE_JOINS, {"enabled": merge_joins})
 
 
 def _find_keys(

@@ -28,7 +28,9 @@ from sqlalchemy import (
     and_,
     bindparam,
     column,
+    event,
     func,
+    literal_column,
     select,
     table,
     text,
@@ -224,6 +226,58 @@ def test_repeated_key_is_dead(session: Session, queue: brooq.Queue, size: int) -
         select(PERSON.join(PET)),
     ):
         assert "same person.person_id in several rows" in iterate(session, queue, statement, repr, size)
+
+
+@pytest.mark.usefixtures("people")
+def test_rows_that_depend_on_other_rows_are_refused(session: Session, queue: brooq.Queue) -> None:
+    total = func.sum(Person.id).over(order_by=Person.id)
+    for statement in (
+        select(Person.id, func.coalesce(total, 0).label("total")),
+        select(Person.id, literal_column("count(*) Over ()")),
+        select(Person, total).options(joinedload(Person.pets)).distinct(),  # the ORM wraps it in a subquery
+        select(Person.id, func.count()).group_by(func.rollup(Person.id)),
+        select(Person).prefix_with("DISTINCT ON (person.kind)"),
+        select(TRIPLE).prefix_with("DISTINCT ON (triple.a)"),
+    ):
+        assert "move it into a subquery" in iterate(session, queue, statement, repr)
+
+
+@pytest.mark.usefixtures("people")
+def test_rows_may_depend_on_a_subquery(session: Session, queue: brooq.Queue) -> None:
+    totals = select(Pet.id, func.sum(Pet.id).over(order_by=Pet.id).label("total")).subquery()
+    joined = select(Pet.id, totals.c.total).join(totals, totals.c.id == Pet.id)
+    owners = select(Person.id, literal_column("'f() over ('")).join(Person.pets)
+
+    assert iterate(session, queue, joined, tuple) == [(1, 1), (2, 3), (3, 6)]
+    assert iterate(session, queue, owners.prefix_with("DISTINCT ON (person.person_id)"), lambda row: row.id) == [2, 5]
+
+
+@pytest.mark.usefixtures("people")
+def test_bounds_apply_to_conditions_with_text(session: Session, queue: brooq.Queue) -> None:
+    either = literal_column("id = 1 OR id")
+    is_odd = literal_column("id = 1 OR id = 3").label("is_odd")
+
+    assert iterate(session, queue, select(Pet).where(either == 3), lambda pet: pet.id, size=1) == [1, 3]
+    assert iterate(session, queue, select(Pet.id, is_odd).where(is_odd), lambda row: row.is_odd, size=1) == [True] * 2
+    assert "close its comments" in iterate(session, queue, select(Pet).where(text("id > 0 -- all")), repr)
+
+
+@pytest.mark.usefixtures("people")
+def test_condition_that_overrides_the_bounds_is_dead(session: Session, queue: brooq.Queue) -> None:
+    seen: list[Pet] = []
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        @event.listens_for(session, "do_orm_execute")
+        def add_criteria(state: Any) -> None:
+            state.statement = state.statement.options(with_loader_criteria(Pet, literal_column("id = 1 OR id = 3")))
+
+        seen.extend(claim.next_batch(session, select(Pet), size=1))
+
+    record = run_job(session, queue, Job("t"))
+
+    assert (record.outcome, seen) == ("dead", [])
+    assert "put it in parentheses" in str(record.error)
 
 
 class Level(enum.Enum):

@@ -254,6 +254,36 @@ def test_caught_database_error_fails_the_attempt(session: Session, queue: brooq.
     assert run_job(session, queue, Job("t")).outcome == "failed"
 
 
+def test_batch_gives_way_to_a_locked_row(engine: Engine, session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", increment, transactional=True, max_attempts=1)
+    session.execute(text("SET LOCAL statement_timeout = '20s'"))
+
+    with engine.begin() as request:
+        request.execute(text("SELECT FROM item WHERE id = 3 FOR UPDATE"))
+        record = run_job(session, queue, job := Job("t"))
+        request.execute(text("SELECT FROM item FOR UPDATE NOWAIT"))
+
+    assert (record.outcome, job.attempts) == ("preserved", 0)
+    assert "another transaction has locked" in str(record.error)
+    advance(session, "1m")
+    assert (outcomes(session, queue)[-1], counters(session)) == ("done", ONCE)
+
+
+def test_handler_keeps_its_lock_timeout(session: Session, queue: brooq.Queue) -> None:
+    timeout = func.current_setting("lock_timeout")
+
+    @queue.handler("t", transactional=True, keep_result=True)
+    def handle(claim: Claim, session: Session) -> list[Any]:
+        session.execute(text("SET LOCAL lock_timeout = '7s'"))
+        session.add(item := Item(id=0, n=func.length(timeout)))
+        claim.next_batch(session, select(Item))
+        return [item.n, session.scalar(timeout)]
+
+    run_job(session, queue, job := Job("t"))
+
+    assert job.result == [len("7s"), "7s"]
+
+
 def test_changed_key_is_dead(session: Session, queue: brooq.Queue) -> None:
     changed = Table("item", MetaData(), Column("n", Integer, primary_key=True))
     statements = [select(Item), select(Item.__table__.alias()), select(changed)]

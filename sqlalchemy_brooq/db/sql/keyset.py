@@ -1,6 +1,8 @@
 """Keyset pagination over an application's ``select``, in the order of a primary key.
 
 A page takes two queries. The first finds its keys, and the second is the application's statement for that range.
+Both add conditions to the statement. So it is refused if fewer rows would change the remaining ones, or if its own
+conditions can override those.
 
 PostgreSQL turns keys into text and back, so a key survives whatever its Python type and the driver would do to it.
 """
@@ -39,7 +41,16 @@ from sqlalchemy_brooq.errors import mark_misuse
 Key: TypeAlias = Sequence[str]
 """The value of a primary key, with each column as text."""
 
-_LOCKING_CLAUSE: Final = re.compile(r" FOR (UPDATE|NO KEY UPDATE|SHARE|KEY SHARE)")
+_LOCKING_CLAUSE: Final = re.compile(r" for (update|no key update|share|key share)")
+_QUOTED_OR_COMMENT: Final = re.compile(r"""'[^']*'|"(?P<name>[^"]*)"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_SUBQUERY: Final = re.compile(r"\s*(select|with)\b")
+_BOUNDS: Final = re.compile(r"brooq_bounds\((?P<key>[^()]*)\)")
+"""Matches the placeholder for the bounds of a page, whose arguments are the columns of the key."""
+_DISTINCT_ON: Final = re.compile(r"\bdistinct\s+on\s*\((?P<columns>[^)]*)")
+_CROSS_ROW_CLAUSES: Final = {
+    "a window function": re.compile(r"\)\s*over\b"),
+    "ROLLUP, CUBE or GROUPING SETS": re.compile(r"\bgroup\s+by\b.*\b(rollup|cube|grouping\s+sets)\s*\(", re.DOTALL),
+}
 
 
 class Keyset:
@@ -52,13 +63,15 @@ class Keyset:
 
     def __init__(self, statement: AnySelect) -> None:
         _validate(statement)
-        sql = str(statement.compile(dialect=PGDialect()))  # type: ignore[no-untyped-call]
-        if " SKIP LOCKED" in sql:
-            raise _invalid("has SKIP LOCKED; remove it, because a skipped row would never be processed")
-        self.locks_rows = bool(_LOCKING_CLAUSE.search(sql))
         self._statement = _group_text(statement).execution_options(yield_per=None)
         self._source = _first_source(statement)
         self._columns = self._source.key
+        # Only the SQL shows what text, column properties and loader options add to the statement.
+        sql = _to_plain_sql(self._statement.where(func.brooq_bounds(*self._columns)))
+        if " skip locked" in sql:
+            raise _invalid("has SKIP LOCKED; remove it, because a skipped row would never be processed")
+        _require_independent_rows(_bounded_query(sql))
+        self.locks_rows = bool(_LOCKING_CLAUSE.search(sql))
         self._selects_one_entity = self._source.is_entity and len(statement.column_descriptions) == 1
         self.mapper = self._source.mapper
         self.name = self._source.name
@@ -69,6 +82,15 @@ class Keyset:
         nulls = (select(column).where(false()).scalar_subquery() for column in self._columns)
         names = (func.format_type(func.pg_typeof(null), literal_column("-1")) for null in nulls)
         return select(*names).execution_options(**self._statement.get_execution_options())
+
+    def check_bounds(self, execute: Callable[[AnySelect], Result[Any]]) -> None:
+        """Raise ``ValueError`` if a row is selected whatever the bounds are.
+
+        This takes a query, because the session's listeners may add conditions too.
+        """
+        nothing = self._statement.with_only_columns(*self._columns).where(literal_column("false"))
+        if execute(nothing.limit(1)).first() is not None:
+            raise _invalid("has a condition whose OR overrides the bounds of a batch; put it in parentheses")
 
     def keys_after(self, key: Key | None, types: Sequence[str]) -> Iterator[AnySelect]:
         """Yield queries that together select the keys after *key*, or all, in order. Read them with `read_keys`.
@@ -177,16 +199,64 @@ def _validate(statement: AnySelect) -> None:
         raise _invalid("has an OFFSET; remove it, because the job keeps its own position")
 
 
+def _to_plain_sql(statement: AnySelect) -> str:
+    """Return SQL in lower case, in which no string, quoted name or comment can be mistaken for a keyword."""
+
+    def replace(match: re.Match[str]) -> str:
+        return " " if match["name"] is None else "_" + re.sub(r"\W", "_", match["name"])
+
+    sql = str(statement.compile(dialect=PGDialect()))  # type: ignore[no-untyped-call]
+    return _QUOTED_OR_COMMENT.sub(replace, sql).lower()
+
+
+def _bounded_query(sql: str) -> str:
+    """Return the query in *sql* that has the bounds, without its subqueries. An eager load may have wrapped it."""
+    levels = [""]
+    for part in re.split(r"([()])", sql):
+        if part == "(":
+            levels.append("")
+        elif part == ")" and len(levels) > 1:
+            inner = levels.pop()
+            if not _SUBQUERY.match(inner):
+                levels[-1] += f"({inner})"
+            elif _BOUNDS.search(inner):
+                return inner
+        else:
+            levels[-1] += part
+    return levels[0]
+
+
+def _require_independent_rows(query: str) -> None:
+    """Raise ``ValueError`` if a row of *query* depends on rows that may be in another page."""
+    if (bounds := _BOUNDS.search(query)) is None:
+        raise _invalid("has text that hides the bounds of a batch; close its comments, quotes and parentheses")
+    clauses = [name for name, pattern in _CROSS_ROW_CLAUSES.items() if pattern.search(query)]
+    if distinct := _DISTINCT_ON.search(query):
+        key, columns = (set(re.split(r"\s*,\s*", names)) for names in (bounds["key"], distinct["columns"]))
+        if not key <= columns:
+            clauses.append("DISTINCT ON without the primary key")
+    if clauses:
+        raise _invalid(f"has {clauses[0]}, which would see only the rows of one batch; move it into a subquery")
+
+
 def _group_text(statement: AnySelect) -> AnySelect:
-    """Put each ``text()`` condition in parentheses. Otherwise an OR in it would escape the bounds of the page."""
-    texts = [element for element in visitors.iterate(statement.whereclause) if isinstance(element, TextClause)]
+    """Put each condition that has SQL text in parentheses. Otherwise an OR in it would escape the page's bounds."""
+    conditions = [element for element in visitors.iterate(statement.whereclause) if _has_text(element)]
 
     def replace(element: Any, **_: Any) -> Any:
         if element is statement or isinstance(element, BooleanClauseList):
             return None  # look inside
-        return Grouping(element) if any(element is text for text in texts) else element
+        if not any(element is condition for condition in conditions):
+            return element
+        return None if isinstance(element, Label) else Grouping(element)  # a label may be selected too
 
-    return visitors.replacement_traverse(statement, {}, replace) if texts else statement  # type: ignore[return-value]
+    if not conditions:
+        return statement
+    return visitors.replacement_traverse(statement, {}, replace)  # type: ignore[return-value]
+
+
+def _has_text(element: Any) -> bool:
+    return any(isinstance(part, TextClause) or getattr(part, "is_literal", False) for part in visitors.iterate(element))
 
 
 def _first_source(statement: AnySelect) -> _Source:
