@@ -476,8 +476,8 @@ def current_claim() -> Claim:
     claim = running_claim.get()
     if claim is None:
         raise LookupError(
-            "current_claim() was called outside a job; it only works in code that a worker is running"
-            " and in testing.fake_claim()"
+            "current_claim() was called outside a job, as when a task is called directly:"
+            " enqueue it with session.add(task.job(...)), or use testing.fake_claim() in a test"
         )
     return claim
 

@@ -34,6 +34,7 @@ from typing import (
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import MAX_DURATION, DurationLike, format_duration, parse_bounded_duration
+from sqlalchemy_brooq.util.log import late_logger
 from sqlalchemy_brooq.util.signatures import get_signature
 from sqlalchemy_brooq.util.ticks import validate_cron, validate_timezone
 
@@ -56,14 +57,19 @@ _RATE_PATTERN: Final = re.compile(r"(?P<count>[1-9][0-9]{0,8}) ?/ ?(?P<period>[0
 _UPPER_BOUNDS: Final = {"attempt_timeout": "max_execution_timeout", "backoff_base": "backoff_max"}
 """Settings that must not exceed another setting."""
 _SYNONYMS: Final = {
-    **dict.fromkeys(("max_retries", "max_tries", "retries", "retry"), "max_attempts"),
-    **dict.fromkeys(("soft_time_limit", "time_limit", "timeout"), "attempt_timeout"),
-    "autoretry_for": "retry_on",
-    "countdown": "delay",
-    "eta": "available_at",
-    **dict.fromkeys(("queue", "queue_name"), "pool"),
+    "max_attempts": ("max_retries", "max_tries", "retries", "retry"),
+    "attempt_timeout": ("soft_time_limit", "time_limit", "timeout"),
+    "retry_on": ("autoretry_for",),
+    "delay": ("countdown",),
+    "available_at": ("eta",),
+    "pool": ("queue", "queue_name"),
+    "workers": ("concurrency", "max_concurrency", "worker_concurrency", "threads"),
+    "global_concurrency": ("concurrency", "max_concurrency"),
+    "local_concurrency": ("concurrency", "max_concurrency"),
 }
-"""Names from other queues, for which the closest spelling would be a misleading suggestion."""
+"""Our names, each with those from other queues, for which the closest spelling would be a misleading suggestion."""
+_SERVER_SETTINGS: Final = ("listen_address", "allow_public", "api_token")
+"""The settings of the HTTP servers, which a worker inside the application does not start."""
 
 WakeupMode: TypeAlias = Literal["listen", "poll"]
 Interrupt: TypeAlias = Literal["cooperative", "raise"]
@@ -636,7 +642,17 @@ class HandlerKeywords(CallKeywords, total=False):
 
 def find_unknown(names: Iterable[str], known: Collection[str], noun: str) -> list[str]:
     """Return a message, with a suggestion if there is one, for each of *names* that is not *known*."""
-    return [f"{name}: unknown {noun}{suggest(_SYNONYMS.get(name, name), known)}" for name in names if name not in known]
+    return [f"{name}: unknown {noun}{suggest_name(name, known)}" for name in names if name not in known]
+
+
+def suggest_name(name: str, known: Collection[str], spell: Callable[[str], str] = str, prefix: str = "") -> str:
+    """Like `suggest`, for a setting or option, which may have its name from another queue.
+
+    *spell* converts a keyword to the form of *name* and of the *known* names, such as that of a variable.
+    """
+    ours = [spell(keyword) for keyword, synonyms in _SYNONYMS.items() if name in map(spell, synonyms)]
+    matches = [prefix + each for each in ours if each in known]
+    return f", did you mean {' or '.join(matches)}?" if matches else suggest(name, known, prefix)
 
 
 def _validate(
@@ -774,7 +790,28 @@ def _warn_about_unknown_variables(environ: Mapping[str, str]) -> None:
         name = variable.removeprefix(ENV_PREFIX)
         if name != variable and name not in known and environ[variable]:
             _warned_variables.add(variable)
-            _logger.warning("%s: unknown setting, it has no effect%s", variable, suggest(name, known, ENV_PREFIX))
+            hint = suggest_name(name, known, str.upper, ENV_PREFIX)
+            _logger.warning("%s: unknown setting, it has no effect%s", variable, hint)
+
+
+def warn_about_unread_variables(config: Config) -> None:
+    """Log the ``QUEUE_*`` variables that would change a setting for which *config* has the default."""
+    defaults = Config()
+    for name, origin in find_origins(os.environ).items():
+        setting, value = SETTINGS[name], getattr(config, name)
+        if name in _SERVER_SETTINGS or value != getattr(defaults, name):
+            continue
+        with contextlib.suppress(ValueError):  # an invalid variable is not in effect either
+            wanted = setting.validate(_read_setting(setting, origin, os.environ))
+            if wanted in (value, setting.validate(setting.default)):
+                continue
+        late_logger(__name__).warning(
+            "%s is set, but this queue runs with %s=%s: to use the QUEUE_* variables in your own process,"
+            " pass Config.from_env() to Queue()",
+            setting.variable,
+            name,
+            setting.display(value),
+        )
 
 
 # Conversions

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.claim import running_claim
-from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config import Config, warn_about_unread_variables
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.engines import Database, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
@@ -167,6 +167,7 @@ class QueueState:
         """
         canceled = canceled or threading.Event()
         with self._starting(canceled):
+            warn_about_unread_variables(self.config)
             with (
                 self.app_context(),
                 untraced(),

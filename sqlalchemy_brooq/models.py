@@ -659,8 +659,8 @@ def require_postgresql(dialect: Dialect) -> None:
     """Raise `LifecycleError` for another database."""
     if not is_postgresql(dialect):
         raise LifecycleError(
-            f"sqlalchemy-brooq requires PostgreSQL, but this database is {dialect.name}: use a PostgreSQL URL, or run"
-            " `brooq-worker dev` to get a local server"
+            f"sqlalchemy-brooq requires PostgreSQL, but this database is {dialect.name}: use a PostgreSQL URL. To get"
+            " a local server, run `brooq-worker dev`, or use the pytest fixture brooq_engine in tests"
         )
 
 

@@ -131,6 +131,8 @@ def _convert_and_encode(payload: Any, serializer: Serializer | None, what: str, 
         if any(map(_is_convertible, _iter_leaves(payload, what))):
             return _convert_and_encode(_convert(payload, what, dump_model), serializer, what, dump_model)
         path = ".".join(_find_unserializable(payload, serializer or _to_json))
+        if any(map(_is_mapped, _iter_leaves(payload, what))):
+            raise PayloadError(f"{what} is not JSON: {error}: use the primary key of an ORM instance") from error
         culprit = f"the value at {path!r}" if path else "it"
         raise PayloadError(f"{what} is not JSON: {error}: convert {culprit} first") from error
 
@@ -675,6 +677,8 @@ def _format_msgspec_error(text: str, path: str) -> str:
 class ArgumentCodec:
     """Converts the argument *name* of a task to JSON and back, by its annotation.
 
+    Without one, which is ``Parameter.empty``, nothing would convert it back. So it must be JSON already.
+
     Raises:
         TypeError: The annotation is unsupported.
     """
@@ -682,7 +686,8 @@ class ArgumentCodec:
     def __init__(self, name: str, annotation: Any) -> None:
         if mapped := next(filter(_is_mapped, union_classes(annotation)), None):
             raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
-        self.annotation = annotation
+        self._is_annotated = annotation is not inspect.Parameter.empty
+        self.annotation = annotation = annotation if self._is_annotated else Any
         self._what = f"argument {name!r}"
         self._adapter = _make_adapter(annotation, name, **_TASK_CONFIG)
         # Shortcuts for the most common arguments.
@@ -713,6 +718,8 @@ class ArgumentCodec:
         objects = self._find_objects(value)
         if any(map(_is_mapped, objects)):
             raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")
+        if not self._is_annotated:
+            self._require_json(value)
         try:
             try:
                 expected = self._adapter.validate(value)  # not stored, because validators run again in the worker
@@ -727,6 +734,14 @@ class ArgumentCodec:
         except RecursionError:
             raise _too_deep(self._what) from None
         return trip.stored, expected
+
+    def _require_json(self, value: Any) -> None:
+        for leaf in _iter_leaves(value, self._what):
+            if not isinstance(leaf, str | int | float | None):
+                raise PayloadError(
+                    f"{self._what} would not arrive unchanged: {type(leaf).__name__} is not JSON;"
+                    " annotate the parameter with its type, or with Any to get the JSON form"
+                )
 
     def _validate_json_form(self, value: Any, mismatch: PayloadMismatch) -> Any:
         """Return the argument whose JSON form is *value*. If it is no JSON at all, raise the earlier *mismatch*."""

@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, Unpack, overload
 from uuid import UUID
 from wsgiref.types import WSGIApplication
 
@@ -19,7 +19,15 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.config import CallKeywords, Config, HandlerKeywords, HandlerOptions
+from sqlalchemy_brooq.config import (
+    SETTINGS,
+    CallKeywords,
+    Config,
+    HandlerKeywords,
+    HandlerOptions,
+    suggest_name,
+    warn_about_unread_variables,
+)
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
@@ -91,7 +99,12 @@ class Queue:
         session_factory: Callable[[], Any] | None = None,
         metrics_registry: CollectorRegistry | None = None,
         worker_engine: Engine | None = None,
+        **unknown: Never,
     ) -> None:
+        if unknown:
+            name = min(unknown)
+            hint = "" if name in SETTINGS else suggest_name(name, SETTINGS)
+            raise TypeError(f"Queue() has no argument {name!r}: settings go into config=Config(...){hint}")
         config = config if config is not None else Config()
         if engine is None:
             self._state = QueueState(config, metrics_registry, session_factory, worker_engine)
@@ -536,6 +549,7 @@ class Queue:
             LifecycleError: It was not called in the main thread, or the queue is running or closed. Or the worker has
                 stopped, because its login was rejected for a whole ``lease`` or a hung handler blocked the event loop.
         """
+        warn_about_unread_variables(self.config)
         return QueueGroup({self._state: ""}).run(RunOptions(), ready, StopSignals())
 
     def health(self) -> Health | None:

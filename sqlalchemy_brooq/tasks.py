@@ -86,6 +86,8 @@ class TaskKeywords(CallKeywords, JobDefaults, total=False):
 
 _CHECKED_LATER: Final = ("debounce_key", "max_delay", "depends_on", "after")
 """The keywords whose validity depends on others, which a further call of ``using()`` may change."""
+_FOREIGN_METHODS: Final = ("delay", "delay_on_commit", "apply_async", "defer", "defer_async", "enqueue", "send")
+"""The methods with which Celery, Procrastinate, Django and Dramatiq enqueue a task."""
 _FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__defaults__", "__kwdefaults__")
 """With these, ``inspect.iscoroutinefunction``, on which frameworks and mocks rely, recognizes an async task."""
 
@@ -97,6 +99,16 @@ class JobFactory(HasTopic, Generic[P]):
         self.topic = topic
         self._parameters = parameters
         self._keywords = keywords
+
+    if not TYPE_CHECKING:  # type checkers would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in _FOREIGN_METHODS:
+                return object.__getattribute__(self, name)  # raises the usual error
+            raise AttributeError(
+                f"task {self.topic!r} has no {name}(): enqueue it with session.add(task.job(...)) before the commit,"
+                " or at once with queue.enqueue(task.job(...))"
+            )
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
         """Return a `Job` that calls the task with these arguments. Add it to a session to enqueue it.
@@ -427,7 +439,7 @@ def _evaluate(parameter: Parameter, function: Callable[..., Any]) -> Any:
         raise TypeError(f"*{name} cannot be stored by name: use a list, or functools.wraps if this is a decorator")
     if isinstance(hint, Exception):
         raise unresolved_annotation(name, hint)
-    return hint
+    return Parameter.empty if parameter.annotation is Parameter.empty else hint
 
 
 def _make_codec(name: str, hint: Any) -> ArgumentCodec:

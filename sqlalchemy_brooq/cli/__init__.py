@@ -13,6 +13,7 @@ from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.cli import database, dev, jobs, limits, run, schedules, web
 from sqlalchemy_brooq.cli.errors import translate_errors
 from sqlalchemy_brooq.cli.options import IS_PROGRAM
+from sqlalchemy_brooq.config import suggest_name
 
 __all__ = ["execute", "main"]
 
@@ -24,7 +25,18 @@ class _Group(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         with translate_errors():
-            return super().invoke(ctx)
+            try:
+                return super().invoke(ctx)
+            except click.NoSuchOption as error:
+                raise _with_suggestion(error) from None
+
+
+def _with_suggestion(error: click.NoSuchOption) -> click.UsageError:
+    """Replace click's suggestion, which knows only the spelling, and not the names that other queues use."""
+    parameters = error.ctx.command.params if error.ctx else ()
+    known = [flag.removeprefix("--") for parameter in parameters for flag in parameter.opts if flag.startswith("--")]
+    hint = suggest_name(error.option_name.removeprefix("--"), known, lambda name: name.replace("_", "-"), "--")
+    return click.UsageError(f"No such option: {error.option_name}{hint}", error.ctx) if hint else error
 
 
 @click.group("brooq-worker", cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})

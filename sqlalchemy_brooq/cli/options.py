@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import click
 from sqlalchemy import URL, Dialect, Engine, create_engine, event
+from sqlalchemy.exc import NoSuchModuleError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.attribution import Attribution, user_label, validate_attribution
@@ -202,6 +203,8 @@ def load_queues(target: str, app_dir: Path, *, show_traceback: bool | None = Non
         if isinstance(error, ConfigError):
             raise
         hint = "; use --log-level debug to see the traceback" if show_traceback is False else ""
+        if isinstance(error, NoSuchModuleError):  # usually for postgres://, which hosting providers hand out
+            hint = "; begin the URL for create_engine() with postgresql+psycopg://"
         error_class = CommandError if _is_connection_error(error) else ApplicationError
         raise error_class(f"cannot load {target}: {_describe_error(error, app_dir)}{hint}") from None
     finally:

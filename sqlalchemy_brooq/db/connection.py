@@ -49,6 +49,8 @@ CHECKS_CLIENT: Final = "brooq_checks_client"
 """The key in a connection's ``info`` that says whether its server can make these checks."""
 IS_SIMULATED: Final = "brooq_is_simulated"
 """The key in a connection's ``info`` that is set if its transactions are savepoints of the test helpers."""
+DUPLICATES: Final = "brooq_duplicates"
+"""The key in ``info`` of a dict in which the test helpers collect the topic of each job that had a duplicate, by ID."""
 SERVER_TIMEOUT_SHARE: Final = 0.9
 """The part of a call's timeout after which the server cancels a statement. The client aborts only if that fails."""
 _GENERIC_PLAN_SETTINGS: Final = {"plan_cache_mode": "force_generic_plan", "enable_seqscan": "off", "jit": "off"}

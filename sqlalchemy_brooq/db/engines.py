@@ -220,7 +220,9 @@ def is_factory_of(session_factory: object, base: type) -> bool:
 
 def _check_engine(engine: object, session_factory: object) -> None:
     if not isinstance(engine, Engine | AsyncEngine):
-        raise TypeError(f"Queue takes an Engine or an AsyncEngine, not {type(engine).__name__}")
+        raise TypeError(
+            f"Queue takes an Engine or an AsyncEngine, not {type(engine).__name__}: pass create_engine(url)"
+        )
     expected, wrong = (Session, AsyncSession) if isinstance(engine, Engine) else (AsyncSession, Session)
     if is_factory_of(session_factory, wrong):
         raise TypeError(f"session_factory must create {expected.__name__} for this engine, got {wrong.__name__}")

@@ -29,7 +29,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.schema import CreateIndex
 
-from sqlalchemy_brooq.db.errors import UNDEFINED_COLUMN, format_error, is_from_function, sqlstate
+from sqlalchemy_brooq.db.errors import UNDEFINED_COLUMN, UNDEFINED_TABLE, format_error, is_from_function, sqlstate
 from sqlalchemy_brooq.db.sql.catalog import definitions, table_comments
 from sqlalchemy_brooq.errors import SchemaMismatch
 from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, TABLE_COMMENT, VERSION_MARK, library_tables
@@ -157,11 +157,11 @@ def check_schema(connection: Connection, schema: str | None = None) -> None:
 
 
 def raise_if_outdated(connection: Connection, error: DBAPIError) -> None:
-    """Raise `SchemaMismatch` if one of the library's statements has failed with *error* for lack of a column.
+    """Raise `SchemaMismatch` if a statement of this library has failed with *error* for lack of a table or column.
 
     Producers do not call `check_schema`, which would add a statement to the application's transaction.
     """
-    if sqlstate(error) == UNDEFINED_COLUMN and not is_from_function(error):
+    if sqlstate(error) in (UNDEFINED_TABLE, UNDEFINED_COLUMN) and not is_from_function(error):
         advice = _upgrade_advice(translated_schema(connection))
         raise SchemaMismatch(f"{format_error(error)}; this version needs revision {REVISION}: {advice}") from error
 

@@ -540,7 +540,8 @@ async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[A
 
 def _require_job(caller: str, job: object) -> Job:
     if not isinstance(job, Job):
-        raise mark_misuse(TypeError(f"{caller}() takes Job objects, not {type(job).__name__}"))
+        hint = "create one with task.job(...), because task(...) runs the function at once"
+        raise mark_misuse(TypeError(f"{caller}() takes Job objects, not {type(job).__name__}: {hint}"))
     return job
 
 

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import running_claim
-from sqlalchemy_brooq.db.connection import is_autocommit
+from sqlalchemy_brooq.db.connection import DUPLICATES, is_autocommit
 from sqlalchemy_brooq.db.schema import raise_if_outdated, translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.db.sql.catalog import has_privilege
@@ -148,7 +148,7 @@ def insert_graph(
         InvalidJob: An ancestor is invalid, there is a cycle, or a handler is enqueuing the unique key of its own job.
             Nothing was written.
         JobNotFound: A parent does not exist. Nothing was written.
-        SchemaMismatch: The tables lack a column.
+        SchemaMismatch: A table or column is missing.
     """
     try:
         rows = complete_graph(connection, rows)
@@ -163,6 +163,8 @@ def insert_graph(
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
         changes.count(row.topic, created=result.created, scheduled=_needs_no_wakeup(row))
+        if not result.created and DUPLICATES in connection.info:
+            connection.info[DUPLICATES][result.id] = row.topic
         if result.table_oid:
             changes.tables.add(result.table_oid)
         if result.is_due:  # workers skip a debounced job while it is locked

@@ -38,6 +38,7 @@ from sqlalchemy_brooq.models import (
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import after_commit, graph, insert, instances, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
+from sqlalchemy_brooq.producer.uncommitted import UncommittedJobs
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import (
     add_quietly,
@@ -60,7 +61,8 @@ class SessionState:
     which may clear it or copy it to another session.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, session: Session) -> None:
+        self.uncommitted = UncommittedJobs(session)
         self.committing = False
         self.interruption: BaseException | None = None
         """A cancellation that arrived after the commit. It is raised when the transaction has ended."""
@@ -95,6 +97,7 @@ class SessionState:
     def record(self, session: Session, connection: Connection, changes: JobChanges) -> None:
         """Add *changes* to the current transaction or savepoint."""
         changes.find_table(connection)
+        self.uncommitted.note_write(connection)
         self.changes[_current_transaction(session), connection].merge(changes)
 
     def rollback(self, session: Session, ended: SessionTransaction) -> None:
@@ -232,8 +235,14 @@ def get_serializer(target: Session | Connection) -> Serializer | None:
 def get_state(session: Session) -> SessionState:
     """Return the state of *session*, creating it if necessary."""
     if (state := _find_state(session)) is None:
-        state = session.__dict__[_STATE_ATTRIBUTE] = SessionState()
+        state = session.__dict__[_STATE_ATTRIBUTE] = SessionState(session)
     return state
+
+
+def expect_discard(session: Session) -> None:
+    """Note that the jobs in the current transaction of *session* are discarded on purpose, and need no warning."""
+    if state := _find_state(session):
+        state.uncommitted.is_end_intended = True
 
 
 def _find_state(session: Session) -> SessionState | None:
@@ -331,6 +340,7 @@ def _insert_rows(session: Session, connection: Connection, rows: list[insert.Ins
     load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
     transaction = _current_transaction(session)
     changes = state.changes[transaction, connection]
+    state.uncommitted.note_write(connection)
     inserted = insert.insert_graph(connection, rows, changes, timestamps=timestamps, load_existing=load_existing)
     duplicates = {}
     for row, result in inserted:
@@ -490,6 +500,8 @@ def _insert_deferred(session: Session, jobs: Collection[Job]) -> None:
 
 @event.listens_for(Session, "after_transaction_create")
 def _after_transaction_create(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (state := _find_state(session)):
+        state.uncommitted = UncommittedJobs(session)
     if transaction.nested and transaction.parent and not is_flushing(session):
         for job in [instance for instance in session.new if isinstance(instance, Job)]:
             get_state(session).before_savepoint.setdefault(job, transaction.parent)
@@ -542,6 +554,7 @@ def _after_commit(session: Session) -> None:
         for (_, connection), changes in state.changes.items():
             committed[connection].merge(changes)
         unwritten = [*state.deferred, *state.pending_jobs(session)]  # such as those added after session.prepare()
+        state.uncommitted.is_end_intended = True
         state.reset()
         try:
             for connection, changes in committed.items():
@@ -558,6 +571,18 @@ def _on_transient(session: Session, instance: object) -> None:
         state.rolled_back.append(instance)
 
 
+@event.listens_for(Session, "pending_to_transient")
+def _on_expunge(session: Session, instance: object) -> None:
+    if isinstance(instance, Job) and (state := _find_state(session)):
+        state.uncommitted.note_expunged(session, instance.topic)
+
+
+@event.listens_for(Session, "after_rollback")
+def _after_rollback(session: Session) -> None:
+    if not session.in_nested_transaction():
+        expect_discard(session)
+
+
 @event.listens_for(Session, "after_soft_rollback")
 def _after_soft_rollback(session: Session, ended: SessionTransaction) -> None:
     if state := _find_state(session):
@@ -569,6 +594,7 @@ def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
     state = _find_state(session)
     if state and ended.parent is None and (state.committing or state.added or state.deferred or state.changes):
         # session.close() rolls back without the rollback events. After a commit, the state has been reset already.
+        state.uncommitted.warn(session, [(connection, changes) for (_, connection), changes in state.changes.items()])
         state.rollback(session, ended)
         state.added = state.pending_jobs(session)
         state.reset()

@@ -44,8 +44,9 @@ class BindError(BrooqError, OSError):
 
     def __init__(self, host: str, port: int, reason: str) -> None:
         super().__init__(
-            f"can't listen on {format_address(host, port)}: {reason}. Set QUEUE_LISTEN_ADDRESS (listen_address) to"
-            " another address, to port 0 for any free port, or to 'off'"
+            f"can't listen on {format_address(host, port)}: {reason}. Each worker needs its own address for /healthz"
+            " and /metrics: set --listen or QUEUE_LISTEN_ADDRESS to another one, to 127.0.0.1:0 for any free port,"
+            " or to 'off'"
         )
         self.host = host
         self.port = port

@@ -11,12 +11,14 @@ from unittest.mock import ANY
 from sqlalchemy import Connection, select
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.sql.testing import NOT_OLDER
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.tasks import JobFactory, parameters_of
+from sqlalchemy_brooq.testing.connection import find_older_jobs
 from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import pluralize
 
@@ -27,6 +29,8 @@ _MAX_VALUE_LENGTH: Final = 200
 def enqueued(session: SessionLike, topic: TopicLike | None = None) -> list[Job]:
     """Return the jobs that the transaction of *session* sees, in any state, oldest first.
 
+    In `rolled_back`, the jobs that existed before the test began are left out.
+
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``. A session is flushed first.
         topic: Return only the jobs of this topic or task.
@@ -36,10 +40,11 @@ def enqueued(session: SessionLike, topic: TopicLike | None = None) -> list[Job]:
         with Session(target, join_transaction_mode="rollback_only") as temporary:
             return enqueued(temporary, topic)
     target.flush()
-    query = select(Job).order_by(Job.created_at, Job.id)
+    query = select(Job).where(NOT_OLDER).order_by(Job.created_at, Job.id)
     if topic is not None:
         query = query.where(Job.topic == topic_of(topic))
-    return list(target.scalars(query, execution_options={"populate_existing": True}))
+    older = {"older_id": find_older_jobs(target).ids}
+    return list(target.scalars(query, older, execution_options={"populate_existing": True}))
 
 
 async def aenqueued(session: AsyncSessionLike, topic: TopicLike | None = None) -> list[Job]:

@@ -15,20 +15,25 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from unittest.mock import patch
+from uuid import UUID
 
 from sqlalchemy import Connection, Dialect, Engine, NullPool, PoolProxiedConnection, event
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import IS_SIMULATED, READ_COMMITTED
+from sqlalchemy_brooq.db.connection import DUPLICATES, IS_SIMULATED, READ_COMMITTED
 from sqlalchemy_brooq.db.engines import sync_engine
+from sqlalchemy_brooq.db.errors import sqlstate, standard_errors
+from sqlalchemy_brooq.db.sql.testing import existing_jobs
 from sqlalchemy_brooq.errors import LifecycleError, TransactionMisused, mark_misuse
-from sqlalchemy_brooq.models import require_postgresql
+from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
+from sqlalchemy_brooq.producer.session import expect_discard
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.testing import schedules
-from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION, wrap_connection
+from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION, shard_router, wrap_connection
 from sqlalchemy_brooq.util.platforms import new_event_loop
 
 _PSYCOPG_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
@@ -42,6 +47,8 @@ _ENDING_STATEMENT: Final = re.compile(
 _NESTING_HINT: Final = "in a test, concurrent transactions are nested savepoints on one connection"
 _DISCARDED_MESSAGE: Final = f"this transaction was rolled back together with an earlier one: {_NESTING_HINT}"
 _ABORTED_MESSAGE: Final = "current transaction is aborted, commands ignored until end of transaction block"
+_SCHEMA_ERRORS: Final = "42"
+"""The class of the SQLSTATEs for a missing table, column or privilege."""
 
 AnyEngine = Engine | AsyncEngine
 
@@ -55,6 +62,7 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
 
     Until then, every connection from the queue's engine takes part in that transaction, whether it is used by a
     request, a fixture or a handler. These connections see each other's commits, which stay invisible to others.
+    `drain` and the assertions ignore the jobs that exist when the block begins.
     The session has the class of the queue's sessions, such as SQLModel's ``Session``.
 
     Args:
@@ -70,11 +78,12 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
         connection.execution_options(isolation_level=READ_COMMITTED)
         if isinstance(engine, AsyncEngine):
             connection.detach()  # it would otherwise stay open in a pool that nobody disposes of
-        shared, routes = route_engines([engine, *engines], connection)
+        shared, routes = _begin_test([engine, *engines], connection)
         # Discard the writes before the session closes, so that its rollback has nothing to warn about.
         with routes, session_class(sync_engine(engine)) as session, shared.discard_writes():
             schedules.declared[session] = queue_state(queue).registry.schedules
             yield session
+            expect_discard(session)
 
 
 @contextlib.asynccontextmanager
@@ -87,7 +96,7 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
         # The next test may have another event loop, in which these connections don't work.
         cleanup.push_async_callback(engine.dispose)
         await connection.execution_options(isolation_level=READ_COMMITTED)
-        shared, routes = await connection.run_sync(lambda inner: route_engines([engine, *engines], inner))
+        shared, routes = await connection.run_sync(lambda inner: _begin_test([engine, *engines], inner))
         with routes:
             async with queue_state(queue).database.session_class()(engine, expire_on_commit=False) as session:
                 schedules.declared[session.sync_session] = queue_state(queue).registry.schedules
@@ -95,6 +104,7 @@ async def arolled_back(queue: Queue, *engines: AnyEngine) -> AsyncIterator[Async
                 try:
                     yield session
                 finally:
+                    expect_discard(session.sync_session)
                     await connection.run_sync(lambda _: shared.rollback(savepoint, quietly=True))
 
 
@@ -104,6 +114,41 @@ def get_engine(queue: Queue) -> Engine | AsyncEngine:
         raise TypeError(f"queue must be a Queue, got {type(queue).__name__}")
     require_postgresql(queue_state(queue).database.engine.dialect)
     return queue_state(queue).database.engine
+
+
+class OlderJobs(NamedTuple):
+    """The IDs of the jobs that existed before a test began."""
+
+    ids: frozenset[UUID] = frozenset()
+    open_ids: frozenset[UUID] = frozenset()
+    """The subset that a worker would act on: unfinished jobs, and failed ones whose hook is due."""
+
+
+def find_older_jobs(session: Session) -> OlderJobs:
+    """Return the jobs that a test which uses *session* ignores. There are none outside of `rolled_back`."""
+    pool = None if shard_router(session) else session.get_bind(**BIND_ARGUMENTS).engine.pool
+    return pool.shared.older if isinstance(pool, _SharedPool) else OlderJobs()
+
+
+def _begin_test(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedConnection, ExitStack]:
+    """Like `route_engines`, and remember the existing jobs until the stack is closed."""
+    older = _read_jobs(connection)
+    shared, routes = route_engines(engines, connection)
+    routes.enter_context(patch.object(shared, "older", older))
+    return shared, routes
+
+
+def _read_jobs(connection: Connection) -> OlderJobs:
+    """Return the existing jobs. Their timestamps could not identify them later, because `advance` changes these."""
+    try:
+        with standard_errors(connection.dialect):
+            rows = connection.execute(existing_jobs()).all()
+    except DBAPIError as error:
+        if not (sqlstate(error) or "").startswith(_SCHEMA_ERRORS):
+            raise
+        rows = []  # the test may create the tables itself
+    connection.rollback()
+    return OlderJobs(frozenset(id_ for id_, _ in rows), frozenset(id_ for id_, is_open in rows if is_open))
 
 
 def route_engines(engines: Iterable[AnyEngine], connection: Connection) -> tuple[SharedConnection, ExitStack]:
@@ -227,6 +272,9 @@ class SharedConnection:
         self.driver = driver
         self.crashed = False
         """Whether statements are rejected because the worker has crashed."""
+        self.older = OlderJobs()
+        self.duplicates: dict[UUID, str] = {}
+        """The IDs and topics of the jobs of which a duplicate was enqueued since the last `drain`."""
         self._stack: list[_Savepoint] = []
         self._lock = threading.RLock()
         """Keeps the stack in step with the server when the application uses threads."""
@@ -460,6 +508,7 @@ class _SharedPool(NullPool):
         """Return a virtual connection. The worker must not set its variables there, which would count as a write."""
         connection = super().connect()
         connection.info[IS_SIMULATED] = True
+        connection.info[DUPLICATES] = self.shared.duplicates
         return connection
 
     def recreate(self) -> _SharedPool:

@@ -56,7 +56,7 @@ def drain(
 ) -> list[AttemptRecord]:
     """Run all ready jobs, including those that become ready meanwhile, in the transaction of *session*.
 
-    That includes jobs that were committed to the database before the test, so use a dedicated test database.
+    In `rolled_back`, it ignores the jobs that existed before the test began, and warns if one blocks a new job.
     Like a worker, it first writes the queue's declared schedules, and fires the schedules that are due.
 
     The jobs run one by one in the calling thread, in the same order and with the same statements as in a worker. What
@@ -123,7 +123,7 @@ def run_job(
     Args:
         session: As for `drain`.
         queue: The queue with the handler.
-        job: A new `Job`, which is enqueued first, a stored one, or its ID.
+        job: A new `Job`, which is enqueued first, a stored one, or its ID. It may be older than the test.
         lifespan: As for `drain`.
         engines: As for `drain`.
 

@@ -12,8 +12,10 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Executable
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.schema import raise_if_outdated
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.producer import periodic
 from sqlalchemy_brooq.producer.notify import JobChanges
@@ -37,9 +39,13 @@ def fire_due(target: Session | Connection, declarations: Mapping[str, Declaratio
     """Write *declarations* and fire the schedules that are due, like a worker that starts."""
     connection = target if isinstance(target, Connection) else get_connection(target)
     skipped = _skipped.pop(target, timedelta(0))
-    if new := _declare(connection, declarations):
-        _fire(connection, sql.lock_named(), new, skipped)
-    _fire(connection, sql.lock_due(None), list(declarations), timedelta(0))
+    try:
+        if new := _declare(connection, declarations):
+            _fire(connection, sql.lock_named(), new, skipped)
+        _fire(connection, sql.lock_due(None), list(declarations), timedelta(0))
+    except DBAPIError as error:
+        raise_if_outdated(connection, error)  # these are the first statements of a drain
+        raise
 
 
 def _declare(connection: Connection, declarations: Mapping[str, Declaration]) -> list[str]:

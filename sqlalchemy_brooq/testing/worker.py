@@ -28,6 +28,7 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.engines import sync_engine
+from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
@@ -50,12 +51,13 @@ from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.store import DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.store import CLAIM, DispatchResult, JobStore, Settlement
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 CRASHED: Final = "crashed"
 BATCHES_PER_ATTEMPT: Final = 100
 """The limits that end an endless job allow this many times more batches than other attempts."""
+_CLAIM_NOT_OLDER: Final = claim_sql.claim(claim_sql.candidates(statements.NOT_OLDER))
 
 AttemptHook = Callable[["InlineWorker", Attempt], AbstractContextManager[Any]]
 """Returns a context manager to enter around an attempt."""
@@ -130,8 +132,9 @@ class InlineWorker:
         self.tracker = AttemptTracker(name, self._reporter, wakeups, Wakeup(), LimitedTopics())
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
+        self._store.older = self._older = set(shared.older.open_ids)
         self._reaper = Reaper(self._store, self._reporter, handlers, period=math.inf)
-        self._failure_hooks = HookEnqueuer(self._connection.transaction)
+        self._failure_hooks = HookEnqueuer(self._connection.transaction, self._older)
 
         sessions, async_sessions = (
             queue_state(queue).database.sessions(self.engine),
@@ -168,15 +171,20 @@ class InlineWorker:
                     f"jobs are still ready after {limit} attempts: check whether {self._records[-1].topic!r} chains"
                     " itself, or pass a higher limit"
                 )
+        if self.shared.older.ids:
+            self._warn_about_older_jobs()
         if self._topics is not None:  # the test expects other jobs to stay
             return self._records
-        unhandled = self._connection.fetch_all(statements.unhandled_counts(), {"served": list(self._queue.topics)})
+        unhandled = self._store.execute(
+            statements.unhandled_counts(), served=list(self._queue.topics), older_id=self._older
+        )
         for topic, count in unhandled:
             log.warning("drain: skipped %s of %s: %r has no handler", pluralize(count, "ready job"), topic, self._queue)
         return self._records
 
     def run_job(self, job_id: UUID) -> AttemptRecord:
         """Run one attempt of a job, whether it is ready or not."""
+        self._older.discard(job_id)
         self._reap()
         self._resolve()
         state, topic = self.find(job_id)
@@ -205,6 +213,24 @@ class InlineWorker:
         for state, topic in self._connection.fetch_all(statements.job_state(), {"job_id": job_id}):
             return JobState(state), topic
         return None, ""
+
+    def _warn_about_older_jobs(self) -> None:
+        """Report the jobs from before the test that keep one of its jobs from being enqueued or from starting."""
+        duplicates = self.shared.duplicates
+        blockers = {topic: job_id for job_id, topic in duplicates.items() if job_id in self.shared.older.ids}
+        duplicates.clear()
+        blockers |= {row.topic: row.id for row in self._store.execute(statements.older_parents(), older_id=self._older)}
+        handlers = queue_state(self._queue).registry.handlers
+        for rival in self._store.execute(statements.older_rivals(), older_id=self._older):
+            if rival.topic in handlers and _is_blocking(rival, handlers[rival.topic].options):
+                blockers[rival.topic] = rival.id
+        for topic, job_id in sorted(blockers.items()):
+            if self._topics is None or topic in self._topics:
+                message = (
+                    "drain: a job of %s is blocked by job %s, which existed before the test and is not run:"
+                    " delete that job, or use another key or a separate test database"
+                )
+                log.warning(message, topic, job_id)
 
     def _reap(self) -> None:
         while self._reaper.run_once() == 0.0:  # no delay means that there is another batch
@@ -330,19 +356,34 @@ class _InlineConnection:
 
 
 class _InlineStore(JobStore):
-    """A store whose claims can be restricted to one job."""
+    """A store whose claims can be restricted to one job, and that leaves the jobs from before the test alone."""
 
     job_id: UUID | None = None
     """The ID of the only job to claim, whether it is ready or not."""
+    older: Collection[UUID] = ()
+    """The IDs of the jobs that are neither claimed nor reaped."""
 
     def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.job_id is None or request is None:
             return super().settle_and_claim(settlements, request)
         return self.claim_job(self.job_id)
 
+    def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
+        """Keep a claim from taking older jobs. The other statements that select jobs skip `_rejected_jobs`."""
+        if statement is CLAIM and self.older:
+            return super().execute(_CLAIM_NOT_OLDER, older_id=self.older, **parameters)
+        return super().execute(statement, **parameters)
+
     def execute_ordered(self, statement: Executable, /, **parameters: Any) -> Rows:
         """Change no settings, because they would last as long as the test's transaction."""
         return self.execute(statement, **parameters)
+
+    def _rejected_jobs(self) -> set[UUID]:
+        return super()._rejected_jobs().union(self.older)
+
+    def _sweep(self, action: str, update: Any, select: Any, limit: int, **parameters: Any) -> Rows:
+        update, select = partial(update, statements.NOT_OLDER), partial(select, statements.NOT_OLDER)
+        return super()._sweep(action, update, select, limit, older_id=self.older, **parameters)
 
 
 class _InlineExecutor(Executor):
@@ -364,6 +405,7 @@ class _InlineTopic(LimitedTopic):
         if self.keys is not None:  # find every job, in the same order each time
             self.keys.cursors, self.keys.max_keys = dict.fromkeys(self.keys.cursors, 0), MAX_INTEGER
             self.keys.bucket, self.keys.gaps.enabled = None, False
+            self.keys.max_unkeyed = MAX_INTEGER
 
     def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
         if self.keys is not None:
@@ -431,6 +473,13 @@ class _SingleJobPlanner(ClaimPlanner):
             for name, handler in self._handlers.items()
         ]
         return deque([None, *(topic for topic in reversed(topics) if topic.needs_lock)])
+
+
+def _is_blocking(rival: Any, options: ResolvedOptions) -> bool:
+    """Return whether a row of `older_rivals` explains why a ready job of a topic with *options* has not started."""
+    if not rival.is_running:
+        return bool(options.fifo and rival.has_same_key)
+    return bool(options.global_concurrency or (rival.has_same_key and (options.fifo or options.key_concurrency)))
 
 
 def _make_session(factory: Callable[[], _AnySession]) -> _AnySession:

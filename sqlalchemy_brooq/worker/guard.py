@@ -29,6 +29,7 @@ from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import has_mark
 from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
+from sqlalchemy_brooq.producer.session import expect_discard
 from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.eventloop import running_loop
@@ -163,6 +164,7 @@ class GuardedSession:
         """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
         for name in (_ON_BEGIN, "connection", "begin"):
             vars(self.session).pop(name, None)
+        expect_discard(self.session)  # the attempt reports why it has not committed
         try:
             self._release_other_binds()
             if self._state_unknown:

@@ -9,6 +9,7 @@ The failed job is the hook's parent. The hook is never blocked, so no replay tak
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 from uuid import UUID
 
@@ -27,9 +28,15 @@ BATCH_SIZE: Final = 200
 
 
 class HookEnqueuer:
-    """Passes over the jobs whose hook is due. Those that are locked or rejected are left for the next pass."""
+    """Passes over the jobs whose hook is due. Those that are locked or rejected are left for the next pass.
 
-    def __init__(self, transactions: Transactions) -> None:
+    Args:
+        transactions: Begins a transaction.
+        ignored: The IDs of jobs that get no hook.
+    """
+
+    def __init__(self, transactions: Transactions, ignored: Container[UUID] = ()) -> None:
+        self._ignored = ignored
         self._transactions = transactions
         self._batch_size = BatchSize(BATCH_SIZE)
         self._cursor = MIN_ID
@@ -40,8 +47,9 @@ class HookEnqueuer:
         size = self._batch_size.value
         with self._transactions() as connection:
             ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "batch": size}))
+        due = [job_id for job_id in ids if job_id not in self._ignored]
         try:
-            self.rejections.report(isolate_rejected_rows([ids] if ids else [], self._enqueue))
+            self.rejections.report(isolate_rejected_rows([due] if due else [], self._enqueue))
         except DBAPIError as error:
             if self._batch_size.reduce_after(error, "resolver: enqueuing the hooks of failed jobs"):
                 return True

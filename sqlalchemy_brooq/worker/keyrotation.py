@@ -48,6 +48,7 @@ class KeyRotation:
         self.cursors = dict.fromkeys(reversed(PRIORITIES), random.randint(MIN_KEY, MAX_KEY))  # noqa: S311
         self.max_keys = 1_000
         """How many keys a selection visits in a row. It bounds the time for which the topic is locked."""
+        self.max_unkeyed = MAX_UNKEYED_JOBS
         self.next_search_at = 0.0
         """When `search_unkeyed` may run its query again."""
         self.continue_at = math.inf
@@ -75,7 +76,7 @@ class KeyRotation:
         started_at = time.monotonic()
         self.continue_at = self.next_search_at if started_at < self.next_search_at else math.inf
         if started_at >= self.next_search_at:
-            [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=MAX_UNKEYED_JOBS)
+            [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=self.max_unkeyed)
             self.next_search_at = started_at + seconds / UNKEYED_SEARCH_SHARE
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:

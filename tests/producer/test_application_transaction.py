@@ -101,6 +101,7 @@ def test_failed_notification_does_not_fail_commit(engine: Engine, kind: str, cap
             brooq.enqueue(session, Job(topic))
     with Session(engine) as session:  # on the same pooled connection, which must still be transactional
         brooq.enqueue(session, Job("rolled.back"))
+        session.rollback()
 
     assert [job.topic for job in committed_jobs(engine)] == ["a", "b"]
     assert [record.levelno for record in caplog.records] == ([] if kind == "host" else [logging.WARNING])

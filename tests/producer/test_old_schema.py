@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.testing import drain, rolled_back
 from tests.support.catalogs import run_sql
 
 
@@ -35,6 +36,15 @@ def test_missing_column_asks_for_the_migration(empty_engine: Engine) -> None:
             brooq.enqueue_many(connection, [Job("t", **keywords), Job("t")])
     with Session(empty_engine) as session, pytest.raises(brooq.SchemaMismatch, match=advice):
         brooq.replay(session, parent_id)
+
+
+def test_missing_table_asks_for_the_migration(empty_engine: Engine) -> None:
+    queue = brooq.Queue(empty_engine)
+
+    with pytest.raises(brooq.SchemaMismatch, match=r'"job" does not exist.*brooq-worker migrate'):
+        queue.enqueue(Job("t"))
+    with rolled_back(queue) as session, pytest.raises(brooq.SchemaMismatch, match="brooq-worker migrate"):
+        drain(session, queue)
 
 
 def test_missing_column_in_a_trigger_is_not_ours(empty_engine: Engine) -> None:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from sqlalchemy import (
-    all_,
     and_,
     any_,
     bindparam,
@@ -63,6 +62,7 @@ from sqlalchemy_brooq.db.sql.common import (
     needs_hook,
     not_expired,
     not_paused_or_held,
+    not_skipped,
     per_row,
     priority_levels,
     state_literal,
@@ -216,8 +216,8 @@ def claim_statuses() -> AnySelect:
     return select(claim.c.n, is_held, JOB.c.state).select_from(claim.join(JOB, is_same_claim))
 
 
-def candidates() -> AnySelect:
-    """Select and lock the ids of the jobs to claim.
+def candidates(*conditions: ColumnElement[bool]) -> AnySelect:
+    """Select and lock the ids of the jobs to claim, among those that meet *conditions*.
 
     Branches are searched one after the other, until ``want`` jobs are locked. The outer LIMIT then ends the nested
     loop, so no other row is locked. A topic may have two branches at a priority: the second one has to ``skip`` the
@@ -230,6 +230,7 @@ def candidates() -> AnySelect:
             is_ready(branch.c.priority),
             JOB.c.topic == branch.c.topic,
             _is_at_or_after(branch.c.after_at, branch.c.after_id),
+            *conditions,
         )
         .order_by(JOB.c.available_at, JOB.c.id)
         .offset(branch.c.skip)
@@ -282,7 +283,7 @@ def search() -> AnySelect:
         .where(
             is_ready(level.c.priority),
             JOB.c.topic == topic.c.topic,
-            JOB.c.id != all_(bindparam("skip", (), type_=UUID_ARRAY)),
+            not_skipped(),
             _is_at_or_after(sample.c.available_at, sample.c.id),  # the dead entries before it were read already
         )
         .order_by(JOB.c.available_at, JOB.c.id)

@@ -234,6 +234,12 @@ def not_expired() -> ColumnElement[bool]:
     return JOB.c.expires_at.is_(None) | (JOB.c.expires_at > func.now())
 
 
+def not_skipped() -> ColumnElement[bool]:
+    """Match jobs that are not in the optional array ``skip``. In a subquery, it is parsed once instead of per row."""
+    ids = select(bindparam("skip", (), type_=UUID_ARRAY)).scalar_subquery()
+    return JOB.c.id != all_(cast(ids, ARRAY(Uuid)))
+
+
 def is_ready(priority: ColumnElement[int]) -> ColumnElement[bool]:
     """Match the jobs of *priority* that can be claimed now, using the predicate of the ``job_ready_topic`` index."""
     return and_(leaving(Event.CLAIMED), JOB.c.priority == priority, JOB.c.available_at <= func.now(), not_expired())

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import all_, and_, any_, bindparam, case, delete, exists, false, func, select, true, type_coerce, update
+from sqlalchemy import and_, any_, bindparam, case, delete, exists, false, func, select, true, type_coerce, update
 from sqlalchemy.dialects.postgresql import ARRAY, array, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, Grouping, literal_column
 from sqlalchemy.types import BigInteger, Boolean, Double, Integer, Interval, Text
@@ -38,6 +38,7 @@ from sqlalchemy_brooq.db.sql.common import (
     leaving,
     not_expired,
     not_paused_or_held,
+    not_skipped,
     priority_levels,
     to_seconds,
     unnest_params,
@@ -85,7 +86,7 @@ _WAITING: Final = and_(JOB.c.topic == _TOPIC, ~in_states(set(JobState) - CLAIMAB
 _IN_KEY_READY: Final = and_(_WAITING, _KEY.is_not(None), JOB.c.priority >= literal_column(str(PRIORITIES[0])))
 _IN_KEY_ORDER: Final = and_(_WAITING, _KEY.is_not(None), JOB.c.priority <= literal_column(str(PRIORITIES[-1])))
 _IS_DUE: Final = and_(JOB.c.available_at <= func.now(), not_expired())
-_NOT_SKIPPED: Final = JOB.c.id != all_(bindparam("skip", type_=UUID_ARRAY))
+_NOT_SKIPPED: Final = not_skipped()
 _IS_LISTED: Final = JOB.c.id == any_(bindparam("ids", type_=UUID_ARRAY))
 
 _RUNNING_KEYS: Final = select(key_group(JOB.c.concurrency_key)).where(leased(), JOB.c.topic == _TOPIC).scalar_subquery()

@@ -6,26 +6,63 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy import bindparam, case, cast, column, delete, func, insert, literal, select, table, update
-from sqlalchemy.sql.expression import Executable, Update
+from sqlalchemy import and_, bindparam, case, cast, column, delete, func, insert, literal, select, table, update
+from sqlalchemy.sql.expression import ColumnElement, Executable, Update
 from sqlalchemy.types import Interval, Text
 
 from sqlalchemy_brooq.db.sql.common import (
     JOB_ID,
     TIMESTAMP,
+    UUID_ARRAY,
     AnySelect,
+    among,
+    blocked,
     exact_interval,
+    in_states,
     leaving,
+    needs_hook,
+    not_paused_or_held,
     per_row,
     processing,
     skip_locked,
+    state_literal,
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.models import HOLD, JOB, KEY, STEP, WAIT
-from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.states import TERMINAL, Event, JobState
 
 _BY: Final = exact_interval(bindparam("by", type_=Interval))
 _MICROSECOND: Final = literal(timedelta(microseconds=1), Interval())
+_OLDER_IDS: Final = select(func.unnest(bindparam("older_id", (), type_=UUID_ARRAY)))
+
+NOT_OLDER: Final = ~among(JOB.c.id, _OLDER_IDS)
+"""Matches the jobs of a test: those that are not in the optional array ``older_id``."""
+
+
+def existing_jobs() -> AnySelect:
+    """Select (id, is_open) of all jobs. A worker still has something to do for an open one."""
+    return select(JOB.c.id, ~in_states(TERMINAL) | needs_hook())
+
+
+def older_rivals() -> AnySelect:
+    """Select the unfinished jobs in ``older_id`` whose topic has a ready job that is not among them.
+
+    Each row is one example of its kind: (topic, id, is_running, has_same_key).
+    """
+    older = JOB.alias("older_job")
+    is_running = (older.c.state == state_literal(JobState.PROCESSING)).label("is_running")
+    has_same_key = older.c.concurrency_key.is_not_distinct_from(JOB.c.concurrency_key).label("has_same_key")
+    is_unfinished = older.c.state.not_in([state_literal(state) for state in sorted(TERMINAL)])
+    is_rival = and_(older.c.topic == JOB.c.topic, is_unfinished, among(older.c.id, _OLDER_IDS))
+    rivals = select(JOB.c.topic, func.min(cast(older.c.id, Text)).label("id"), is_running, has_same_key)
+    rivals = rivals.join_from(JOB, older, is_rival).where(_is_ready(), not_paused_or_held(JOB.c.topic), NOT_OLDER)
+    return rivals.group_by(JOB.c.topic, is_running, has_same_key)
+
+
+def older_parents() -> AnySelect:
+    """Select (topic, id): the topic of a job that is not in ``older_id``, and the parent in it for which it waits."""
+    children = select(JOB.c.topic, JOB.c.waits_for.label("id")).distinct()
+    return children.where(blocked(), NOT_OLDER, among(JOB.c.waits_for, _OLDER_IDS))
 
 
 def expire_lease() -> Executable:
@@ -105,9 +142,9 @@ def job_state() -> AnySelect:
 
 
 def unhandled_counts() -> AnySelect:
-    """Count the ready jobs of topics that are not among ``served``: (topic, count)."""
+    """Count the ready jobs of topics that are not among ``served``, except for ``older_id``: (topic, count)."""
     is_unhandled = JOB.c.topic.not_in(bindparam("served", expanding=True, type_=Text))
-    ready = select(JOB.c.topic, func.count()).where(leaving(Event.CLAIMED), JOB.c.available_at <= func.now())
+    ready = select(JOB.c.topic, func.count()).where(_is_ready(), NOT_OLDER)
     return ready.where(is_unhandled).group_by(JOB.c.topic).order_by(JOB.c.topic)
 
 
@@ -130,3 +167,7 @@ def table_contents(schema: str, name: str) -> AnySelect:
 def clock() -> AnySelect:
     """Select when the transaction began, and the current time."""
     return select(func.now(), func.clock_timestamp())
+
+
+def _is_ready() -> ColumnElement[bool]:
+    return leaving(Event.CLAIMED) & (JOB.c.available_at <= func.now())

@@ -1,0 +1,98 @@
+"""Warn when closing a session discards its jobs, which is what becomes of a ``delay()`` after the commit.
+
+``session.close()`` expunges all objects and rolls back, without the events of a rollback.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterable
+from typing import Any, Final
+from weakref import ref
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq.db.connection import is_autocommit
+from sqlalchemy_brooq.producer.notify import JobChanges
+from sqlalchemy_brooq.util.compat import await_, in_greenlet
+from sqlalchemy_brooq.util.log import late_logger
+
+_warned_topics: Final[set[str]] = set()
+
+
+class UncommittedJobs:
+    """Finds out whether one transaction of *session* has lost jobs by accident."""
+
+    def __init__(self, session: Session) -> None:
+        self.is_end_intended = False
+        """Whether the transaction ends on purpose, as by a commit or a rollback."""
+        self._identity_map = ref(session.identity_map)  # SQLAlchemy relies on a closed one being freed
+        self._unwritten_topics: set[str] = set()
+        self._autocommitting: set[Connection] = set()
+        self._task = _current_task()
+
+    def note_write(self, connection: Connection) -> None:
+        """Record the mode of a *connection* that writes jobs. It is closed by the time that `warn` is called."""
+        if not connection.closed and is_autocommit(connection):
+            self._autocommitting.add(connection)
+
+    def note_expunged(self, session: Session, topic: str) -> None:
+        """Record that a pending job has left *session*."""
+        # Closing replaces the identity map. Expunging one job and rolling back a savepoint do not.
+        if session.identity_map is not self._identity_map():
+            self._unwritten_topics.add(topic)
+
+    def warn(self, session: Session, written: Iterable[tuple[Connection, JobChanges]]) -> None:
+        """Log each topic once per process. Call this when the transaction has ended."""
+        topics = set(self._unwritten_topics)
+        for connection, changes in written:
+            if self._was_rolled_back(session, connection):
+                topics.update(topic for topic, created in changes.counts if created)
+        topics -= _warned_topics
+        if not topics or self.is_end_intended or self._is_exception_in_flight():
+            return
+        _warned_topics.update(topics)
+        for topic in sorted(topics):
+            late_logger(__name__).warning(
+                "a job of topic %s was discarded, because its session was closed without a commit:"
+                " call session.commit() after adding the job",
+                topic,
+            )
+
+    def _was_rolled_back(self, session: Session, connection: Connection) -> bool:
+        # A session that has joined the transaction of a connection leaves the commit to its owner.
+        is_joined = connection.in_transaction() and session.join_transaction_mode != "create_savepoint"
+        return not is_joined and connection not in self._autocommitting
+
+    def _is_exception_in_flight(self) -> bool:
+        if sys.exception() is not None:
+            return True
+        if not in_greenlet():
+            return False
+        # A greenlet does not see the exception of its caller, and `async with` even closes the session in a new task.
+        task = self._task() if self._task else None
+        return await_(_current_exception()) is not None or (task is not None and _is_unwinding(task))
+
+
+def _current_task() -> ref[asyncio.Task[Any]] | None:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # no event loop is running
+        return None
+    return ref(task) if task else None
+
+
+async def _current_exception() -> BaseException | None:
+    return sys.exception()
+
+
+def _is_unwinding(task: asyncio.Task[Any]) -> bool:
+    """Return whether *task* is waiting in the exit of an ``async with`` block that has raised."""
+    awaited: Any = task.get_coro()
+    while frame := getattr(awaited, "cr_frame", None):
+        if frame.f_code.co_name == "__aexit__" and any(isinstance(v, BaseException) for v in frame.f_locals.values()):
+            return True
+        awaited = awaited.cr_await
+    return False

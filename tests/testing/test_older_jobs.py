@@ -1,0 +1,117 @@
+"""In `rolled_back`, the helpers ignore the jobs that existed before the test."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import URL, Engine, text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job, testing
+from sqlalchemy_brooq.testing import advance, drain, enqueued, rolled_back, run_job
+from tests.support.queues import MakeQueue
+from tests.support.testing_app import outcomes, run_in_loop
+
+RUNNING = "state = 'processing', attempts = 1, locked_by = 'dev', claimed_at = now(), locked_until = now() + '1h'"
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    return make_queue(engine)
+
+
+def commit(engine: Engine, job: Job, change: str | None = None) -> UUID:
+    with engine.begin() as connection:
+        job_id = brooq.enqueue(connection, job).id
+        if change:
+            connection.execute(text(f"UPDATE job SET {change} WHERE id = :id"), {"id": job_id})
+    return job_id
+
+
+@pytest.mark.parametrize("options", [{}, {"global_concurrency": 5}, {"key_concurrency": 5}], ids=str)
+def test_older_jobs_are_ignored(
+    engine: Engine, queue: brooq.Queue, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
+) -> None:
+    queue.register("t", lambda claim: None, **options)
+    queue.register("hook", lambda claim: None)
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO job (topic) SELECT 't' FROM generate_series(1, 300)"))
+    commit(engine, Job("t", delay="1h", concurrency_key="k"))
+    commit(engine, Job("t", on_failure="hook"), "state = 'dead'")
+    commit(engine, Job("t", on_failure="hook", expires="1h"))
+    commit(engine, Job("t"), RUNNING)
+    commit(engine, Job("unknown"))
+
+    with rolled_back(queue) as session:
+        testing.assert_not_enqueued(session, "t")
+        session.add_all(jobs := [Job("t"), Job("t", delay="90m", concurrency_key="k")])
+        advance(session, "2h")
+
+        assert {record.job_id for record in drain(session, queue)} == {job.id for job in jobs}
+        assert set(enqueued(session)) == set(jobs)
+        assert session.scalar(text("SELECT count(*) FROM job WHERE state IN ('processing', 'canceled')")) == 1
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+
+def test_older_job_can_be_run_and_replayed(engine: Engine, queue: brooq.Queue) -> None:
+    queue.register("t", lambda claim: 1 / 0, max_attempts=1)
+    queue.register("hook", lambda claim: None)
+    older = commit(engine, Job("t", on_failure="hook"))
+
+    with rolled_back(queue) as session:
+        assert run_job(session, queue, older).outcome == "dead"
+        assert outcomes(drain(session, queue)) == [("hook", "done")]
+        brooq.replay(session, older)
+        assert outcomes(drain(session, queue)) == [("t", "dead"), ("hook", "done")]
+
+
+def test_drain_warns_of_older_jobs_that_block(
+    engine: Engine, queue: brooq.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    options: dict[str, Any] = {
+        "fifo": {"fifo": True},
+        "key": {"key_concurrency": 1},
+        "global": {"global_concurrency": 1},
+    }
+    older = {
+        "fifo": commit(engine, Job("fifo", concurrency_key="k")),
+        "key": commit(engine, Job("key", concurrency_key="k"), RUNNING),
+        "global": commit(engine, Job("global"), RUNNING),
+        "unique": commit(engine, Job("unique", unique_key="k")),
+        "once": commit(engine, Job("once", idempotency_key="k"), "state = 'done'"),
+        "child": commit(engine, Job("parent")),
+    }
+    for topic in older:
+        queue.register(topic, lambda claim: None, **options.get(topic, {}))
+
+    with rolled_back(queue) as session:
+        session.add_all(Job(topic, concurrency_key="k") for topic in options)
+        session.add_all([Job("unique", unique_key="k"), Job("child", depends_on=[older["child"]])])
+        queue.enqueue(Job("once", idempotency_key="k"))
+        assert drain(session, queue) == []
+
+    for topic, job_id in older.items():
+        assert f"a job of {topic} is blocked by job {job_id}" in caplog.text
+
+
+def test_tables_may_be_missing(empty_engine: Engine) -> None:
+    with rolled_back(brooq.Queue(empty_engine)) as session:
+        assert session.scalar(text("SELECT 1")) == 1
+
+
+def test_async(engine: Engine, async_url: URL) -> None:
+    commit(engine, Job("t"))
+    async_engine = create_async_engine(async_url)
+    queue = brooq.Queue(async_engine)
+    queue.register("t", lambda claim: None)
+
+    async def main() -> None:
+        async with testing.arolled_back(queue) as session:
+            session.add(job := Job("t"))
+            assert [record.job_id for record in await testing.adrain(session, queue)] == [job.id]
+            assert await testing.aenqueued(session) == [job]
+
+    run_in_loop(async_engine, main)
