@@ -540,8 +540,10 @@ async def run_sync(caller: str, session: AsyncSessionLike, function: Callable[[A
 
 def _require_job(caller: str, job: object) -> Job:
     if not isinstance(job, Job):
-        hint = "create one with task.job(...), because task(...) runs the function at once"
-        raise mark_misuse(TypeError(f"{caller}() takes Job objects, not {type(job).__name__}: {hint}"))
+        message = f"{caller}() takes Job objects, not {type(job).__name__}"
+        if job is None or callable(job):  # a task, or the result of calling one
+            message += ": create one with task.job(...), because task(...) runs the function at once"
+        raise mark_misuse(TypeError(message))
     return job
 
 

@@ -246,7 +246,7 @@ def test_rows_that_depend_on_other_rows_are_refused(session: Session, queue: bro
 def test_rows_may_depend_on_a_subquery(session: Session, queue: brooq.Queue) -> None:
     totals = select(Pet.id, func.sum(Pet.id).over(order_by=Pet.id).label("total")).subquery()
     joined = select(Pet.id, totals.c.total).join(totals, totals.c.id == Pet.id)
-    owners = select(Person.id, literal_column("'f() over ('")).join(Person.pets)
+    owners: Any = select(Person.id, literal_column("'f() over ('")).join(Person.pets)
 
     assert iterate(session, queue, joined, tuple) == [(1, 1), (2, 3), (3, 6)]
     assert iterate(session, queue, owners.prefix_with("DISTINCT ON (person.person_id)"), lambda row: row.id) == [2, 5]
@@ -254,8 +254,8 @@ def test_rows_may_depend_on_a_subquery(session: Session, queue: brooq.Queue) -> 
 
 @pytest.mark.usefixtures("people")
 def test_bounds_apply_to_conditions_with_text(session: Session, queue: brooq.Queue) -> None:
-    either = literal_column("id = 1 OR id")
-    is_odd = literal_column("id = 1 OR id = 3").label("is_odd")
+    either: Any = literal_column("id = 1 OR id")
+    is_odd: Any = literal_column("id = 1 OR id = 3").label("is_odd")
 
     assert iterate(session, queue, select(Pet).where(either == 3), lambda pet: pet.id, size=1) == [1, 3]
     assert iterate(session, queue, select(Pet.id, is_odd).where(is_odd), lambda row: row.is_odd, size=1) == [True] * 2

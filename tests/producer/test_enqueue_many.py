@@ -251,7 +251,7 @@ def test_pending_duplicate_returns_existing_id(engine: Engine, session: Session,
 
 
 def test_non_job_raises_type_error(session: Session) -> None:
-    with pytest.raises(TypeError, match=r"^enqueue_many\(\) takes Job objects, not str: "):
+    with pytest.raises(TypeError, match=r"^enqueue_many\(\) takes Job objects, not str$"):
         brooq.enqueue_many(session, ["t"])  # type: ignore[list-item]
 
 

@@ -239,7 +239,7 @@ def test_enqueue_rejects_non_job(engine: Engine, make_queue: MakeQueue) -> None:
 
     with (
         capture_statements(engine) as statements,
-        pytest.raises(TypeError, match=r"^enqueue\(\) takes Job objects, not dict: create one with task\.job"),
+        pytest.raises(TypeError, match=r"^enqueue\(\) takes Job objects, not dict$"),
     ):
         queue.enqueue({"topic": "t"})  # type: ignore[arg-type]
 

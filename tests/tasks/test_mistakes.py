@@ -83,6 +83,15 @@ def test_concurrency_is_known(caplog: pytest.LogCaptureFixture) -> None:
     assert "did you mean --workers" in invoke("run", "shop:queue", "--concurrency=4").err
 
 
+def test_task_instead_of_its_job(engine: Engine) -> None:
+    queue = brooq.Queue(engine)
+    task: Any = queue.task(untyped)
+
+    for mistake in (task, task()):
+        with pytest.raises(TypeError, match=r"task\.job"):
+            queue.enqueue(mistake)
+
+
 def test_orm_instance_in_a_payload(engine: Engine) -> None:
     with pytest.raises(brooq.PayloadError, match="primary key"):
         brooq.Queue(engine).enqueue(brooq.Job("t", {"order": Order(id=1)}))
