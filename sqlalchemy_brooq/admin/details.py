@@ -292,7 +292,7 @@ def _to_step(row: Any, redactor: Redactor, *, with_result: bool) -> Step:
     path = "steps", *row.name.split(".")
     if row.error is not None:
         is_masked = redactor.covers(["last_error"]) or redactor.covers([*path, "error"])
-        return Step(row.name, row.created_at, None, HIDDEN if is_masked else row.error)
+        return Step(row.name, row.created_at, None, HIDDEN if is_masked else json.loads(row.error))
     return Step(row.name, row.created_at, redactor.redact(RawJson(row.value), *path) if with_result else None)
 
 

@@ -96,8 +96,8 @@ def _leaves(error: BaseException) -> list[BaseException]:
 
 def encode_error(error: Exception) -> str:
     """Return the JSON text to store. ``error`` is for display, and ``exception`` is for `rebuild_error`."""
-    # JSON within a string is ASCII, so it can hold what jsonb would reject or change, such as NUL, NaN and 1e23.
-    return json.dumps({"error": format_error(error), "exception": json.dumps(_describe(error))})
+    # JSON within a string is ASCII, so it can hold what the database would reject or change, such as NUL and 1e23.
+    return json.dumps({"error": json.dumps(format_error(error)), "exception": json.dumps(_describe(error))})
 
 
 def rebuild_error(stored: str) -> Exception:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -74,6 +75,10 @@ def test_text_that_the_encoding_lacks_does_not_change_an_outcome(
 ) -> None:
     def handle(claim: brooq.Claim, session: object = None) -> str:
         claim.progress(1, 2, message="5 €")
+        if not transactional:
+            with suppress(ValueError):
+                claim.step("handled", int, "5 €")
+            claim.step("next", int)
         if claim.payload != "return":
             raise {"cancel": brooq.CancelJob, "fail": brooq.FailJob, "error": ValueError}[claim.payload]("5 €")
         return "5 €"
