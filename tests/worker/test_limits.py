@@ -16,7 +16,7 @@ from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, assert_faster, eventually, job_row
 
 SHARED_LIMITS: Final[list[dict[str, Any]]] = [{"global_concurrency": 1}, {"key_concurrency": 1}, {"fifo": True}]
 LIMITS: Final[list[dict[str, Any]]] = [{"local_concurrency": 1}, {"rate_limit": "100/s"}, *SHARED_LIMITS]
@@ -486,3 +486,16 @@ def test_limits_in_translated_schema(empty_database_url: URL, make_queue: MakeQu
 def test_invalid_limit(options: dict[str, Any]) -> None:
     with pytest.raises(brooq.ConfigError, match=next(iter(options))):
         brooq.HandlerOptions(**options)
+
+
+@pytest.mark.slow
+def test_keyed_topics_do_not_slow_down_the_start(engine: Engine, make_queue: MakeQueue) -> None:
+    def cpu_time(**options: Any) -> float:
+        started_at = time.process_time()
+        queue = make_queue(engine)
+        for number in range(300):
+            queue.register(f"t{number}", lambda _: None, **options)
+        with queue:
+            return time.process_time() - started_at
+
+    assert_faster(lambda: cpu_time(key_concurrency=1) / cpu_time(), 3)

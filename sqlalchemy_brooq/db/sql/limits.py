@@ -11,6 +11,7 @@ of a key's token bucket and the seconds between its tokens, or NULL.
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, Final
 
 from sqlalchemy import and_, any_, bindparam, case, delete, exists, false, func, select, true, type_coerce, update
@@ -163,6 +164,7 @@ def next_jobs() -> AnySelect:
     return _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _topic_slots())
 
 
+@cache
 def keyed_groups(*, fifo: bool) -> AnySelect:
     """Select the jobs that may start, grouped by priority and key, up to ``max_groups`` groups.
 
@@ -235,6 +237,7 @@ def open_keys() -> AnySelect:
     return select(found, elapsed_seconds())
 
 
+@cache
 def find_unkeyed(*, fifo: bool) -> AnySelect:
     """Select an array with the IDs of the next ``want`` jobs without a key, and the seconds that this took.
 
@@ -251,6 +254,7 @@ def find_unkeyed(*, fifo: bool) -> AnySelect:
     return select(func.array(jobs.scalar_subquery()), elapsed_seconds())
 
 
+@cache
 def unkeyed_groups(*, fifo: bool) -> AnySelect:
     """Like `keyed_groups`, with a group for each job that may start among the ``ids`` from `find_unkeyed`."""
     free_at = key_free_at(_TOPIC, NO_KEY, applies_to_key()).scalar_subquery()
